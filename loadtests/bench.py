@@ -22,7 +22,7 @@ from rich.table import Table
 
 from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.harness import WARM_UP_S
-from holdfast.bench.work import Work
+from holdfast.bench.work import ServerWork
 from holdfast.cluster import ClusterError, LocalCluster
 from loadtests.harness.flames import FlameFailed, missing_requirement, record
 from loadtests.harness.spread import Spread
@@ -114,7 +114,7 @@ def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
         def of(value: Callable[[Report], float | None], some: list[Report] = some) -> Spread | None:
             return Spread.of(value(report) for report in some)
 
-        def work(value: Callable[[Work], float | None], some: list[Report] = some) -> Spread | None:
+        def work(value: Callable[[ServerWork], float | None], some: list[Report] = some) -> Spread | None:
             return Spread.of(value(report.work) if report.work is not None else None for report in some)
 
         rate, total = of(lambda report: report.cycles_per_s), of(lambda report: report.cpu_us_per_cycle.total)

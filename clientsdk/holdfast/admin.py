@@ -323,8 +323,8 @@ class Admin(AdminTransport):
         cursor = ""
         while True:
             page = await self._page(administration.ListUsage(tenant, cursor, PAGE), administration.UsageList)
-            for each in page.tenants:
-                yield each
+            for tenant_usage in page.tenants:
+                yield tenant_usage
             if not (cursor := page.cursor):
                 return
 
@@ -703,14 +703,14 @@ class Connecting:
         return f"<holdfast.admin.Connecting for {self._admin!r}>"
 
     def __await__(self) -> Generator[Any, None, Admin]:
-        return self._opened().__await__()
+        return self._open().__await__()
 
-    async def _opened(self) -> Admin:
+    async def _open(self) -> Admin:
         await self._admin.open()
         return self._admin
 
     async def __aenter__(self) -> Admin:
-        return await self._opened()
+        return await self._open()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

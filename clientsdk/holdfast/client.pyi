@@ -2,4 +2,4 @@
 from holdfast._client.client import Client as Client
 from holdfast._client.connecting import Connecting as Connecting
 from holdfast._client.connecting import connect as connect
-from holdfast._client.connecting import way_to_service as way_to_service
+from holdfast._client.connecting import resolve_endpoint as resolve_endpoint

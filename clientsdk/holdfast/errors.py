@@ -68,7 +68,7 @@ __all__ = [
 ]
 
 
-def _reason(name: str) -> Reason:
+def _parse_reason(name: str) -> Reason:
     return Reason[name.upper()]
 
 
@@ -89,7 +89,7 @@ class LockLost(HoldfastError):
         rf"lock (?P<name>{QUOTED}) \(token (?P<token>\d+)\) was lost: (?P<reason>\w+)(: )?(?P<text>.*)",
         name=literal_eval,
         token=int,
-        reason=_reason,
+        reason=_parse_reason,
         text=str,
     )
     def __init__(self, name: str, token: int, reason: Reason, text: str = "") -> None:
@@ -109,7 +109,7 @@ class SessionLost(HoldfastError):
         text: An explanation, such as the ``reason`` that was passed to ``end_session``. It may be empty.
     """
 
-    @accepts_message(r"the session was lost: (?P<reason>\w+)(: )?(?P<text>.*)", reason=_reason, text=str)
+    @accepts_message(r"the session was lost: (?P<reason>\w+)(: )?(?P<text>.*)", reason=_parse_reason, text=str)
     def __init__(self, reason: Reason, names: tuple[str, ...] = (), text: str = "") -> None:
         super().__init__(f"the session was lost: {reason.name.lower()}{': ' + text if text else ''}")
         self.reason = reason
@@ -148,9 +148,9 @@ class LockTimeout(Rejected, TimeoutError):
         :meta private:
         """
         self.holder, self.holder_token, self.holder_count = process, token, count
-        who = process or (f"a client at {address}" if address else "another client")
+        holder = process or (f"a client at {address}" if address else "another client")
         others = f" and {count - 1} more" if count > 1 else ""
-        self.args = (f"{self}: it is held by {who}{others}",)
+        self.args = (f"{self}: it is held by {holder}{others}",)
         return self
 
     def after(self, wait_s: float | None) -> LockTimeout:
@@ -262,6 +262,6 @@ def after_a_change() -> Iterator[None]:
         yield
     except HoldfastError as error:
         # Copy the error, because all callers whose operations were in one failed batch receive the same instance.
-        mine = copy(error)
-        mine.definite = False
-        raise mine from error
+        indefinite_error = copy(error)
+        indefinite_error.definite = False
+        raise indefinite_error from error

@@ -52,9 +52,9 @@ PENDING_MAX: Final = 10_000
 """The maximum number of spans and records that wait for a thread's next call. Beyond it, the oldest are dropped."""
 
 _NO_SPAN: Final = trace.set_span_in_context(trace.INVALID_SPAN, Context())
-_SPAN: Final = next(iter(_NO_SPAN))
+_SPAN_KEY: Final = next(iter(_NO_SPAN))
 """The key of the current span in a context. Looking it up directly is far cheaper than ``get_current_span``."""
-_reporting: Final[set[int]] = set()
+_reporting_threads: Final[set[int]] = set()
 """The threads that are currently inside an OpenTelemetry provider.
 
 A signal handler that re-entered the provider on such a thread would deadlock.
@@ -115,7 +115,7 @@ def _context_reader() -> Callable[[], Context]:
     return get_current
 
 
-_current: Final = _context_reader()
+_current_context: Final = _context_reader()
 
 
 def context_of(span: Span, service: str, name: str, now_ms: float, outer: tuple[Hop, ...] = ()) -> TraceContext | None:
@@ -149,11 +149,11 @@ def end_span(span: Span, end_ns: int, error: BaseException | None, token: int = 
     span.end(end_ns)
 
 
-def _title(operation: str) -> str:
+def _span_name(operation: str) -> str:
     return f"holdfast {operation}"
 
 
-class _Withheld(msgspec.Struct):
+class _DeferredSpan(msgspec.Struct):
     """A call that got no span because of the rate limit. Its span is created afterwards if the call was slow or
     failed."""
 
@@ -179,7 +179,7 @@ class _Instruments:
         def counter(name: str, unit: str, label: str, description: str) -> _Totals:
             totals = _Totals()
             meter.create_observable_counter(
-                f"holdfast.client.{name}", [lambda options: _observed(totals, label)], unit, description
+                f"holdfast.client.{name}", [lambda options: _to_observations(totals, label)], unit, description
             )
             return totals
 
@@ -205,18 +205,18 @@ class _Instruments:
         self.holds["lost"] = Total()
 
 
-def _observed(totals: Mapping[str, Total], label: str) -> list[Observation]:
+def _to_observations(totals: Mapping[str, Total], label: str) -> list[Observation]:
     return [Observation(float(total.count), {label: value}) for value, total in dict(totals).items()]
 
 
 _instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
-_GLOBAL: Final = metrics.NoOpMeterProvider()
+_GLOBAL_PROVIDER_KEY: Final = metrics.NoOpMeterProvider()
 """The dictionary key for the global provider, whose identity changes when the application sets it."""
 
 
-def _instruments_of(given: MeterProvider | None) -> _Instruments:
-    provider = given or metrics.get_meter_provider()
-    key = _GLOBAL if provider is metrics.get_meter_provider() else provider
+def _instruments_of(configured: MeterProvider | None) -> _Instruments:
+    provider = configured or metrics.get_meter_provider()
+    key = _GLOBAL_PROVIDER_KEY if provider is metrics.get_meter_provider() else provider
     if key not in _instruments:
         _instruments[key] = _instruments.get(provider) or _Instruments(provider)
     return _instruments[key]
@@ -234,8 +234,8 @@ class Reporter:
         self._instruments = _instruments_of(telemetry.meter_provider)
         self.sampler = Sampler(
             self,
-            _current,
-            _SPAN,
+            _current_context,
+            _SPAN_KEY,
             self._instruments.holds["released"],
             roots=Sample(telemetry.roots_per_second),
             children=Budget(telemetry.children_per_second),
@@ -244,7 +244,7 @@ class Reporter:
         """The sampler through which locks acquire and release."""
         self.acquired = self._instruments.acquires["ok"]
         """The count of successful acquires. Locks increment it directly, which saves a call."""
-        self._notable = Budget(NOTABLE_FACTOR * telemetry.children_per_second)
+        self._slow_or_failed_budget = Budget(NOTABLE_FACTOR * telemetry.children_per_second)
         self._clock = clock
         self._log = log
         self._defers = defers
@@ -253,42 +253,42 @@ class Reporter:
 
     async def acquire(self, hold: Hold, waiter: Any, listener: Listener, traced: int, is_timed: bool) -> float | None:
         """Run an acquire that the sampler has selected. Return the time of the grant if the hold is to be timed."""
-        began_ms, span, outcome = self._clock(), None, "ok"
+        started_ms, span, outcome = self._clock(), None, "ok"
         if traced:
-            span, hold.trace = self._start("acquire", hold.name, traced)
+            span, hold.trace = self._start_trace("acquire", hold.name, traced)
         try:
             hold.acquire(waiter, listener)
             await waiter
         except BaseException as error:
             outcome = outcome_of(error)
-            self._end(span, error)
+            self._finish_span(span, error)
             raise
         finally:
             hold.trace, ended_ms = None, self._clock()
             if is_timed:
-                self._record(self._instruments.wait, ended_ms - began_ms, outcome, span)
-        self._end(span, None, hold.token)
+                self._record_duration(self._instruments.wait, ended_ms - started_ms, outcome, span)
+        self._finish_span(span, None, hold.token)
         return ended_ms if is_timed else None
 
     def release(self, hold: Hold, waiter: Any, traced: int, granted_ms: float | None) -> Any:
         """Send a release that the sampler has selected, and return what to await in place of ``waiter``."""
         span, ended_ms = None, self._clock()
         if traced:
-            span, hold.trace = self._start("release", hold.name, traced)
+            span, hold.trace = self._start_trace("release", hold.name, traced)
         try:
             hold.release(waiter)
         finally:
             hold.trace = None
         if granted_ms:
-            self._record(self._instruments.hold, ended_ms - granted_ms, "released", span)
-        return waiter if span is None else self._until(waiter, span, hold.token)
+            self._record_duration(self._instruments.hold, ended_ms - granted_ms, "released", span)
+        return waiter if span is None else self._await_and_end_span(waiter, span, hold.token)
 
     def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
         """Trace any other call, which ``send`` issues. Return what to await in place of ``waiter``."""
         traced = self.sampler.traced()
-        span, context = self._start(operation, name, traced) if traced else (None, None)
+        span, context = self._start_trace(operation, name, traced) if traced else (None, None)
         send(context)
-        return waiter if span is None else self._until(waiter, span, 0)
+        return waiter if span is None else self._await_and_end_span(waiter, span, 0)
 
     def not_acquired(self, error: BaseException) -> None:
         self._instruments.acquires[outcome_of(error)].count += 1
@@ -300,18 +300,18 @@ class Reporter:
         if reason != Reason.RELEASED:
             self._instruments.losses[reason.name.lower()].count += 1
         if granted_ms:
-            self._record(self._instruments.hold, self._clock() - granted_ms, outcome, None)
+            self._record_duration(self._instruments.hold, self._clock() - granted_ms, outcome, None)
 
     def retried(self, reason: str, operations: int) -> None:
         self._instruments.retries[reason].count += operations
 
     def flush(self) -> None:
         """Pass the pending spans and records to the providers. This may block."""
-        me = get_ident()
-        if me in _reporting:
+        thread_id = get_ident()
+        if thread_id in _reporting_threads:
             return
         try:
-            _reporting.add(me)
+            _reporting_threads.add(thread_id)
             while self.pending:
                 try:
                     self.pending.popleft()()
@@ -320,50 +320,56 @@ class Reporter:
                 except Exception as error:  # noqa: BLE001 - a failing provider must not affect locks
                     self.failed(error)
         finally:
-            _reporting.discard(me)
+            _reporting_threads.discard(thread_id)
 
-    def _start(self, operation: str, name: str, traced: int) -> tuple[Span | _Withheld | None, TraceContext | None]:
+    def _start_trace(
+        self, operation: str, name: str, traced: int
+    ) -> tuple[Span | _DeferredSpan | None, TraceContext | None]:
         if traced == IF_NOTABLE:
-            return _Withheld(operation, name, _current(), time_ns()), None
+            return _DeferredSpan(operation, name, _current_context(), time_ns()), None
         try:
-            span = self._span(operation, name)
-            return span if span.is_recording() else None, context_of(span, "sdk", _title(operation), self._clock())
+            span = self._start_span(operation, name)
+            return span if span.is_recording() else None, context_of(span, "sdk", _span_name(operation), self._clock())
         except Exception as error:  # noqa: BLE001 - as above
             self.failed(error)
             return None, None
 
-    def _span(self, operation: str, name: str, context: Context | None = None, start_ns: int | None = None) -> Span:
+    def _start_span(
+        self, operation: str, name: str, context: Context | None = None, start_ns: int | None = None
+    ) -> Span:
         attributes = {"rpc.system.name": "holdfast", "rpc.method": operation}
         if name:
             attributes["holdfast.lock.name"] = name
-        return self._tracer.start_span(_title(operation), context, SpanKind.CLIENT, attributes, start_time=start_ns)
+        return self._tracer.start_span(_span_name(operation), context, SpanKind.CLIENT, attributes, start_time=start_ns)
 
-    async def _until(self, waiter: Any, span: Span | _Withheld, token: int) -> Any:
+    async def _await_and_end_span(self, waiter: Any, span: Span | _DeferredSpan, token: int) -> Any:
         try:
             result = await waiter
         except BaseException as error:
-            self._end(span, error, token)
+            self._finish_span(span, error, token)
             raise
-        self._end(span, None, token)
+        self._finish_span(span, None, token)
         return result
 
-    def _end(self, span: Span | _Withheld | None, error: BaseException | None, token: int = 0) -> None:
+    def _finish_span(self, span: Span | _DeferredSpan | None, error: BaseException | None, token: int = 0) -> None:
         if span is None:
             return
         end_ns = time_ns()
-        if not isinstance(span, _Withheld):
+        if not isinstance(span, _DeferredSpan):
             self._report(partial(end_span, span, end_ns, error, token))
             return
         is_notable = end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error")
-        if is_notable and self._notable.take():
-            self._report(partial(self._make_up, span, end_ns, error, token))
+        if is_notable and self._slow_or_failed_budget.take():
+            self._report(partial(self._emit_deferred_span, span, end_ns, error, token))
 
-    def _make_up(self, call: _Withheld, end_ns: int, error: BaseException | None, token: int) -> None:
-        end_span(self._span(call.operation, call.name, call.context, call.start_ns), end_ns, error, token)
+    def _emit_deferred_span(self, call: _DeferredSpan, end_ns: int, error: BaseException | None, token: int) -> None:
+        end_span(self._start_span(call.operation, call.name, call.context, call.start_ns), end_ns, error, token)
 
-    def _record(self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | _Withheld | None) -> None:
+    def _record_duration(
+        self, histogram: Histogram, duration_ms: float, outcome: str, span: Span | _DeferredSpan | None
+    ) -> None:
         # Use this call's span as the exemplar, not the span of the thread that happens to record the duration.
-        context = _NO_SPAN if span is None or isinstance(span, _Withheld) else trace.set_span_in_context(span)
+        context = _NO_SPAN if span is None or isinstance(span, _DeferredSpan) else trace.set_span_in_context(span)
         self._report(partial(histogram.record, duration_ms / 1000, {"outcome": outcome}, context))
 
     def _report(self, report: Callable[[], None]) -> None:

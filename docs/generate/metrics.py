@@ -60,7 +60,7 @@ def sdk_metrics() -> set[Metric]:
 def metrics_by_component() -> dict[str, set[Metric]]:
     mock = MagicMock()
     common = server_metrics(lambda: Instruments("common", 1, list))
-    router = server_metrics(lambda: Router._measure(MagicMock(_instruments=None)))
+    router = server_metrics(lambda: Router._ensure_instruments(MagicMock(_instruments=None)))
     node = server_metrics(lambda: NodeMetrics(mock, mock, mock, None, dict, controller=mock, executor=mock).instruments)
     agent = server_metrics(lambda: AgentMetrics(mock, []).instruments)
     return {

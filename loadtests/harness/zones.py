@@ -11,7 +11,7 @@ from typing import Final, Self
 from holdfast.address import parse_url
 
 from holdfast.cluster import ClusterError, ClusterStatus, Guardian, ServerProcess, Shape
-from holdfast.cluster.forming import formed
+from holdfast.cluster.forming import form_cluster
 from holdfast.cluster.status import fetch_status
 from holdfast.errors import HoldfastError
 
@@ -57,7 +57,7 @@ class ZonedCluster:
 
     def __enter__(self) -> Self:
         node_arguments = {zone: self.assign_address(zone) for zone in ZONES}
-        known = formed(self.directory, Shape(len(ZONES), self.groups), list(self.node_addresses.values()))
+        known = form_cluster(self.directory, Shape(len(ZONES), self.groups), list(self.node_addresses.values()))
         self.api_key, self.operator_key = known.api_key, known.operator_key
         self._formation = self.directory / known.formation
         (self.directory / "logs").mkdir(exist_ok=True)

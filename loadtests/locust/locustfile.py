@@ -22,7 +22,7 @@ from locust.runners import MasterRunner, WorkerRunner
 from holdfast._transport.url import key_of_environment
 from holdfast.errors import InvalidArgument
 from holdfast.locust import Outcome, RequestFailed
-from holdfast.protocol.text.values import variable
+from holdfast.protocol.text.values import read_env
 from loadtests.locust import scenarios
 from loadtests.locust.catalogue import INTERFACES, NOISY_TENANT, SCENARIOS, user_class
 from loadtests.locust.figures import Figures
@@ -80,7 +80,7 @@ class Recording:
         self._users: list[Turn] = []
         self._began_s = time.time()
         self._ended_s = 0.0
-        self._administration = Administration(options.operator_key or variable("HOLDFAST_OPERATOR_KEY"))
+        self._administration = Administration(options.operator_key or read_env("HOLDFAST_OPERATOR_KEY"))
         # Locust sends all options to the workers, which do not need the operator key.
         options.operator_key = ""
         hooks = environment.events

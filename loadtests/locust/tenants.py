@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from holdfast.errors import InvalidArgument
 from holdfast.locust import RequestFailed
-from holdfast.locust._link import shared_link
+from holdfast.locust._link import host_connection
 from holdfast.locust._messages import OPEN
 from holdfast.locust._target import address_of
 
@@ -66,7 +66,7 @@ class Administration:
 
 
 def _call(verb: str, **arguments: Any) -> Any:
-    result = shared_link().request(CALLER, verb, arguments)
+    result = host_connection().request(CALLER, verb, arguments)
     if result.code:
         raise RequestFailed(result.code, result.text)
     return result.value

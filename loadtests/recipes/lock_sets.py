@@ -82,7 +82,7 @@ async def _cycle(client: holdfast.Client, method: Method, pool: list[str], secon
 async def _pool_of(cluster: LocalCluster, size: int) -> list[str]:
     """Return ``size`` names, so that consecutive names belong to the groups in rotation."""
     async with connect_to(cluster) as client:
-        core = client._link.core  # No public method returns the group of a name.
+        core = client._transport.core  # No public method returns the group of a name.
         names = (f"accounts/{number}" for number in itertools.count())
         groups = itertools.islice(itertools.cycle(core.all_groups()), size)
         return [next(name for name in names if core.group_of(name) is group) for group in groups]

@@ -116,7 +116,7 @@ class Host:
         output, _ = await process.communicate()
         if output:
             self._record(job, None if job == TRY_LOCK else float(output), fails)
-        if process.returncode not in (0, Exit.NOT_HAD):
+        if process.returncode not in (0, Exit.TIMED_OUT):
             raise holdfast.Unavailable(f"holdfast lock ended with code {process.returncode}")
 
     def _record(self, job: str, window_s: float | None, fails: bool) -> None:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
-from holdfast.locust._link import shared_link
+from holdfast.locust._link import host_connection
 from holdfast.locust._messages import CLOSE
 from loadtests.locust import scenarios
 from loadtests.locust.catalogue import NOISY_TENANT
@@ -68,8 +68,8 @@ class ShortLivedClients(_Quiet):
 
     def step(self) -> None:
         self.release(self.acquire(f"{self.own}/cron"))
-        shared_link().notify(self._caller, CLOSE)
-        self._caller, self._is_open = next(self._callers), False
+        host_connection().notify(self._caller_id, CLOSE)
+        self._caller_id, self._is_open = next(self._caller_ids), False
 
 
 class Hot(_Quiet, scenarios.HotLocks):

@@ -59,7 +59,7 @@ class Tenant:
         """Send an operation on a nonexistent grant for each name. The SDK has no public method for that."""
         waiters: list[asyncio.Future[Answer]] = [asyncio.get_running_loop().create_future() for _ in names]
         for name, waiter in zip(names, waiters, strict=True):
-            Call(self.client._link.core, waiter, int(kind), name, 1, ttl_ms=1000)
+            Call(self.client._transport.core, waiter, int(kind), name, 1, ttl_ms=1000)
         await asyncio.gather(*waiters, return_exceptions=True)
 
 

@@ -20,11 +20,11 @@ from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError, read_formation
-from holdfast.servers.logs import configure_logs, log_end, log_start
-from holdfast.servers.process import prepare, settle_collector
-from holdfast.servers.settings import Parser, SettingError, add_options, apply
+from holdfast.servers.logs import configure_logs, log_fatal, log_start
+from holdfast.servers.process import prepare_process, tune_collector
+from holdfast.servers.settings import Parser, SettingError, add_options, apply_settings
 from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
-from holdfast.servers.telemetry import exporting, standard_ratio
+from holdfast.servers.telemetry import create_exporter, standard_ratio
 
 from .admission import RedisUrlUnusable
 from .process import Router, listening_line
@@ -34,7 +34,7 @@ log = logging.getLogger("holdfast.router")
 EXIT_USAGE, EXIT_DATA, EXIT_PORT = 2, 3, 5
 
 
-def _arguments() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = Parser(
         prog="holdfast router",
         description="Run a router until SIGTERM or SIGINT. Routers are stateless, so you can run as many as you need.",
@@ -60,43 +60,45 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         redis_url=options.redis_url,
         trace_ratio=standard_ratio() if options.trace_ratio is None else options.trace_ratio,
         trace_rate=options.trace_rate,
-        otlp=exporting("router", options.otlp_endpoint, f"{socket.gethostname()}/{os.getpid()}"),
+        otlp=create_exporter("router", options.otlp_endpoint, f"{socket.gethostname()}/{os.getpid()}"),
     )
-    where = options.listen
+    listen_address = options.listen
     try:
-        await router.listen(*split_address(where, port_min=0), tls.clients)
+        await router.listen(*split_address(listen_address, port_min=0), tls.clients)
         if tls.clients is None:
             require_plaintext(router.address, allowed=options.plaintext)
         if options.http:
-            where = options.http
-            await router.listen_http(*split_address(where, port_min=0), tls.clients, cors_origins=options.cors_origin)
+            listen_address = options.http
+            await router.listen_http(
+                *split_address(listen_address, port_min=0), tls.clients, cors_origins=options.cors_origin
+            )
             if tls.clients is None and router.http is not None:
                 require_plaintext(router.http.address, allowed=options.plaintext)
-        for where, listen in ((options.grpc, router.listen_grpc), (options.resp, router.listen_resp)):
-            if where:
+        for listen_address, listen in ((options.grpc, router.listen_grpc), (options.resp, router.listen_resp)):
+            if listen_address:
                 if tls.clients is None:
-                    require_plaintext(where, allowed=options.plaintext)
-                await listen(*split_address(where, port_min=0), tls.clients)
+                    require_plaintext(listen_address, allowed=options.plaintext)
+                await listen(*split_address(listen_address, port_min=0), tls.clients)
     except (TlsUnusable, SettingError, AddressUnavailable):
         await router.close()
         raise
     except (OSError, UnicodeError) as error:
         await router.close()
-        raise cannot_listen(where, error) from None
-    settle_collector()
-    router.heed_signals()
-    expiry = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
+        raise cannot_listen(listen_address, error) from None
+    tune_collector()
+    router.install_signal_handlers()
+    expiry_task = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
     # A router cannot distinguish a cluster that is down from one that it does not reach.
-    start = asyncio.create_task(report_start(lambda: _why_unready(router), lambda: not router.ready))
+    start_report_task = asyncio.create_task(report_start(lambda: _unready_reason(router), lambda: not router.ready))
     print(json.dumps(listening_line(router)), flush=True)
     try:
         await router.serve()
     finally:
-        expiry.cancel()
-        start.cancel()
+        expiry_task.cancel()
+        start_report_task.cancel()
 
 
-async def _why_unready(router: Router) -> str:
+async def _unready_reason(router: Router) -> str:
     return "" if router.ready else "the router does not reach the leaders"
 
 
@@ -108,25 +110,25 @@ class _Tls:
     """The certificates for connections to nodes."""
 
 
-def _tls(options: argparse.Namespace) -> _Tls:
+def _load_tls(options: argparse.Namespace) -> _Tls:
     """Load the certificates that the options specify. Raise :class:`TlsUnusable` if they cannot be used."""
     cert, key = options.tls_cert, options.tls_key
-    peer = (options.tls_peer_cert or cert, options.tls_peer_key or key)
-    if options.tls_ca is not None and None in peer:
+    peer_files = (options.tls_peer_cert or cert, options.tls_peer_key or key)
+    if options.tls_ca is not None and None in peer_files:
         raise TlsUnusable("--tls-ca requires a certificate to present to nodes: set --tls-cert or --tls-peer-cert")
     clients = Certificates(TlsFiles(cert, key, options.tls_client_ca)) if cert is not None else None
-    nodes = Certificates(TlsFiles(*peer, options.tls_ca)) if options.tls_ca is not None else None
-    admitted = set(clients.material.authorities if clients else ())
-    if admitted and nodes and admitted <= set(nodes.material.authorities):
+    nodes = Certificates(TlsFiles(*peer_files, options.tls_ca)) if options.tls_ca is not None else None
+    client_cas = set(clients.material.ca_certs if clients else ())
+    if client_cas and nodes and client_cas <= set(nodes.material.ca_certs):
         advice = "sign them with a CA that is not in --tls-ca, such as tenant-authority.pem of 'holdfast certs'"
         log.warning("client certificates also open the metrics ports of nodes", extra={"advice": advice})
     return _Tls(clients, nodes)
 
 
 def main() -> int:
-    parser = _arguments()
-    options, rest = parser.parse_known_args()
-    configuration = apply(parser, "router", options, rest)
+    parser = _build_parser()
+    options, unknown_args = parser.parse_known_args()
+    configuration = apply_settings(parser, "router", options, unknown_args)
     for cert, key in (("tls_cert", "tls_key"), ("tls_peer_cert", "tls_peer_key")):
         if (getattr(options, cert) is None) != (getattr(options, key) is None):
             parser.error(f"--{cert.replace('_', '-')} and --{key.replace('_', '-')} must be given together")
@@ -137,15 +139,15 @@ def main() -> int:
         return 0
     configure_logs(options.log_level)
     log_start(log, configuration)
-    prepare(log, fronts=1 + (options.http != "") + (options.grpc != "") + (options.resp != ""))
+    prepare_process(log, listeners=1 + (options.http != "") + (options.grpc != "") + (options.resp != ""))
     try:
         host, port = split_address(options.listen, port_min=0)
-        for at, front in enumerate(("http", "grpc"), start=1):
-            if getattr(options, front) is None:
-                setattr(options, front, f"{host}:{port + at if port else 0}")
-            if getattr(options, front):
-                split_address(getattr(options, front), port_min=0)
-        tls = _tls(options)
+        for offset, interface in enumerate(("http", "grpc"), start=1):
+            if getattr(options, interface) is None:
+                setattr(options, interface, f"{host}:{port + offset if port else 0}")
+            if getattr(options, interface):
+                split_address(getattr(options, interface), port_min=0)
+        tls = _load_tls(options)
     except ValueError as error:
         parser.error(f"argument --listen, --http or --grpc: {error}")
     except TlsUnusable as error:
@@ -164,7 +166,7 @@ def main() -> int:
 
 
 def _fail(code: int, error: Exception) -> int:
-    log_end(log, code, error)
+    log_fatal(log, code, error)
     print(f"holdfast router: {without_secrets(str(error))}", file=sys.stderr, flush=True)
     return code
 

@@ -21,7 +21,7 @@ class StartAddresses:
         self._task: asyncio.Task[None] | None = None
         self.are_outdated = False
 
-    def follow(self, node_addresses: Iterable[str]) -> None:
+    def update_nodes(self, node_addresses: Iterable[str]) -> None:
         """Check again if the addresses of the nodes have changed."""
         before, self._nodes = self._nodes, set(node_addresses)
         if before != self._nodes:
@@ -33,9 +33,9 @@ class StartAddresses:
 
     async def _compare_resolved(self) -> None:
         while True:
-            known, _ = await resolve_all(self._addresses)
-            present, _ = await resolve_all(sorted(self._nodes))
-            self.are_outdated = set(known).isdisjoint(present)
+            start_addresses, _ = await resolve_all(self._addresses)
+            node_addresses, _ = await resolve_all(sorted(self._nodes))
+            self.are_outdated = set(start_addresses).isdisjoint(node_addresses)
             await asyncio.sleep(RECHECK_S)
 
     def close(self) -> None:

@@ -29,19 +29,19 @@ class Conversions:
         self._queues: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
         self._is_closed = False
 
-    async def one(self, tenant: int, convert: Callable[[T], R], item: T) -> R:
+    async def convert(self, tenant: int, convert: Callable[[T], R], item: T) -> R:
         """Convert an item. Wait for a turn first if it is a lock with many holders."""
-        if _holders_of(item) > HOLDERS_AT_ONCE_MAX:
-            await self._turn(tenant)
+        if _count_holders(item) > HOLDERS_AT_ONCE_MAX:
+            await self._wait_for_turn(tenant)
         return convert(item)
 
-    async def each(self, tenant: int, convert: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    async def convert_all(self, tenant: int, convert: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Convert the items in order, and wait for a turn whenever their holders add up to many."""
         results, holders = [], 0
         for item in items:
-            holders += _holders_of(item)
+            holders += _count_holders(item)
             if holders > HOLDERS_AT_ONCE_MAX:
-                await self._turn(tenant)
+                await self._wait_for_turn(tenant)
                 holders = 0
             results.append(convert(item))
         return results
@@ -50,12 +50,12 @@ class Conversions:
         """Let no further conversion wait, so that batches deliver their grants before the router stops."""
         self._is_closed = True
 
-    async def _turn(self, tenant: int) -> None:
+    async def _wait_for_turn(self, tenant: int) -> None:
         if not self._is_closed:
             async with self._queues.setdefault(tenant, asyncio.Lock()):
                 await asyncio.sleep(0)
 
 
-def _holders_of(item: object) -> int:
+def _count_holders(item: object) -> int:
     """Count the holders of a lock in any of its forms, or of an item's ``lock``. Other items have none."""
     return len(getattr(getattr(item, "lock", item), "holders", ()))

@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.tenants import Tenant
 from holdfast.protocol.usage import ROUTER_CAUSES
 from holdfast.servers.expiry import Source
-from holdfast.servers.telemetry.metrics import Instruments, Observe, Observed, single
+from holdfast.servers.telemetry.metrics import Instruments, Observations, Observe, observe_value
 
 from .admission.limiter import RateLimiter
 from .dispatch.group import GroupDispatch
@@ -33,7 +33,7 @@ KEYS_SHOWN_MAX: Final = 1000
 """The maximum number of API keys that get their own series of a metric: the busiest, or the next to expire."""
 
 _KINDS: Final = ((Msg.OPS, "operations"), (Msg.READ, "reads"))
-_USED: Final = ("held", "waiters", "sessions")
+_USAGE_QUOTAS: Final = ("held", "waiters", "sessions")
 """The names of the quotas, in the order of the values in :data:`~.status.Amounts`."""
 
 
@@ -68,24 +68,36 @@ class Metrics:
         self._nodes = nodes
         self._usage = usage
         self.instruments = Instruments("holdfast.router", POINTS_MAX, certificates)
-        self._create()
+        self._create_instruments()
 
-    def _create(self) -> None:
+    def _create_instruments(self) -> None:
         counter, gauge = self.instruments.counter, self.instruments.gauge
         counter(
             "admission.operations",
-            self._admission,
+            self._observe_admission,
             "Operations by `tenant` and `outcome`: `admitted`, `overloaded`, or over the quota `rate` or `in_flight`",
         )
-        counter("tenant.refusals", self._refusals, "Operations that routers rejected or could not finish, by `reason`")
+        counter(
+            "tenant.refusals",
+            self._observe_refusals,
+            "Operations that routers rejected or could not finish, by `reason`",
+        )
         counter(
             "key.operations",
-            self._keys,
+            self._observe_keys,
             "Operations by `tenant`, `key` and `kind`: `read`, `write`, `refused` or `administration` (requests)",
         )
         gauge("key.expiry_timestamp_seconds", self._key_expiries, EXPIRY_METRIC_TEXT)
-        gauge("tenant.used", self._used, "A tenant's usage in all groups, by `quota`: `held`, `waiters` or `sessions`")
-        gauge("tenant.quota", self._quotas, "A tenant's limit, by `quota`: `held`, `waiters`, `sessions` or `rate`")
+        gauge(
+            "tenant.used",
+            self._observe_usage,
+            "A tenant's usage in all groups, by `quota`: `held`, `waiters` or `sessions`",
+        )
+        gauge(
+            "tenant.quota",
+            self._observe_quotas,
+            "A tenant's limit, by `quota`: `held`, `waiters`, `sessions` or `rate`",
+        )
         gauge(
             "node.up",
             lambda: (Observation(int(up), {"node": node}) for node, up in self._nodes().items()),
@@ -93,43 +105,47 @@ class Metrics:
         )
         counter(
             "group.refused",
-            self._refused,
+            self._observe_group_refusals,
             "Operations that failed because of overload, a timeout or a missing leader, by error `code`",
         )
         gauge(
             "group.waiting",
-            self._send_queues(lambda queue: queue.operations),
+            self._queue_observer(lambda queue: queue.operations),
             "Operations waiting to be sent to the group, by `kind`: `operations` (writes) or `reads`",
         )
         gauge(
             "group.in_flight",
-            self._send_queues(lambda queue: queue.limit.in_flight),
+            self._queue_observer(lambda queue: queue.limit.in_flight),
             "Operations sent to the group that have no response yet, by `kind`",
         )
         gauge(
             "group.in_flight.limit",
-            self._send_queues(lambda queue: queue.limit.limit),
+            self._queue_observer(lambda queue: queue.limit.limit),
             "The current limit on operations in flight to the group, by `kind`",
         )
-        gauge("group.led", self._groups(lambda one: one.leader > 0), "Whether the router knows the group's leader")
+        gauge(
+            "group.led",
+            self._group_observer(lambda dispatch: dispatch.leader > 0),
+            "Whether the router knows the group's leader",
+        )
         gauge(
             "group.breaker.open",
-            self._groups(lambda one: one.breaker.open),
+            self._group_observer(lambda dispatch: dispatch.breaker.open),
             "Whether the circuit breaker is open because the group has stopped responding",
         )
-        gauge("connections", single(self._connections), "Open SDK connections")
+        gauge("connections", observe_value(self._connections), "Open SDK connections")
         gauge(
             "meta.fresh",
-            single(lambda: int(self._directory.is_fresh)),
+            observe_value(lambda: int(self._directory.is_fresh)),
             "Whether the router has recently received a heartbeat from the meta group; if not, it rejects new locks",
         )
-        gauge("redis.shared", self._redis("shared"), "Whether the Redis for rate limits responds in time")
+        gauge("redis.shared", self._redis_observer("shared"), "Whether the Redis for rate limits responds in time")
         counter(
             "redis.fallbacks",
-            self._redis("redis_fallbacks"),
+            self._redis_observer("redis_fallbacks"),
             "Fallbacks to local rate limits because Redis failed or timed out",
         )
-        counter("redis.calls", self._redis("redis_calls"), "Calls of the rate limit script in Redis")
+        counter("redis.calls", self._redis_observer("redis_calls"), "Calls of the rate limit script in Redis")
 
     def _tenants(self) -> Iterator[tuple[int, Tenant]]:
         """Yield the tenants that have sent requests to this router."""
@@ -138,69 +154,69 @@ class Metrics:
             if tenant is not None:
                 yield number, tenant
 
-    def _admission(self) -> Observed:
+    def _observe_admission(self) -> Observations:
         for number, tenant in self._tenants():
             for outcome, operations in list(self._limiter.counts.get(number, {}).items()):
                 yield Observation(operations, {"tenant": tenant.id, "outcome": outcome})
 
-    def _refusals(self) -> Observed:
+    def _observe_refusals(self) -> Observations:
         meters = self._directory.meters
         for number in list(meters.tenants):
             if (tenant := self._directory.tenants.get(number)) is not None:
                 for reason, operations in meters.refusals(number).items():
                     yield Observation(operations, {"tenant": tenant.id, "reason": reason})
 
-    def _keys(self) -> Observed:
-        found = [
+    def _observe_keys(self) -> Observations:
+        rows = [
             (tenant.id, key, meter.counts)
             for number, meters in self._directory.meters.tenants.copy().items()
             if (tenant := self._directory.tenants.get(number)) is not None
             for key, meter in meters.keys.copy().items()
         ]
-        for owner, key, counts in nlargest(KEYS_SHOWN_MAX, found, key=lambda each: sum(each[2])):
+        for owner, key, counts in nlargest(KEYS_SHOWN_MAX, rows, key=lambda each: sum(each[2])):
             reads, writes, administration, *refusals = counts
             kinds = {"read": reads, "write": writes, "administration": administration, "refused": sum(refusals)}
             for kind, count in kinds.items():
                 yield Observation(count, {"tenant": owner, "key": key, "kind": kind})
 
-    def _key_expiries(self) -> Observed:
+    def _key_expiries(self) -> Observations:
         expiries = self._directory.expiries
         for expires_ms, key in expiries.upcoming(KEYS_SHOWN_MAX):
             if (found := self._directory.key(key)) is not None:
                 yield Observation(expires_ms / 1000, {"tenant": found[0].id, **expiries.metric_labels(key)})
 
-    def _used(self) -> Observed:
+    def _observe_usage(self) -> Observations:
         for number, tenant in self._tenants():
-            for quota, amount in zip(_USED, self._usage(number) or (), strict=False):
+            for quota, amount in zip(_USAGE_QUOTAS, self._usage(number) or (), strict=False):
                 yield Observation(amount, {"tenant": tenant.id, "quota": quota})
 
-    def _quotas(self) -> Observed:
+    def _observe_quotas(self) -> Observations:
         for _, tenant in self._tenants():
-            for quota in (*_USED, "rate"):
+            for quota in (*_USAGE_QUOTAS, "rate"):
                 yield Observation(getattr(tenant.quotas, quota), {"tenant": tenant.id, "quota": quota})
 
-    def _refused(self) -> Observed:
+    def _observe_group_refusals(self) -> Observations:
         for dispatch in self._dispatches():
             for code, operations in list(dispatch.refusals.items()):
                 yield Observation(operations, {"group": dispatch.group, "code": Code(code).name})
 
-    def _send_queues(self, value: Callable[[SendQueue], float]) -> Observe:
-        def observe() -> Observed:
+    def _queue_observer(self, value: Callable[[SendQueue], float]) -> Observe:
+        def observe() -> Observations:
             for dispatch in self._dispatches():
                 for kind, name in _KINDS:
                     yield Observation(value(dispatch.send_queues[kind]), {"group": dispatch.group, "kind": name})
 
         return observe
 
-    def _groups(self, value: Callable[[GroupDispatch], bool]) -> Observe:
-        return lambda: (Observation(int(value(one)), {"group": one.group}) for one in self._dispatches())
+    def _group_observer(self, value: Callable[[GroupDispatch], bool]) -> Observe:
+        return lambda: (Observation(int(value(dispatch)), {"group": dispatch.group}) for dispatch in self._dispatches())
 
-    def _redis(self, name: str) -> Observe:
+    def _redis_observer(self, name: str) -> Observe:
         """Return a callback that observes a Redis statistic. It observes nothing if Redis is not configured."""
 
-        def observe() -> Observed:
-            found: Any = self._limiter.status().get(name)
-            if found is not None:
-                yield Observation(int(found))
+        def observe() -> Observations:
+            value: Any = self._limiter.status().get(name)
+            if value is not None:
+                yield Observation(int(value))
 
         return observe

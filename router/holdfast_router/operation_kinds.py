@@ -12,9 +12,9 @@ class _Treatment(NamedTuple):
     needs_meta: bool = False
     """Whether the operation is new work, which is rejected while the router cannot reach the meta group. This is false
     for the operations that lock holders need, including REGISTER, which precedes a process's first write to a group."""
-    names_prefix: bool = False
+    takes_prefix: bool = False
     """Whether the operation takes a name prefix instead of a lock name. A prefix does not map to a slot."""
-    looks_at_many: bool = False
+    scans_rows: bool = False
     """Whether the result's token field holds the number of scanned rows and slots, for which the tenant is charged."""
     is_private: bool = False
     """Whether only the client that the read names may perform it. Other reads do not verify the client number."""
@@ -34,7 +34,7 @@ _KINDS: Final = {
     Kind.MARK: _Treatment(needs_meta=True),
     Kind.WITHDRAW: _Treatment(),
     Kind.UNMARK: _Treatment(needs_meta=True),
-    Kind.CLAIM: _Treatment(needs_meta=True, names_prefix=True),
+    Kind.CLAIM: _Treatment(needs_meta=True, takes_prefix=True),
     Kind.PROCLAIM: _Treatment(),
     Kind.FINISH: _Treatment(),
     Kind.SEAL: _Treatment(),
@@ -42,21 +42,21 @@ _KINDS: Final = {
     Kind.UPDATE: _Treatment(),
     Kind.GET: _Treatment(),
     Kind.CHECK: _Treatment(),
-    Kind.LIST: _Treatment(names_prefix=True, looks_at_many=True),
-    Kind.HOLDS: _Treatment(looks_at_many=True, is_private=True),
+    Kind.LIST: _Treatment(takes_prefix=True, scans_rows=True),
+    Kind.HOLDS: _Treatment(scans_rows=True, is_private=True),
     Kind.TICKETS: _Treatment(is_private=True),
-    Kind.SESSIONS: _Treatment(looks_at_many=True),
-    Kind.WAITERS: _Treatment(looks_at_many=True),
-    Kind.HISTORY: _Treatment(looks_at_many=True),
-    Kind.CONTENDED: _Treatment(names_prefix=True, looks_at_many=True),
+    Kind.SESSIONS: _Treatment(scans_rows=True),
+    Kind.WAITERS: _Treatment(scans_rows=True),
+    Kind.HISTORY: _Treatment(scans_rows=True),
+    Kind.CONTENDED: _Treatment(takes_prefix=True, scans_rows=True),
 }
 
 # These sets are byte strings because batches store their operation kinds as bytes.
 WRITES: Final = bytes(kind for kind in _KINDS if kind < FIRST_READ)
 READS: Final = bytes(kind for kind in _KINDS if kind >= FIRST_READ)
 _WITHOUT_META: Final = bytes(kind for kind, treatment in _KINDS.items() if not treatment.needs_meta)
-NAMING_PREFIX: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.names_prefix)
-LOOKING_AT_MANY: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.looks_at_many)
+PREFIX_KINDS: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.takes_prefix)
+SCANNING_KINDS: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.scans_rows)
 PRIVATE_READS: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.is_private)
 
 

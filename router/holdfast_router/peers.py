@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import UNREADABLE, decoder, encode
+from holdfast.protocol.frames import DECODE_ERRORS, decoder, encode
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.relay import (
     PAYLOAD_BYTES_MAX,
@@ -75,15 +75,15 @@ class Peers:
         self.me = RouterRecord(identity, socket.gethostname())
         self._links: dict[int, Connection] = {}
         """The connections to the nodes that relay messages."""
-        self._lists: dict[int, list[RouterRecord]] = {}
+        self._routers_by_node: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
         self._others: list[RouterRecord] | None = None
         """The result of :meth:`others`, until a list changes."""
         self._listeners: dict[str, Callable[[str, bytes], None]] = {}
         self._handlers: dict[str, Callable[[bytes], object]] = {}
-        self._responding: set[asyncio.Task[None]] = set()
+        self._response_tasks: set[asyncio.Task[None]] = set()
         self._pending: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
-        self._numbers = itertools.count(1)
+        self._query_ids = itertools.count(1)
         self._observers: list[Callable[[], None]] = []
 
     def others(self) -> list[RouterRecord]:
@@ -98,18 +98,18 @@ class Peers:
 
     def _merge_lists(self) -> list[RouterRecord]:
         best: dict[str, RouterRecord] = {}
-        for record in dict.fromkeys(itertools.chain.from_iterable(self._lists.values())):
-            best[record.identity] = max(record, best.get(record.identity, record), key=_authority)
+        for record in dict.fromkeys(itertools.chain.from_iterable(self._routers_by_node.values())):
+            best[record.identity] = max(record, best.get(record.identity, record), key=_record_rank)
         best.pop(self.me.identity, None)
         running = [each for each in best.values() if each.state is RouterState.UP]
-        taken = {(each.host, each.address) for each in (self.me, *running)}
+        in_use = {(each.host, each.address) for each in (self.me, *running)}
         failed = {(each.host, each.address): each for each in best.values() if each.state is RouterState.DOWN}
-        listed = [*running, *(each for place, each in failed.items() if place not in taken)]
-        return sorted(listed, key=lambda each: (each.name, each.identity))
+        routers = [*running, *(each for endpoint, each in failed.items() if endpoint not in in_use)]
+        return sorted(routers, key=lambda each: (each.name, each.identity))
 
     def unlisted(self, routers: int) -> int:
         """Return how many of ``routers`` are missing from :meth:`others` because all nodes run an earlier release."""
-        return 0 if self._lists else routers - 1
+        return 0 if self._routers_by_node else routers - 1
 
     def on_change(self, observer: Callable[[], None]) -> None:
         """Call ``observer`` whenever the result of :meth:`others` may have changed."""
@@ -134,35 +134,35 @@ class Peers:
 
     async def gather(self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S) -> Gathered[R]:
         """Send a query to all routers, including this one, and return the responses that arrive in time."""
-        payload, others, number = encode(request), self.others(), next(self._numbers)
-        reached = self._send(self._receivers(), Purpose.REQUEST, query.name, number, payload)
+        payload, others, query_id = encode(request), self.others(), next(self._query_ids)
+        reached = self._send(self._receivers(), Purpose.REQUEST, query.name, query_id, payload)
         futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
-        self._pending.update(((identity, number), future) for identity, future in futures.items())
+        self._pending.update(((identity, query_id), future) for identity, future in futures.items())
         try:
-            own = self._handlers[query.name](payload)
-            own = encode(await own if isinstance(own, Coroutine) else own)
+            own_result = self._handlers[query.name](payload)
+            own_result = encode(await own_result if isinstance(own_result, Coroutine) else own_result)
             if futures:
                 await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
             for identity in futures:
-                del self._pending[identity, number]
-        gathered: Gathered[R] = Gathered({self.me: query.decode_response(own)})
+                del self._pending[identity, query_id]
+        gathered: Gathered[R] = Gathered({self.me: query.decode_response(own_result)})
         for router in others:
             future = futures.get(router.identity)
             if future is not None and future.done() and (response := future.result()) is not None:
-                with contextlib.suppress(*UNREADABLE):
+                with contextlib.suppress(*DECODE_ERRORS):
                     gathered.responses[router] = query.decode_response(response)
         gathered.missing = [router for router in others if router not in gathered.responses]
         return gathered
 
-    def listening(self, address: str) -> None:
+    def announce_address(self, address: str) -> None:
         """Tell the other routers on which address this one listens for SDKs."""
-        self._describe(replace(self.me, address=address))
+        self._announce(replace(self.me, address=address))
 
     def close(self) -> None:
         """Announce an orderly shutdown, so that the other routers do not report this one as failed."""
-        self._describe(replace(self.me, state=RouterState.STOPPED))
-        for task in self._responding:
+        self._announce(replace(self.me, state=RouterState.STOPPED))
+        for task in self._response_tasks:
             task.cancel()
 
     # From the connections to the nodes.
@@ -174,19 +174,19 @@ class Peers:
 
     def node_down(self, node: int) -> None:
         self._links.pop(node, None)
-        self._lists.pop(node, None)
-        self._changed()
+        self._routers_by_node.pop(node, None)
+        self._on_routers_changed()
 
-    def _changed(self) -> None:
+    def _on_routers_changed(self) -> None:
         self._others = None
         for observer in self._observers:
             observer()
 
-    def received(self, node: int, kind: int, body: bytes) -> None:
+    def on_message(self, node: int, kind: int, body: bytes) -> None:
         """Handle a ROUTERS or RELAY message from a node."""
         if kind == Msg.ROUTERS:
-            self._lists[node] = decode_routers(body)
-            self._changed()
+            self._routers_by_node[node] = decode_routers(body)
+            self._on_routers_changed()
             return
         # The connection also carries lock operations, so no error in another router's message may close it.
         try:
@@ -211,17 +211,17 @@ class Peers:
             raise
         if not isinstance(result, Coroutine):
             self._send_result(request, result)
-        elif len(self._responding) >= RESPONDING_MAX:
+        elif len(self._response_tasks) >= RESPONDING_MAX:
             result.close()
             self._send_result(request, _FAILED)
         else:
             task = asyncio.create_task(self._respond_later(request, result), name="respond to a router")
-            self._responding.add(task)
-            task.add_done_callback(self._responding.discard)
+            self._response_tasks.add(task)
+            task.add_done_callback(self._response_tasks.discard)
 
-    async def _respond_later(self, request: Relayed, work: Coroutine[None, None, object]) -> None:
+    async def _respond_later(self, request: Relayed, coroutine: Coroutine[None, None, object]) -> None:
         try:
-            result = await work
+            result = await coroutine
         except Exception:
             log.exception("could not handle a message from another router")
             result = _FAILED
@@ -236,7 +236,7 @@ class Peers:
             if not sent:
                 self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")
 
-    def _describe(self, record: RouterRecord) -> None:
+    def _announce(self, record: RouterRecord) -> None:
         self.me, self._others = record, None
         for connection in self._links.values():
             connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
@@ -244,26 +244,26 @@ class Peers:
     def _receivers(self) -> list[str]:
         return [each.identity for each in self.others() if each.is_peer and each.state is RouterState.UP]
 
-    def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, number: int, payload: bytes) -> list[str]:
+    def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, query_id: int, payload: bytes) -> list[str]:
         """Send a message to each receiver through one node that reaches it. Return the receivers that have one."""
         if len(payload) > PAYLOAD_BYTES_MAX:
             log.warning("a message for other routers is too large", extra={"topic": topic, "bytes": len(payload)})
             return []
-        left = set(receivers)
+        remaining = set(receivers)
         by_node: defaultdict[int, list[str]] = defaultdict(list)
-        for node, records in self._lists.items():
+        for node, records in self._routers_by_node.items():
             for record in () if self._links[node].paused else records:
-                if record.identity in left and record.is_peer and record.state is RouterState.UP:
-                    left.remove(record.identity)
+                if record.identity in remaining and record.is_peer and record.state is RouterState.UP:
+                    remaining.remove(record.identity)
                     by_node[node].append(record.identity)
-            if not left:
+            if not remaining:
                 break
         for node, reached in by_node.items():
-            message = Relayed(self.me.identity, reached, purpose, topic, number, payload)
+            message = Relayed(self.me.identity, reached, purpose, topic, query_id, payload)
             self._links[node].send(Msg.RELAY, 0, 0, encode(message))
         return list(itertools.chain.from_iterable(by_node.values()))
 
 
-def _authority(record: RouterRecord) -> tuple[int, bool, bool]:
+def _record_rank(record: RouterRecord) -> tuple[int, bool, bool]:
     """Rank the records that different nodes have of one router. The most complete record of a running router wins."""
     return record.state, record.is_peer, bool(record.address)

@@ -17,7 +17,7 @@ from opentelemetry.metrics import Observation
 from holdfast._util.extensions import is_extension
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, owners_of
+from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, slot_owners
 from holdfast.protocol.security.signing import signing_key
 from holdfast.protocol.security.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.protocol.text.addresses import join_address
@@ -25,7 +25,7 @@ from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.telemetry.histogram import percentiles_ms
-from holdfast.servers.telemetry.metrics import Instruments, single
+from holdfast.servers.telemetry.metrics import Instruments, observe_value
 
 from ._start_addresses import StartAddresses
 from .admin.audit import Auditor
@@ -51,7 +51,7 @@ from .operations import Operations
 from .peers import Peers
 from .resp.server import RespServer
 from .sdk.connection import ClientConnection
-from .sdk.listener import ALONE, ClientListener, Routes
+from .sdk.listener import NO_NODES_REFUSAL, ClientListener, Routes
 from .sdk.quota_limits import add_held_limits
 from .sdk.requests import Requests
 from .sdk.watches import Watches
@@ -62,7 +62,7 @@ from .traces.tracer import Tracer
 if TYPE_CHECKING:
     from holdfast.servers.telemetry.otlp import Otlp
 
-ALONE_S = 2.0
+ISOLATED_S = 2.0
 """The time without any node connection after which the router disconnects its clients, so that they try another
 router. The SDKs and agents of releases before 0.6.0 do not leave a router by themselves."""
 
@@ -79,7 +79,7 @@ class Router:
         *,
         join: Sequence[str] = (),
         meta_silence_s: float = META_SILENCE_S,
-        draw: Callable[[int], bytes] = secrets.token_bytes,
+        random_bytes: Callable[[int], bytes] = secrets.token_bytes,
         redis_url: str = "",
         trace_ratio: float = 0.0,
         trace_rate: int = TRACES_PER_SECOND,
@@ -93,7 +93,7 @@ class Router:
             tls: The certificates for connections to nodes.
             join: Further addresses of nodes, in case those in the formation are out of date.
             meta_silence_s: How long the router keeps accepting new work without a message from the meta group.
-            draw: Returns the given number of random bytes.
+            random_bytes: Returns the given number of random bytes.
             redis_url: The Redis server through which routers share rate limits. Without Redis, they share them
                 through the nodes.
             trace_ratio: The fraction of requests without a trace context that are traced.
@@ -108,13 +108,13 @@ class Router:
         self._certificates = CertificateWatch()
         self._certificates.add(tls)
         self.directory = Directory(self._loop.time, meta_silence_s)
-        self.peers = Peers(draw(8).hex())
+        self.peers = Peers(random_bytes(8).hex())
         self._otlp = otlp
         self._connection_limit = connection_limit
         self.tracer = Tracer(trace_ratio, trace_rate, otlp.send_spans if otlp else None, self._tenant_id)
         self._watchdog = MetaWatchdog(self.directory)
         local = LocalLimiter(self._loop.time)
-        redis = _redis(redis_url, formation.cluster, local) if redis_url else None
+        redis = _create_redis_limiter(redis_url, formation.cluster, local) if redis_url else None
         self.limiter = RateLimiter(self.directory.quotas, local, redis)
         self._sharing = Sharing(self.directory.quotas, local, self.peers, self._loop.time, self._loop.call_later)
         self._budgets = PriorityBudgets(
@@ -130,9 +130,9 @@ class Router:
         self._instruments: Instruments | None = None
         self.grpc: GrpcServer | None = None
         self.resp: RespServer | None = None
-        self._alone = False
-        self._alone_timer: asyncio.TimerHandle | None = None
-        self._groups = Groups(self.limiter.looked)
+        self._is_isolated = False
+        self._isolation_timer: asyncio.TimerHandle | None = None
+        self._groups = Groups(self.limiter.charge_rows)
         self.deadlocks = Deadlocks(
             self.directory,
             self.peers,
@@ -144,8 +144,8 @@ class Router:
             self.directory,
             submit=self._groups.submit,
             deliver=self._deliver,
-            deadlocks=self.deadlocks.listed,
-            draw=draw,
+            deadlocks=self.deadlocks.recent,
+            random_bytes=random_bytes,
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             snapshots=lambda: Snapshots(self._node_connections, self._groups),
             roles=self._groups.roles,
@@ -156,20 +156,20 @@ class Router:
         )
         self.administration = self._auditor.administration
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
-        self._routes = Routes(self._remind, self._loop.call_later)
+        self._routes = Routes(self._notify_missed_events, self._loop.call_later)
         self._requests = Requests(
             self.directory, self.limiter, self._budgets, self._groups, self._auditor, self._watches, self._routes,
             self.tracer,
         )  # fmt: skip
-        self._node_connections = self._links(formation, tls)
+        self._node_connections = self._create_node_connections(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
         self._isolation = Isolation(self.peers, lambda: self._groups.leaders)
         self._status: ClusterStatus = ClusterStatus(
-            self._node_connections, self.peers, self._account, lambda: self.directory.routers
+            self._node_connections, self.peers, self._own_status, lambda: self.directory.routers
         )
-        self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.whole)
-        self._listener = self._sdks(formation)
-        self._node_connections.keep({record.node: record.address for record in formation.nodes})
+        self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.full_status)
+        self._listener = self._create_sdk_listener(formation)
+        self._node_connections.set_addresses({record.node: record.address for record in formation.nodes})
         self._start_addresses = StartAddresses([*join, *(record.address for record in formation.nodes)])
         self._seeker = Seeker(formation, join, tls, self._node_connections, lambda: not self.directory.is_fresh)
         self.operations = Operations(
@@ -179,7 +179,7 @@ class Router:
             budgets=self._budgets,
             groups=self._groups,
             read_refusal=self._requests.read_refusal,
-            note=self._auditor.note,
+            write_audit=self._auditor.write_audit,
             administration=self.administration,
             authenticate=self.directory.authenticate,
             table=lambda: self.directory.record.table if self.directory.record is not None else None,
@@ -200,9 +200,9 @@ class Router:
         )  # fmt: skip
         self.limiter.start()
         if otlp is not None:
-            otlp.send_metrics(self._measure())
+            otlp.send_metrics(self._ensure_instruments())
 
-    def _measure(self) -> Instruments:
+    def _ensure_instruments(self) -> Instruments:
         """Return the metric instruments. They are created on first use, when there is a port or an exporter for
         them."""
         if self._instruments is not None:
@@ -220,13 +220,17 @@ class Router:
         instruments.gauge("tenant.deadlocks.current", partial(self._observe, self.deadlocks.current), CURRENT_TEXT)
         instruments.gauge(
             "resp.connections",
-            single(lambda: len(self.resp.connections) if self.resp is not None else 0),
+            observe_value(lambda: len(self.resp.connections) if self.resp is not None else 0),
             "Open connections of Redis clients",
         )
         durations, counts = self.tracer.durations, self.tracer.counts
         instruments.histogram(
             "tenant.request_seconds",
-            lambda: [({"tenant": name}, each) for at, each in list(durations.items()) if (name := self._tenant_id(at))],
+            lambda: [
+                ({"tenant": name}, each)
+                for tenant, each in list(durations.items())
+                if (name := self._tenant_id(tenant))
+            ],
             "Time from the arrival of an admitted batch to its response, excluding waits for locks",
         )
         instruments.counter(
@@ -247,7 +251,7 @@ class Router:
         tenant = self.directory.tenants.get(number)
         return tenant.id if tenant is not None else ""
 
-    def _links(self, formation: FormationFile, tls: Certificates | None) -> NodeConnections:
+    def _create_node_connections(self, formation: FormationFile, tls: Certificates | None) -> NodeConnections:
         return NodeConnections(
             formation,
             self.peers,
@@ -257,29 +261,29 @@ class Router:
             on_meta=self._on_meta,
             on_beat=self._on_beat,
             on_roles=self._on_roles,
-            on_answers=self._groups.answered,
-            on_times=self._groups.timed,
-            on_refused=self._groups.refused,
+            on_answers=self._groups.on_response,
+            on_times=self._groups.on_times,
+            on_refused=self._groups.on_refusal,
             on_events=self._on_events,
-            on_watched=self._watches.heard,
+            on_watched=self._watches.on_watched,
             leaders=lambda: self._groups.leaders,
         )
 
-    def _sdks(self, formation: FormationFile) -> ClientListener:
+    def _create_sdk_listener(self, formation: FormationFile) -> ClientListener:
         return ClientListener(
             directory=self.directory,
-            alone=lambda: self._alone,
+            alone=lambda: self._is_isolated,
             serves_holders=self._serves_holders,
             signing_key_of=partial(signing_key, formation.secret),
             roles=self._groups.roles,
             unserved=self._groups.unserved,
             on_batch=self._requests.on_batch,
             on_watch=self._requests.on_watch,
-            on_status=self._status.on_asked,
+            on_status=self._status.on_request,
             on_admin=self._requests.on_admin,
             on_waits=self.deadlocks.on_report,
             on_rejected=self._requests.on_rejected,
-            on_closed=self._requests.on_gone,
+            on_closed=self._requests.on_closed,
             limit=self._connection_limit(),
         )
 
@@ -288,7 +292,7 @@ class Router:
         self._certificates.add(tls)
         acceptor = self._acceptor = self._listener.acceptor(tls)
         self.address = join_address(*await acceptor.listen(host, port))
-        self.peers.listening(self.address)
+        self.peers.announce_address(self.address)
 
     async def listen_http(
         self, host: str, port: int, tls: Certificates | None, *, cors_origins: Iterable[str] = ()
@@ -298,8 +302,8 @@ class Router:
         server = self.http = HttpServer(
             self.operations,
             ready=lambda: self.ready,
-            whole=lambda: self.is_whole,
-            metrics=self._measure(),
+            reaches_all_groups=lambda: self.is_fully_ready,
+            metrics=self._ensure_instruments(),
             tenant_metrics=self._tenant_metrics.page,
             tracer=self.tracer,
             console=self._console,
@@ -307,7 +311,7 @@ class Router:
             cors_origins=cors_origins,
             limit=self._connection_limit(),
         )
-        self.directory.on_gone(server.key_gone)
+        self.directory.on_keys_invalid(server.on_keys_invalid)
         await server.listen(host, port)
 
     @property
@@ -323,9 +327,9 @@ class Router:
         return self.directory.is_confirmed and any(self._groups.leaders.values())
 
     @property
-    def is_whole(self) -> bool:
+    def is_fully_ready(self) -> bool:
         """Whether the router can serve all requests, which needs a reachable meta group and a leader in every group."""
-        return self.directory.is_fresh and self._groups.led
+        return self.directory.is_fresh and self._groups.have_leaders
 
     async def listen_grpc(self, host: str, port: int, tls: Certificates | TlsFiles | None) -> None:
         """Open the gRPC port. Raise ``OSError`` if the port is in use."""
@@ -338,19 +342,19 @@ class Router:
         """Open the port for Redis clients. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
         self.resp = RespServer(self.operations, self.tracer, tls, self._connection_limit())
-        self.directory.on_gone(self.resp.key_gone)
+        self.directory.on_keys_invalid(self.resp.on_keys_invalid)
         await self.resp.listen(host, port)
 
-    def heed_signals(self) -> None:
+    def install_signal_handlers(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before announcing the router's address."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._stopping.set)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signum, self._stopping.set)
 
     async def serve(self) -> None:
         """Serve until a stop signal arrives, and then close the router."""
-        watching = asyncio.create_task(self._certificates.run(), name="certificates")
+        watch_task = asyncio.create_task(self._certificates.run(), name="certificates")
         await self._stopping.wait()
-        watching.cancel()
+        watch_task.cancel()
         await self.close()
 
     async def close(self) -> None:
@@ -361,7 +365,7 @@ class Router:
         if self.grpc is not None:
             await self.grpc.close()
         if self.http is not None:
-            self.http.let_go()
+            self.http.close_application()
         await self.operations.close()
         if self.http is not None:
             await self.http.close()
@@ -383,8 +387,8 @@ class Router:
         self._watchdog.close()
         self.directory.close()
         self._start_addresses.close()
-        if self._alone_timer is not None:
-            self._alone_timer.cancel()
+        if self._isolation_timer is not None:
+            self._isolation_timer.cancel()
         self.tracer.close()
         if self._otlp is not None:
             await self._otlp.close()
@@ -393,18 +397,18 @@ class Router:
 
     # Callbacks between the components.
 
-    def _send_watch(self, node: int, group: int, request: int, body: bytes) -> bool:
+    def _send_watch(self, node: int, group: int, request_id: int, body: bytes) -> bool:
         """Send a WATCH message to a node, and return whether the node was connected."""
         connection = self._node_connections.live.get(node)
         if connection is None:
             return False
-        connection.send(Msg.WATCH, group, request, body)
+        connection.send(Msg.WATCH, group, request_id, body)
         return True
 
     def _deliver(self, group: int, outcome: Outcome) -> None:
         self._requests.deliver(group, outcome)
 
-    def _account(self) -> dict[str, object]:
+    def _own_status(self) -> dict[str, object]:
         return {
             "pid": os.getpid(),
             "compiled": is_extension("holdfast_router.dispatch.group"),
@@ -425,7 +429,7 @@ class Router:
 
     def _on_meta(self, update: MetaRecord | MetaDelta) -> None:
         directory = self.directory
-        if not (directory.adopt(update) if isinstance(update, MetaRecord) else directory.follow(update)):
+        if not (directory.apply_record(update) if isinstance(update, MetaRecord) else directory.apply_delta(update)):
             return
         record = directory.record
         assert record is not None
@@ -437,69 +441,69 @@ class Router:
         self.tracer.forget(deleted)
         self.deadlocks.forget(deleted)
         self.operations.forget(deleted)
-        self._node_connections.keep({node.node: node.address for node in record.nodes}, record.version)
-        self._start_addresses.follow(node.address for node in record.nodes)
+        self._node_connections.set_addresses({node.node: node.address for node in record.nodes}, record.version)
+        self._start_addresses.update_nodes(node.address for node in record.nodes)
         self._groups.add(group.group for group in record.groups)
         if record.table.version != self._table_version:
-            self._follow_table(record.table)
+            self._apply_table(record.table)
 
-    def _follow_table(self, table: SlotTable) -> None:
-        before, self._owners = self._owners, set(owners_of(table))
+    def _apply_table(self, table: SlotTable) -> None:
+        before, self._owners = self._owners, set(slot_owners(table))
         self._table_version = table.version
-        self._requests.follow(table)
+        self._requests.set_table(table)
         self._listener.broadcast(Msg.TABLE, encode(table))
         # An SDK ignores the role of a group that is not in its table, and needs the group's level for marks.
         if new := [role for role in self._groups.roles() if role.group in self._owners - before]:
             self._listener.broadcast(Msg.ROLES, encode(new))
 
     def _on_beat(self, beat: Beat) -> None:
-        self.directory.beat(beat)
-        self._sharing.follow(self.directory.routers)
-        self._watchdog.heard()
-        self._listener.settle_early()
+        self.directory.on_beat(beat)
+        self._sharing.set_routers(self.directory.routers)
+        self._watchdog.on_message()
+        self._listener.welcome_waiting()
 
     def _on_roles(self, node: int, roles: list[GroupRole]) -> None:
-        repeated = self._groups.repeated(node, roles)
-        changed = self._groups.heard(node, roles)
+        lost_events = self._groups.groups_with_lost_events(node, roles)
+        changed = self._groups.on_roles(node, roles)
         for group in changed:
-            self._watches.led(group, self._groups.leaders[group])
-        if changed or repeated:
-            self._listener.broadcast(Msg.ROLES, encode(self._groups.roles_again(changed or repeated)))
+            self._watches.set_leader(group, self._groups.leaders[group])
+        if changed or lost_events:
+            self._listener.broadcast(Msg.ROLES, encode(self._groups.reannounce_roles(changed or lost_events)))
         self._groups.wake()
 
     def _on_node_down(self, node: int) -> None:
-        self._groups.disconnected(node)
-        self._watches.disconnected(node)
-        if self._node_connections.alone and self._alone_timer is None:
-            self._alone_timer = self._loop.call_later(ALONE_S, self._send_away)
+        self._groups.on_disconnect(node)
+        self._watches.on_disconnect(node)
+        if self._node_connections.is_isolated and self._isolation_timer is None:
+            self._isolation_timer = self._loop.call_later(ISOLATED_S, self._on_isolated)
         self._groups.wake()
 
     def _on_node_up(self) -> None:
-        self._alone = False
-        if self._alone_timer is not None:
-            self._alone_timer.cancel()
-            self._alone_timer = None
+        self._is_isolated = False
+        if self._isolation_timer is not None:
+            self._isolation_timer.cancel()
+            self._isolation_timer = None
 
-    def _send_away(self) -> None:
-        self._alone = True
+    def _on_isolated(self) -> None:
+        self._is_isolated = True
         log.warning("no node can be reached: callers are sent to other routers")
-        self._listener.send_away(ALONE)
+        self._listener.disconnect_all(NO_NODES_REFUSAL)
 
-    def _remind(self, caller: ClientConnection, groups: list[int]) -> None:
-        caller.connection.send(Msg.ROLES, 0, 0, encode(self._groups.roles_again(groups)))
+    def _notify_missed_events(self, caller: ClientConnection, groups: list[int]) -> None:
+        caller.connection.send(Msg.ROLES, 0, 0, encode(self._groups.reannounce_roles(groups)))
 
     def _on_events(self, group: int, body: bytes) -> None:
         # Deliver responses first, because a client must know its ticket before it receives the grant.
-        self._groups.settle(group)
-        self._groups.contended(group)
+        self._groups.deliver_now(group)
+        self._groups.on_contention(group)
         events = decode_events(body)
         add_held_limits(events, self.directory.quotas)
-        self._routes.tell(group, events)
+        self._routes.send_events(group, events)
         if self.tracer.waiting:
             self.tracer.on_events(group, events)
 
 
-def _redis(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:
+def _create_redis_limiter(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:
     """Create the Redis rate limiter. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
     # The import is deferred because redis-py takes half as long to import as the whole router, and few clusters use
     # Redis.
@@ -540,11 +544,11 @@ class CertificateWatch:
     async def run(self) -> None:
         if not self._certificates:
             return
-        now = asyncio.Event()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, now.set)
+        reload_requested = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
         await watch_certificates(
             self._certificates,
-            now=now,
+            now=reload_requested,
             on_loaded=lambda: log.info("certificates were read again"),
-            on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
+            on_error=lambda reason: log.error("certificates cannot be used", extra={"why": reason}),
         )

@@ -16,7 +16,7 @@ from holdfast.protocol.relay import RouterRecord, RouterState
 from holdfast.protocol.status import ClusterStatus as Report
 from holdfast.protocol.tenants import OPERATOR
 from holdfast.protocol.zones import zone_warnings
-from holdfast.servers.health import find_troubles, find_warnings
+from holdfast.servers.health import find_problems, find_warnings
 
 from .dispatch.nodes import NodeConnections
 from .peers import Peers, Query
@@ -51,52 +51,52 @@ class ClusterStatus:
     ) -> None:
         self._node_connections = node_connections
         self._peers = peers
-        self._routers = routers
+        self._router_count = routers
         peers.serve(ROUTER_STATUS, lambda _: router())
         self._loop = asyncio.get_running_loop()
-        self._askers: list[tuple[ClientConnection, int]] = []
-        self._next: asyncio.Task[dict[str, Any]] | None = None
-        """The collection that has not queried any server yet. It will respond to ``_askers``."""
+        self._requesters: list[tuple[ClientConnection, int]] = []
+        self._next_task: asyncio.Task[dict[str, Any]] | None = None
+        """The collection that has not queried any server yet. It will respond to ``_requesters``."""
         self._next_at = self._loop.time()
         self._collections: set[asyncio.Task[dict[str, Any]]] = set()
 
-    def on_asked(self, caller: ClientConnection, request: int) -> None:
+    def on_request(self, caller: ClientConnection, request_id: int) -> None:
         caller.asked()
-        self._askers.append((caller, request))
+        self._requesters.append((caller, request_id))
         self._next_collection()
 
-    async def whole(self) -> dict[str, Any]:
+    async def full_status(self) -> dict[str, Any]:
         """Return the full status, as the operator sees it."""
         return await asyncio.shield(self._next_collection())
 
     async def health(self, tenant: int) -> ClusterHealth:
         """Return the servers and the problems of the cluster, as far as the tenant may see them."""
-        whole = await self.whole()
-        cluster = msgspec.convert(whole if tenant == OPERATOR else for_tenants(whole), Report)
+        status = await self.full_status()
+        cluster = msgspec.convert(status if tenant == OPERATOR else for_tenants(status), Report)
         return ClusterHealth(
             [ServerHealth(router.name, router.address, router.up) for router in cluster.routers],
             [ServerHealth(str(node.node), node.address, node.up) for node in cluster.nodes],
-            [each.text for each in find_troubles(cluster)],
+            [each.text for each in find_problems(cluster)],
             [each.text for each in find_warnings(cluster)],
         )
 
-    async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, GroupFigures]:
+    async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, GroupStats]:
         """Return each tenant's usage and failures, summed over ``groups``.
 
         The result is empty if no replica of one of the groups responds. Any replica can provide the numbers, so no
         leader is needed.
         """
         nodes = self._node_connections.addresses
-        asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
+        queries = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
         newest: dict[int, dict[str, Any]] = {}
-        for status in await asyncio.gather(*asked):
+        for status in await asyncio.gather(*queries):
             for group in status["groups"] if status is not None else ():
                 # Nodes of earlier releases do not report usage.
                 if "usage" in group and group["applied"] >= newest.get(group["group"], group)["applied"]:
                     newest[group["group"]] = group
         if not newest.keys() >= set(groups):
             return {}
-        return {tenant: _figures(tenant, [newest[group] for group in groups]) for tenant in tenants}
+        return {tenant: _sum_group_stats(tenant, [newest[group] for group in groups]) for tenant in tenants}
 
     async def handovers(self, tenants: Sequence[int]) -> tuple[dict[int, list[list[int]]], bool]:
         """Return the hand-over latency histograms that each replica recorded as a leader, by tenant.
@@ -104,38 +104,38 @@ class ClusterStatus:
         The second value says whether all nodes have responded.
         """
         nodes = self._node_connections.addresses
-        asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
-        found: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
-        statuses = await asyncio.gather(*asked)
+        queries = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
+        histograms: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
+        statuses = await asyncio.gather(*queries)
         for status in statuses:
             for group in status["groups"] if status is not None else ():
                 for tenant, buckets in group.get("handovers", {}).items():
-                    found[tenant].append(buckets)
-        return found, None not in statuses
+                    histograms[tenant].append(buckets)
+        return histograms, None not in statuses
 
     def _next_collection(self) -> asyncio.Task[dict[str, Any]]:
         """Return the task that will collect the status next, creating it if needed."""
-        if self._next is None:
-            self._next = asyncio.create_task(self._collect_and_respond(), name="status")
-            self._collections.add(self._next)
-            self._next.add_done_callback(self._collections.discard)
-        return self._next
+        if self._next_task is None:
+            self._next_task = asyncio.create_task(self._collect_and_respond(), name="status")
+            self._collections.add(self._next_task)
+            self._next_task.add_done_callback(self._collections.discard)
+        return self._next_task
 
     async def _collect_and_respond(self) -> dict[str, Any]:
         await asyncio.sleep(self._next_at - self._loop.time())
-        self._next, self._next_at = None, self._loop.time() + STATUS_INTERVAL_S
-        askers, self._askers = self._askers, []
-        whole = await self._collect()
-        full, reduced = encode(whole), encode(for_tenants(whole))
-        for caller, request in askers:
-            caller.answered()
+        self._next_task, self._next_at = None, self._loop.time() + STATUS_INTERVAL_S
+        requesters, self._requesters = self._requesters, []
+        status = await self._collect()
+        full, reduced = encode(status), encode(for_tenants(status))
+        for caller, request_id in requesters:
+            caller.finish_request()
             is_operator = caller.principal is not None and caller.principal.tenant == OPERATOR
-            caller.connection.send(Msg.STATUS, 0, request, full if is_operator else reduced)
-        return whole
+            caller.connection.send(Msg.STATUS, 0, request_id, full if is_operator else reduced)
+        return status
 
     async def _collect(self) -> dict[str, Any]:
         addresses = dict(self._node_connections.addresses)
-        found, gathered = await asyncio.gather(
+        node_statuses, gathered = await asyncio.gather(
             asyncio.gather(*(self._node_connections.status(node, STATUS_TIMEOUT_S) for node in addresses)),
             self._peers.gather(ROUTER_STATUS, True, STATUS_TIMEOUT_S),
         )
@@ -143,17 +143,17 @@ class ClusterStatus:
             {**status, "name": router.name, "up": True, "reported": True}
             for router, status in gathered.responses.items()
         ]
-        routers += map(_without_figures, gathered.missing)
+        routers += map(_unreported_router, gathered.missing)
         nodes = [
             status if status is not None else {"node": node, "address": address, "up": False, "groups": []}
-            for (node, address), status in zip(addresses.items(), found, strict=True)
+            for (node, address), status in zip(addresses.items(), node_statuses, strict=True)
         ]
         layout = self._node_connections.layout
         return {
             "whole": True,
             "router": routers[0],
             "routers": routers,
-            "unlisted_routers": self._peers.unlisted(self._routers()),
+            "unlisted_routers": self._peers.unlisted(self._router_count()),
             "nodes": nodes,
             "zone_warnings": zone_warnings(layout) if layout is not None else [],
         }
@@ -163,13 +163,13 @@ class ClusterStatus:
             collection.cancel()
 
 
-def _without_figures(router: RouterRecord) -> dict[str, Any]:
+def _unreported_router(router: RouterRecord) -> dict[str, Any]:
     """Describe a router that has not responded. A router of 0.4.0 cannot, and is up while it is connected."""
     up = router.state is RouterState.UP and not router.is_peer
     return {"name": router.name, "address": router.address, "up": up, "reported": False}
 
 
-class GroupFigures(NamedTuple):
+class GroupStats(NamedTuple):
     """A tenant's figures, as the groups report them."""
 
     used: Amounts
@@ -177,16 +177,16 @@ class GroupFigures(NamedTuple):
     """The running totals of timeouts, and of refusals by quota."""
 
 
-def _figures(tenant: int, groups: list[dict[str, Any]]) -> GroupFigures:
+def _sum_group_stats(tenant: int, groups: list[dict[str, Any]]) -> GroupStats:
     held, waiters, sessions = (sum(column) for column in zip(*(each["usage"][tenant] for each in groups), strict=True))
     failures: Counter[str] = Counter()
     for group in groups:
         failures.update(group.get("failures", {}).get(tenant, {}))
-    return GroupFigures((held, waiters, sessions), failures)
+    return GroupStats((held, waiters, sessions), failures)
 
 
-_OF_NODE: Final = ("node", "up")
-_OF_GROUP: Final = ("group", "role", "leader", "term", "ready")
+_NODE_FIELDS: Final = ("node", "up")
+_GROUP_FIELDS: Final = ("group", "role", "leader", "term", "ready")
 
 
 def for_tenants(status: dict[str, Any]) -> dict[str, Any]:
@@ -199,11 +199,11 @@ def for_tenants(status: dict[str, Any]) -> dict[str, Any]:
         "whole": False,
         "router": {"address": status["router"]["address"]},
         "nodes": [
-            {**_part(node, _OF_NODE), "groups": [_part(group, _OF_GROUP) for group in node.get("groups", ())]}
+            {**_pick(node, _NODE_FIELDS), "groups": [_pick(group, _GROUP_FIELDS) for group in node.get("groups", ())]}
             for node in status["nodes"]
         ],
     }
 
 
-def _part(whole: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
-    return {name: whole[name] for name in names if name in whole}
+def _pick(fields: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: fields[name] for name in names if name in fields}

@@ -20,7 +20,7 @@ from holdfast.protocol.errors import Forbidden, Overloaded
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.protocol.tenants import Principal, Tenant
-from holdfast.protocol.usage import ROUTER_CAUSES, GroupUsage, Reported
+from holdfast.protocol.usage import ROUTER_CAUSES, GroupUsage, ReportedUsage
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
 
@@ -37,12 +37,12 @@ SCRAPES_PER_TENANT_MAX: Final = 8
 """The number of scrapes that may be in flight on one router, in total and for one tenant."""
 NODE_TIMEOUT_S: Final = 2.0
 
-_USED: Final = ("held", "waiters", "sessions")
+_USAGE_QUOTAS: Final = ("held", "waiters", "sessions")
 _TOTALS_BOUNDS_S: Final = tuple(bound / 1000 for bound in TOTALS_BOUNDS_MS)
-_ENDS: Final = tuple(reason for reason in Reason if Reason.RELEASED <= reason <= Reason.CANCELLED)
+_END_REASONS: Final = tuple(reason for reason in Reason if Reason.RELEASED <= reason <= Reason.CANCELLED)
 
 
-class _OfRouter(Struct, array_like=True, frozen=True):
+class _RouterMetrics(Struct, array_like=True, frozen=True):
     """One router's measurements for a tenant since the router started."""
 
     requests: list[int]
@@ -51,7 +51,7 @@ class _OfRouter(Struct, array_like=True, frozen=True):
     current_deadlocks: int = 0
 
 
-_OF_ROUTER: Final = Query("tenant metrics", int, _OfRouter)
+_METRICS_QUERY: Final = Query("tenant metrics", int, _RouterMetrics)
 
 
 class _Page:
@@ -61,21 +61,23 @@ class _Page:
         self._tenant = {"tenant": tenant}
         self.lines: list[str] = []
 
-    def numbers(self, name: str, text: str, samples: Iterable[tuple[Mapping[str, object], float]]) -> None:
+    def add_series(self, name: str, help_text: str, samples: Iterable[tuple[Mapping[str, object], float]]) -> None:
         """Add a counter if ``name`` ends in ``_total``, and otherwise a gauge."""
         name, kind = f"holdfast_{name}", "counter" if name.endswith("_total") else "gauge"
-        self.lines.append(f"# HELP {name} {text}\n# TYPE {name} {kind}\n")
+        self.lines.append(f"# HELP {name} {help_text}\n# TYPE {name} {kind}\n")
         self.lines += (sample_line(name, {**self._tenant, **labels}, value) for labels, value in samples)
 
-    def number(self, name: str, text: str, value: float) -> None:
-        self.numbers(name, text, [({}, value)])
+    def add_value(self, name: str, help_text: str, value: float) -> None:
+        self.add_series(name, help_text, [({}, value)])
 
-    def by(self, label: str, name: str, text: str, values: Mapping[str, float]) -> None:
-        self.numbers(name, text, (({label: key}, value) for key, value in values.items()))
+    def add_by_label(self, label: str, name: str, help_text: str, values: Mapping[str, float]) -> None:
+        self.add_series(name, help_text, (({label: key}, value) for key, value in values.items()))
 
-    def histogram(self, name: str, text: str, measured: Iterable[tuple[Mapping[str, object], Durations]]) -> None:
-        labelled = (({**self._tenant, **labels}, durations) for labels, durations in measured)
-        self.lines += histogram_lines(f"holdfast_{name}", labelled, text, exemplars=False)
+    def add_histogram(
+        self, name: str, help_text: str, series: Iterable[tuple[Mapping[str, object], Durations]]
+    ) -> None:
+        labelled = (({**self._tenant, **labels}, durations) for labels, durations in series)
+        self.lines += histogram_lines(f"holdfast_{name}", labelled, help_text, exemplars=False)
 
 
 class TenantMetrics:
@@ -106,16 +108,16 @@ class TenantMetrics:
         self._usage = usage
         self._peers = peers
         self._nodes = nodes
-        self._requests = requests
+        self._request_durations = requests
         self._charge = charge
         self._deadlocks = deadlocks
         self._scraping: list[int] = []
         """The tenant of each scrape in flight."""
-        peers.serve(_OF_ROUTER, self._of_router)
+        peers.serve(_METRICS_QUERY, self._local_metrics)
 
-    def _of_router(self, tenant: int) -> _OfRouter:
-        requests = self._requests.get(tenant) or Durations()
-        return _OfRouter(
+    def _local_metrics(self, tenant: int) -> _RouterMetrics:
+        requests = self._request_durations.get(tenant) or Durations()
+        return _RouterMetrics(
             requests.counts, requests.sum_s, self._deadlocks.detected(tenant), self._deadlocks.current(tenant)
         )
 
@@ -130,15 +132,15 @@ class TenantMetrics:
                 raise Overloaded("too many scrapes are in flight, in total or for this tenant", BUSY_RETRY_MS)
             self._scraping.append(number)
             try:
-                return await self._page(self._directory.tenants[number], principal)
+                return await self._build_page(self._directory.tenants[number], principal)
             finally:
                 self._scraping.remove(number)
 
-    async def _page(self, tenant: Tenant, principal: Principal) -> bytes:
+    async def _build_page(self, tenant: Tenant, principal: Principal) -> bytes:
         number, nodes = tenant.number, list(self._nodes.addresses)
         (reported, groups, all_reported), routers, statuses = await asyncio.gather(
-            self._usage.available(number),
-            self._peers.gather(_OF_ROUTER, number),
+            self._usage.read_available(number),
+            self._peers.gather(_METRICS_QUERY, number),
             asyncio.gather(*(self._nodes.status(node, NODE_TIMEOUT_S, [number]) for node in nodes)),
         )
         page = _Page(tenant.id)
@@ -148,21 +150,25 @@ class TenantMetrics:
             "nodes": None in statuses,
             "routers": bool(routers.missing or self._peers.unlisted(self._directory.routers)) or not all_reported,
         }
-        page.by("missing", "tenant_metrics_partial", "Whether figures from this source are missing", missing)
-        quotas = {quota: getattr(tenant.quotas, quota) for quota in (*_USED, "rate")}
-        page.by("quota", "tenant_quota", "A tenant's limit, by quota", quotas)
-        used = dict(zip(_USED, column_sums(group.used for group in groups), strict=False)) if groups else {}
+        page.add_by_label("missing", "tenant_metrics_partial", "Whether figures from this source are missing", missing)
+        quotas = {quota: getattr(tenant.quotas, quota) for quota in (*_USAGE_QUOTAS, "rate")}
+        page.add_by_label("quota", "tenant_quota", "A tenant's limit, by quota", quotas)
+        used = dict(zip(_USAGE_QUOTAS, column_sums(group.used for group in groups), strict=False)) if groups else {}
         used |= {"rate": reported.rate} if reported else {}
-        page.by("quota", "tenant_used", "A tenant's current usage in the whole cluster, by quota", used)
+        page.add_by_label("quota", "tenant_used", "A tenant's current usage in the whole cluster, by quota", used)
         _add_key_expiries(page, tenant, self._directory.expiries)
         if reported is not None:
             _add_routers(page, reported, is_key_shown(tenant, principal))
         if groups is not None:
             _add_groups(page, groups)
         by_router = [({"router": router.identity}, each) for router, each in routers.responses.items()]
-        page.numbers("tenant_deadlocks_total", DETECTED_TEXT, ((at, each.deadlocks) for at, each in by_router))
-        page.numbers("tenant_deadlocks_current", CURRENT_TEXT, ((at, each.current_deadlocks) for at, each in by_router))
-        page.histogram(
+        page.add_series(
+            "tenant_deadlocks_total", DETECTED_TEXT, ((labels, each.deadlocks) for labels, each in by_router)
+        )
+        page.add_series(
+            "tenant_deadlocks_current", CURRENT_TEXT, ((labels, each.current_deadlocks) for labels, each in by_router)
+        )
+        page.add_histogram(
             "tenant_request_seconds",
             "Time from the arrival of an admitted batch to its response, excluding waits for locks",
             (
@@ -170,7 +176,7 @@ class TenantMetrics:
                 for router, each in routers.responses.items()
             ),
         )
-        page.histogram(
+        page.add_histogram(
             "tenant_handover_seconds",
             "Time from receiving a release to sending the next grant",
             (({"node": status["node"]}, _handovers(status, number)) for status in statuses if status is not None),
@@ -185,19 +191,19 @@ def _add_key_expiries(page: _Page, tenant: Tenant, expiries: ExpirySchedule) -> 
         if (expires_ms := expiries.of(key.id).expires_ms) is not None and not expiries.has_expired(key.id)
     ]
     if samples:
-        page.numbers("key_expiry_timestamp_seconds", EXPIRY_METRIC_TEXT, samples)
+        page.add_series("key_expiry_timestamp_seconds", EXPIRY_METRIC_TEXT, samples)
 
 
-def _add_routers(page: _Page, reported: Reported, is_shown: Callable[[str], bool]) -> None:
+def _add_routers(page: _Page, reported: ReportedUsage, is_shown: Callable[[str], bool]) -> None:
     refusals = router_refusals(reported)
     reads, writes, *_ = reported.counts
     outcomes = {ADMITTED: reads + writes} | {cause: refusals[cause] for cause in OUTCOMES if cause in ROUTER_CAUSES}
-    text = "Operations admitted, or rejected by a tenant quota or because of overload"
-    page.by("outcome", "admission_operations_total", text, outcomes)
-    text = "Operations that routers rejected or could not complete, by reason"
-    page.by("reason", "tenant_refusals_total", text, refusals)
+    help_text = "Operations admitted, or rejected by a tenant quota or because of overload"
+    page.add_by_label("outcome", "admission_operations_total", help_text, outcomes)
+    help_text = "Operations that routers rejected or could not complete, by reason"
+    page.add_by_label("reason", "tenant_refusals_total", help_text, refusals)
     kinds = ("read", "write", "administration", "refused")
-    page.numbers(
+    page.add_series(
         "key_operations_total",
         "Operations by API key",
         (
@@ -212,20 +218,22 @@ def _add_routers(page: _Page, reported: Reported, is_shown: Callable[[str], bool
 def _add_groups(page: _Page, groups: list[GroupUsage]) -> None:
     sums = group_sums(groups)
     totals = sums.totals
-    page.number("tenant_writes_total", "Operations written to the log", totals.writes)
-    page.number("tenant_grants_total", "Locks granted", totals.grants)
-    page.number("tenant_lock_seconds_total", "Total time for which locks were held", totals.lock_ms / 1000)
-    ends = {reason.name.lower(): totals.ends[reason] for reason in _ENDS}
-    page.by("reason", "tenant_holds_ended_total", "Holds that have ended, by reason", ends)
-    text = "Operations that groups rejected, by exceeded quota"
-    page.by("quota", "tenant_quota_refusals_total", text, sums.refusals)
-    page.number("tenant_timeouts_total", "Acquires whose wait timed out", sums.timeouts)
-    text = "Other acquires that found the lock held and were not granted, by reason"
-    page.by("reason", "tenant_acquires_failed_total", text, sums.failed)
+    page.add_value("tenant_writes_total", "Operations written to the log", totals.writes)
+    page.add_value("tenant_grants_total", "Locks granted", totals.grants)
+    page.add_value("tenant_lock_seconds_total", "Total time for which locks were held", totals.lock_ms / 1000)
+    ends = {reason.name.lower(): totals.ends[reason] for reason in _END_REASONS}
+    page.add_by_label("reason", "tenant_holds_ended_total", "Holds that have ended, by reason", ends)
+    help_text = "Operations that groups rejected, by exceeded quota"
+    page.add_by_label("quota", "tenant_quota_refusals_total", help_text, sums.refusals)
+    page.add_value("tenant_timeouts_total", "Acquires whose wait timed out", sums.timeouts)
+    help_text = "Other acquires that found the lock held and were not granted, by reason"
+    page.add_by_label("reason", "tenant_acquires_failed_total", help_text, sums.failed)
     waits = _durations(totals.waits, totals.waited_ms / 1000, _TOTALS_BOUNDS_S)
-    page.histogram("tenant_wait_seconds", "Time that acquires waited, whether or not they were granted", [({}, waits)])
+    page.add_histogram(
+        "tenant_wait_seconds", "Time that acquires waited, whether or not they were granted", [({}, waits)]
+    )
     holds = _durations(totals.holds, totals.held_ms / 1000, _TOTALS_BOUNDS_S)
-    page.histogram("tenant_hold_seconds", "Time for which each lock was held", [({}, holds)])
+    page.add_histogram("tenant_hold_seconds", "Time for which each lock was held", [({}, holds)])
 
 
 def _handovers(status: Mapping[str, Any], tenant: int) -> Durations:

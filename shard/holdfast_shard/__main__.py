@@ -26,19 +26,19 @@ from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
-from holdfast.servers.logs import configure_logs, log_end, log_start
-from holdfast.servers.process import free_gradually, freezing_new_objects, prepare, settle_collector
+from holdfast.servers.logs import configure_logs, log_fatal, log_start
+from holdfast.servers.process import free_gradually, freezing_new_objects, prepare_process, tune_collector
 from holdfast.servers.settings import (
     Parser,
     SettingError,
     add_options,
-    apply,
+    apply_settings,
     is_wildcard,
     path_argument,
     reachable_address,
 )
 from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
-from holdfast.servers.telemetry import exporting
+from holdfast.servers.telemetry import create_exporter
 
 from .formation import (
     FORMATION_FILE,
@@ -64,7 +64,7 @@ from .replacement import replace_node
 log = logging.getLogger("holdfast.node")
 
 EXIT_USAGE, EXIT_DATA, EXIT_DISK, EXIT_PORT = 2, 3, 4, 5
-STATE_THE_PYTHON = (
+PYTHON_VERSION_HINT = (
     "An earlier release wrote it to the log, and this node cannot tell whether it was accepted. No data is lost: start"
     " every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is the Python"
     f" version under which the earlier release last ran: one of {', '.join(PYTHONS)}"
@@ -72,7 +72,7 @@ STATE_THE_PYTHON = (
 )
 
 
-def _arguments() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = Parser(prog="holdfast node")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     form = commands.add_parser(
@@ -83,7 +83,7 @@ def _arguments() -> argparse.ArgumentParser:
     )
     form.add_argument(
         "--nodes",
-        type=_nodes,
+        type=_parse_nodes,
         required=True,
         metavar="HOST:PORT,...",
         help="Comma-separated listen addresses, one for each node (required).",
@@ -140,14 +140,14 @@ def _arguments() -> argparse.ArgumentParser:
     return parser
 
 
-def _nodes(text: str) -> list[str]:
+def _parse_nodes(text: str) -> list[str]:
     try:
         return [reachable_address(address.strip()) for address in text.split(",")]
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _form(options: argparse.Namespace) -> None:
+def _form_cluster(options: argparse.Namespace) -> None:
     formation, key, operator_key = new_formation(
         options.nodes, options.groups, options.replicas, int(time.time() * 1000)
     )
@@ -168,83 +168,83 @@ def _form(options: argparse.Namespace) -> None:
 
 
 async def _run(options: argparse.Namespace) -> None:
-    async with contextlib.AsyncExitStack() as telemetry:
-        await _serve(options, telemetry)
+    async with contextlib.AsyncExitStack() as stack:
+        await _serve(options, stack)
 
 
-async def _measure(
-    node: Node, options: argparse.Namespace, tls: Certificates | None, closing: contextlib.AsyncExitStack
+async def _start_metrics(
+    node: Node, options: argparse.Namespace, tls: Certificates | None, stack: contextlib.AsyncExitStack
 ) -> dict[str, str]:
     """Start serving and exporting metrics as configured. Return the fields to add to the "listening" line."""
-    otlp = exporting("node", options.otlp_endpoint, str(node.record.node))
+    otlp = create_exporter("node", options.otlp_endpoint, str(node.record.node))
     if otlp is None and not options.metrics:
         return {}
-    instruments = closing.enter_context(contextlib.closing(node.instruments()))
+    instruments = stack.enter_context(contextlib.closing(node.instruments()))
     if otlp is not None:
-        closing.push_async_callback(otlp.close)
+        stack.push_async_callback(otlp.close)
         otlp.send_metrics(instruments)
     if not options.metrics:
         return {}
     from holdfast.servers.telemetry.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
 
-    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls, node.why_unready)))
+    server = stack.enter_context(contextlib.closing(MetricsServer(instruments, tls, node.why_unready)))
     await server.listen(*split_address(options.metrics, port_min=0))
     if tls is None:
         require_plaintext(server.address, allowed=options.plaintext)
     return {"metrics": server.address}
 
 
-async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
-    tls = _certificates(options)
-    hints = options.join.split(",") if options.join else []
-    listen = options.listen or (options.advertise if hints else None)
-    disk = await _joined_directory(options, hints, listen, tls) if hints else open_directory(options.data)
+async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) -> None:
+    tls = _load_certificates(options)
+    seeds = options.join.split(",") if options.join else []
+    listen = options.listen or (options.advertise if seeds else None)
+    disk = await _open_or_join(options, seeds, listen, tls) if seeds else open_directory(options.data)
     on_discard = partial(free_gradually, asyncio.get_running_loop())
-    surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python, on_discard=on_discard)
+    environment = NodeEnvironment(disk, replay_as_python=options.replay_as_python, on_discard=on_discard)
     with freezing_new_objects():  # The node loads its snapshots here.
         node = Node(
-            surroundings,
+            environment,
             listen,
             options.advertise,
             CONFIG.with_election_timeout(options.election_timeout),
             tls=tls,
             keep_leaders=options.keep_leaders,
-            hints=hints,
+            seeds=seeds,
             zone=options.zone,
         )
-    where = node.listening
+    address = node.listen_address
     try:
         await node.run()
         if tls is None:
-            require_plaintext(node.listening, allowed=options.plaintext)
-        where = options.metrics
-        ports = await _measure(node, options, tls, telemetry)
-        if where := options.ready:
-            ready = telemetry.enter_context(contextlib.closing(ReadyPort(node.why_incomplete, node.why_unready)))
-            ports["ready"] = await ready.start(where)
+            require_plaintext(node.listen_address, allowed=options.plaintext)
+        address = options.metrics
+        ports = await _start_metrics(node, options, tls, stack)
+        if address := options.ready:
+            ready = stack.enter_context(contextlib.closing(ReadyPort(node.why_incomplete, node.why_unready)))
+            ports["ready"] = await ready.start(address)
     except (SettingError, AddressUnavailable):
         await node.close()
         raise
     except (OSError, UnicodeError) as error:
         await node.close()
-        raise cannot_listen(where, error) from None
-    settle_collector(has_large_state=True)
-    node.heed_signals()
-    expiry = asyncio.create_task(warn_of_expiry([tls], log))
-    start = asyncio.create_task(report_start(partial(_why_starting, node), node.is_cluster_down))
+        raise cannot_listen(address, error) from None
+    tune_collector(has_large_state=True)
+    node.install_signal_handlers()
+    expiry_task = asyncio.create_task(warn_of_expiry([tls], log))
+    notify_task = asyncio.create_task(report_start(partial(_why_starting, node), node.is_cluster_down))
     print(json.dumps(listening_line(node) | ports), flush=True)
     try:
         await node.serve()
     finally:
-        expiry.cancel()
-        start.cancel()
+        expiry_task.cancel()
+        notify_task.cancel()
 
 
 async def _why_starting(node: Node) -> str:
     return await node.why_unready() or node.why_incomplete()
 
 
-async def _joined_directory(
+async def _open_or_join(
     options: argparse.Namespace, addresses: list[str], listen: str | None, tls: Certificates | None
 ) -> Disk:
     """Open the data directory. Unless it is complete, join the cluster first."""
@@ -254,18 +254,18 @@ async def _joined_directory(
     if listen is None or address is None or not split_address(address, port_min=0)[1]:
         raise SettingError("a node that joins must say where other servers reach it: add --advertise HOST:PORT")
     if tls is None:
-        for each in (listen, *addresses):
-            require_plaintext(each, allowed=options.plaintext)
+        for endpoint in (listen, *addresses):
+            require_plaintext(endpoint, allowed=options.plaintext)
     await _try_listening(listen)
-    token = partial(_join_token, options)
-    token()  # Report a malformed token before anything is created.
+    read_token = partial(_read_join_token, options)
+    read_token()  # Report a malformed token before anything is created.
     disk = create_directory(options.data, may_have_files=True)
     disk.lock()
     task = asyncio.current_task()
     assert task is not None
     # The first process of a container ignores a signal for which it has no handler.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    await join(disk, JoinSettings(addresses, token, address, options.zone), tls)
+    await join(disk, JoinSettings(addresses, read_token, address, options.zone), tls)
     return disk
 
 
@@ -278,7 +278,7 @@ async def _try_listening(address: str) -> None:
             raise cannot_listen(address, error) from None
 
 
-def _join_token(options: argparse.Namespace) -> JoinToken | None:
+def _read_join_token(options: argparse.Namespace) -> JoinToken | None:
     """Return the join token, or None if none is set and its file is missing or empty."""
     text, source = options.join_token or "", "HOLDFAST_NODE_JOIN_TOKEN"
     try:
@@ -298,7 +298,7 @@ def _all_or_none(*values: Path | None) -> bool:
     return len({value is None for value in values}) == 1
 
 
-def _certificates(options: argparse.Namespace) -> Certificates | None:
+def _load_certificates(options: argparse.Namespace) -> Certificates | None:
     if options.tls_cert is None:
         return None
     try:
@@ -307,7 +307,7 @@ def _certificates(options: argparse.Namespace) -> Certificates | None:
         raise SettingError(str(error)) from None
 
 
-def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+def _check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Exit with a usage error if the node's settings are inconsistent."""
     if options.listen and not options.advertise and is_wildcard(split_address(options.listen, port_min=0)[0]):
         parser.error(
@@ -322,7 +322,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
 
 
 def main() -> int:
-    parser = _arguments()
+    parser = _build_parser()
     options, rest = parser.parse_known_args()
     if options.command == "replace":
         # Directories may also appear between options, where argparse does not accept positional arguments.
@@ -332,8 +332,8 @@ def main() -> int:
             parser.error(f"argument DIR: {error}")
         rest = [word for word in rest if word.startswith("-")]
     if options.command == "node":
-        configuration = apply(parser, "node", options, rest)
-        _check(parser, options)
+        configuration = apply_settings(parser, "node", options, rest)
+        _check_options(parser, options)
         if options.show_config:
             print(configuration.toml())
             return 0
@@ -345,12 +345,12 @@ def main() -> int:
         parser.error("specify the data directories of the surviving nodes")
     try:
         if options.command == "form":
-            _form(options)
+            _form_cluster(options)
         elif options.command == "replace":
             identity = replace_node(options.node, options.survivors, options.out, warn=_warn)
             print(json.dumps({"node": options.node, "identity": identity, "data": str(options.out)}), flush=True)
         else:
-            prepare(log, fronts=1)
+            prepare_process(log, listeners=1)
             uvloop.run(_run(options))
     except (SettingError, JoinRefused) as error:
         return _fail(EXIT_USAGE, error)
@@ -361,7 +361,7 @@ def main() -> int:
     except (JournalDamaged, SnapshotDamaged, LogDamaged, DirectoryInUse, NewerRelease) as error:
         return _fail(EXIT_DATA, error)
     except PythonUnknown as error:
-        return _fail(EXIT_DATA, PythonUnknown(f"{error}. {STATE_THE_PYTHON}"))
+        return _fail(EXIT_DATA, PythonUnknown(f"{error}. {PYTHON_VERSION_HINT}"))
     except (DiskFull, DiskError, JournalFailed) as error:
         return _fail(EXIT_DISK, error)
     except (KeyboardInterrupt, asyncio.CancelledError):
@@ -374,7 +374,7 @@ def _warn(text: str) -> None:
 
 
 def _fail(code: int, error: Exception) -> int:
-    log_end(log, code, error)
+    log_fatal(log, code, error)
     print(f"holdfast node: {without_secrets(str(error))}", file=sys.stderr, flush=True)
     return code
 

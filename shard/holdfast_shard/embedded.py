@@ -45,10 +45,10 @@ class Holder(NamedTuple):
     lease: int
 
 
-class _Group:
+class _EmbeddedGroup:
     def __init__(self, number: int, clock_ms: Callable[[], int], send: Send) -> None:
-        plenty = PLANS["unlimited"].quotas
-        share = QuotaShare(TENANT, 1, plenty.held, plenty.waiters, plenty.sessions)
+        quotas = PLANS["unlimited"].quotas
+        share = QuotaShare(TENANT, 1, quotas.held, quotas.waiters, quotas.sessions)
         slots = tuple(range(GROUPS.index(number), SLOTS, len(GROUPS)))
         self.number = number
         self.machine = LockMachine(Genesis(CLUSTER, number, slots, (share,)))
@@ -59,7 +59,7 @@ class _Group:
         self._clock_ms = clock_ms
         self._send = send
 
-    def operate(self, caller: object, kind: int, request: int, body: bytes) -> None:
+    def handle_batch(self, caller: object, kind: int, request_id: int, body: bytes) -> None:
         encoded = decode_request(body).batch
         batch = decode_batch(encoded)
         self.callers[batch.client] = caller
@@ -68,23 +68,23 @@ class _Group:
         # A read also applies an empty entry, which advances the group clock.
         result = self._apply([group_request] if kind == Msg.OPS else [])
         answers = result.answers[0] if kind == Msg.OPS else self.machine.read(group_request)
-        self._send(caller, Msg.ANSWERS, self.number, request, bytes(decode_raw_list(answers)[0]))
-        self._announce(result)
+        self._send(caller, Msg.ANSWERS, self.number, request_id, bytes(decode_raw_list(answers)[0]))
+        self._send_events(result)
 
     def tick(self, control: Control | None = None) -> None:
         """Apply a log entry that has no operations, to advance the group clock."""
-        self._announce(self._apply([], control))
+        self._send_events(self._apply([], control))
 
     def _apply(self, group_requests: list[bytes], control: Control | None = None) -> EntryResult:
         entry = build_entry(TERM, self._clock_ms(), group_requests, control)
         return self.machine.apply(self.machine.applied_index + 1, TERM, entry)
 
-    def _announce(self, result: EntryResult) -> None:
+    def _send_events(self, result: EntryResult) -> None:
         for event in result.events:
             self._send(self.callers[event.client], Msg.EVENTS, self.number, 0, encode([event]))
-        for notice in self.watches.take(TERM, lambda caller: True):
+        for notice in self.watches.take_notices(TERM, lambda caller: True):
             self._send(notice.caller, Msg.WATCHED, self.number, notice.request, encode(notice.watched))
-        due_ms = self._clock_ms() if self.machine.backlog or self.watches.pending else self.machine.due_ms()
+        due_ms = self._clock_ms() if self.machine.backlog or self.watches.has_pending else self.machine.due_ms()
         self.due_ms = inf if due_ms is None else due_ms
 
 
@@ -94,16 +94,16 @@ class EmbeddedService:
     def __init__(self, clock_ms: Callable[[], int], unix_s: float, send: Send) -> None:
         self._clock_ms = clock_ms
         self._send = send
-        self._ahead_ms = int(unix_s * 1000) - clock_ms()
-        self._groups = {number: _Group(number, clock_ms, send) for number in GROUPS}
-        owners = b"".join(self._owner(slot).number.to_bytes(2, "little") for slot in range(SLOTS))
+        self._wall_offset_ms = int(unix_s * 1000) - clock_ms()
+        self._groups = {number: _EmbeddedGroup(number, clock_ms, send) for number in GROUPS}
+        owners = b"".join(self._group_for_slot(slot).number.to_bytes(2, "little") for slot in range(SLOTS))
         self._table = encode(SlotTable(1, owners))
         for group in self._groups.values():
             group.tick(Control(stamp=stamp_of(unix_s)))
 
     @property
     def welcome(self) -> Welcome:
-        key, wall_ms = signing_key(CLUSTER, TENANT), self._ahead_ms + self._clock_ms()
+        key, wall_ms = signing_key(CLUSTER, TENANT), self._wall_offset_ms + self._clock_ms()
         return Welcome(PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=key, role=KeyRole.ADMIN, wall_ms=wall_ms)
 
     @property
@@ -116,7 +116,7 @@ class EmbeddedService:
         for group in self._groups.values():
             group.machine.skip_tokens(TENANT, token)
 
-    def _owner(self, slot: int) -> _Group:
+    def _group_for_slot(self, slot: int) -> _EmbeddedGroup:
         return self._groups[GROUPS[slot % len(GROUPS)]]
 
     def connect(self, caller: object) -> None:
@@ -128,18 +128,18 @@ class EmbeddedService:
         for group in self._groups.values():
             group.watches.drop_caller(caller)
 
-    def receive(self, caller: object, kind: int, group: int, request: int, body: bytes) -> None:
+    def receive(self, caller: object, kind: int, group: int, request_id: int, body: bytes) -> None:
         if kind in (Msg.OPS, Msg.READ):
-            self._groups[group].operate(caller, kind, request, body)
+            self._groups[group].handle_batch(caller, kind, request_id, body)
         elif kind == Msg.WATCH:
-            asked = decode_watch(body)
-            asked.tenant = TENANT
-            self._groups[group].watches.ask(caller, request, asked, TERM)
+            watch = decode_watch(body)
+            watch.tenant = TENANT
+            self._groups[group].watches.on_request(caller, request_id, watch, TERM)
             self._groups[group].tick()
         elif kind == Msg.PING:
-            self._send(caller, Msg.PONG, group, request, b"")
+            self._send(caller, Msg.PONG, group, request_id, b"")
         elif kind == Msg.STATUS:
-            self._send(caller, Msg.STATUS, group, request, encode({"router": {}, "nodes": []}))
+            self._send(caller, Msg.STATUS, group, request_id, encode({"router": {}, "nodes": []}))
 
     @property
     def due_ms(self) -> float:
@@ -154,9 +154,9 @@ class EmbeddedService:
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a lock. The list has the same length limit as when the lock is inspected."""
         slot = slot_of(TENANT, name)
-        group = self._owner(slot)
-        shown = group.machine.view(TENANT, slot, name, ReadBudget()).holders
-        return [Holder(group.callers[each.client], group.number, each.client, each.lease) for each in shown]
+        group = self._group_for_slot(slot)
+        holders = group.machine.view(TENANT, slot, name, ReadBudget()).holders
+        return [Holder(group.callers[each.client], group.number, each.client, each.lease) for each in holders]
 
     def expire(self, holder: Holder) -> None:
         group = self._groups[holder.group]

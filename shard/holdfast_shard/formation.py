@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 from uhashring import HashRing
 
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.layout import REPLICA_COUNTS, meta_replicas
 from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.limits import SLOTS
@@ -29,7 +29,7 @@ from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, new_ke
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.values import file_text
-from holdfast.servers.formation import FormationError, FormationFile, check_unlike, decode_formation, unreadable
+from holdfast.servers.formation import FormationError, FormationFile, check_unique, decode_formation, unreadable_error
 
 from .machine import META_GROUP, Genesis
 from .machine.meta_state.quota_shares import first_shares
@@ -45,7 +45,7 @@ FORMATION_FILE = "formation.json"
 IDENTITY_FILE = "identity"
 JOINED_FILE = "joined"
 """The number, first address and identity of a node that joined later, which the formation does not list."""
-BEGUN_FILE = "begun"
+JOURNAL_MARKER_FILE = "begun"
 """A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
 FRESH_FILE = "fresh"
 """A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
@@ -89,22 +89,22 @@ class Formation(FormationFile, frozen=True):
     def check(self) -> None:
         super().check()
         nodes = {record.node for record in self.nodes}
-        check_unlike("identity", [*(record.identity for record in self.nodes), *self.replaced.values()])
+        check_unique("identity", [*(record.identity for record in self.nodes), *self.replaced.values()])
         groups = {record.group for record in self.groups}
-        check_unlike("group", [record.group for record in self.groups])
+        check_unique("group", [record.group for record in self.groups])
         if not all(META_GROUP <= group <= GROUPS_MAX for group in groups) or META_GROUP not in groups:
             raise ValueError(f"group numbers must be between 0 and {GROUPS_MAX} and include 0, the meta group")
         for group in self.groups:
-            check_unlike(f"member of group {group.group}", group.members)
+            check_unique(f"member of group {group.group}", group.members)
             if not group.members or not nodes.issuperset(group.members):
                 raise ValueError(
                     f"the members of group {group.group} must be existing nodes, got {list(group.members)}"
                 )
         if len(self.slots) != 2 * SLOTS:
             raise ValueError(f"the slot table must have {2 * SLOTS} bytes, got {len(self.slots)}")
-        strangers = set(unpack_slots(self.slots)) - (groups - {META_GROUP})
-        if strangers:
-            raise ValueError(f"slots must belong to lock groups, got groups {sorted(strangers)}")
+        unknown_groups = set(unpack_slots(self.slots)) - (groups - {META_GROUP})
+        if unknown_groups:
+            raise ValueError(f"slots must belong to lock groups, got groups {sorted(unknown_groups)}")
         _check_tenants(self.tenants)
         if not all(node >= 1 and identity for node, identity in self.replaced.items()):
             raise ValueError("each replaced node must have a positive number and an identity")
@@ -133,7 +133,9 @@ class Formation(FormationFile, frozen=True):
             slots[owner].append(slot)
         shares = [first_shares(each.number, each.quotas, slots) for each in self.tenants if each.number != OPERATOR]
         return {
-            group: Genesis(self.cluster, group, tuple(owned), tuple(of[group] for of in shares), self.first_level)
+            group: Genesis(
+                self.cluster, group, tuple(owned), tuple(by_group[group] for by_group in shares), self.first_level
+            )
             for group, owned in slots.items()
         }
 
@@ -167,15 +169,15 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
     )
     members = [GroupRecord(META_GROUP, tuple(range(1, meta_replicas(nodes) + 1)))]
     # The groups that are left after full turns are spaced out, or the controller would begin by moving replicas.
-    turns, left = divmod(groups, nodes)
-    firsts = [*range(nodes)] * turns + [at * nodes // left for at in range(left)]
-    for group, first in enumerate(firsts, start=1):
-        members.append(GroupRecord(group, tuple(sorted((first + at) % nodes + 1 for at in range(replicas)))))
-    tenant_key, api_key = new_key("first", KeyRole.ADMIN, "", now_ms)
-    rule_key, operator_key = new_key("first", KeyRole.ADMIN, "", now_ms)
+    rounds, remainder = divmod(groups, nodes)
+    first_nodes = [*range(nodes)] * rounds + [index * nodes // remainder for index in range(remainder)]
+    for group, first in enumerate(first_nodes, start=1):
+        members.append(GroupRecord(group, tuple(sorted((first + index) % nodes + 1 for index in range(replicas)))))
+    tenant_record, api_key = new_key("first", KeyRole.ADMIN, "", now_ms)
+    operator_record, operator_key = new_key("first", KeyRole.ADMIN, "", now_ms)
     tenants = (
-        _tenant(OPERATOR, "operator", "Operator of this cluster", rule_key),
-        _tenant(BUILT_IN_TENANT, "default", "Default tenant", tenant_key),
+        _new_tenant(OPERATOR, "operator", "Operator of this cluster", operator_record),
+        _new_tenant(BUILT_IN_TENANT, "default", "Default tenant", tenant_record),
     )
     table = pack_slots(place_slots(range(1, groups + 1)))
     formation = Formation(
@@ -185,10 +187,20 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
     return NewCluster(formation, api_key, operator_key)
 
 
-def _tenant(number: int, text: str, display: str, key: ApiKey) -> Tenant:
+def _new_tenant(number: int, tenant_id: str, display: str, key: ApiKey) -> Tenant:
     plan, now_ms = PLANS[BUILT_IN_PLAN], key.created_ms
     return Tenant(
-        number, text, display, TenantState.ACTIVE, BUILT_IN_PLAN, plan.weight, plan.quotas, (key,), now_ms, now_ms, 1
+        number,
+        tenant_id,
+        display,
+        TenantState.ACTIVE,
+        BUILT_IN_PLAN,
+        plan.weight,
+        plan.quotas,
+        (key,),
+        now_ms,
+        now_ms,
+        1,
     )
 
 
@@ -198,49 +210,49 @@ def write_formation(formation: Formation, path: Path) -> None:
     Raises :class:`DiskFull` or :class:`DiskError`.
     """
     with closing(RealDisk(path.parent)) as disk:
-        disk.write_atomic(path.name, _encoded(formation))
+        disk.write_atomic(path.name, _encode_formation(formation))
 
 
-def _encoded(formation: Formation) -> bytes:
+def _encode_formation(formation: Formation) -> bytes:
     return msgspec.json.format(msgspec.json.encode(formation), indent=1)
 
 
 def read_formation(path: Path) -> Formation:
-    return _formation(path.read_bytes, str(path))
+    return _load_formation(path.read_bytes, str(path))
 
 
-def _formation(read: Callable[[], bytes], place: str) -> Formation:
+def _load_formation(read: Callable[[], bytes], path: str) -> Formation:
     try:
         raw = read()
     except (OSError, DiskError) as error:
-        raise unreadable(place, _why(error)) from None
-    with suppress(*UNREADABLE):  # decode_formation reports these errors below
-        made = msgspec.json.decode(file_text(raw), type=_Versioned)
-        if made.version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
+        raise unreadable_error(path, _error_text(error)) from None
+    with suppress(*DECODE_ERRORS):  # decode_formation reports these errors below
+        header = msgspec.json.decode(file_text(raw), type=_Versioned)
+        if header.version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
             known = f"{VERSION_OF_LEVEL_1} and {FORMATION_VERSION}"
-            raise FormationError(f"{place} has version {made.version}; this release reads versions {known}")
-        if made.requires > NEWEST:
+            raise FormationError(f"{path} has version {header.version}; this release reads versions {known}")
+        if header.requires > NEWEST:
             raise FormationError(
-                f"{place}: this cluster is at level {made.requires}, but this release supports at most {NEWEST}: "
+                f"{path}: this cluster is at level {header.requires}, but this release supports at most {NEWEST}: "
                 "install the release that the other nodes run"
             )
-    return decode_formation(raw, place, Formation)
+    return decode_formation(raw, path, Formation)
 
 
-def _why(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     cause = error.__cause__ if isinstance(error, DiskError) else error
     return getattr(cause, "strerror", None) or str(error)
 
 
 def _check_tenants(tenants: Sequence[Tenant]) -> None:
-    check_unlike("tenant", [tenant.number for tenant in tenants])
-    check_unlike("tenant ID", [tenant.id for tenant in tenants])
-    check_unlike("key", [key.id for tenant in tenants for key in tenant.keys])
+    check_unique("tenant", [tenant.number for tenant in tenants])
+    check_unique("tenant ID", [tenant.id for tenant in tenants])
+    check_unique("key", [key.id for tenant in tenants for key in tenant.keys])
     if not any(tenant.number == OPERATOR and tenant.keys for tenant in tenants):
         raise ValueError("the operator tenant is missing or has no API key")
     for tenant in tenants:
-        sound = all(len(key.digest) == DIGEST_BYTES and len(key.salt) == SALT_BYTES for key in tenant.keys)
-        if tenant.number < OPERATOR or not sound:
+        has_valid_keys = all(len(key.digest) == DIGEST_BYTES and len(key.salt) == SALT_BYTES for key in tenant.keys)
+        if tenant.number < OPERATOR or not has_valid_keys:
             raise ValueError(f"tenant {tenant.number} has an invalid number or API key")
 
 
@@ -253,7 +265,7 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
 def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDisk:
     """Create and open a data directory. Raise :class:`FormationError` if it has files, unless that is allowed."""
     try:
-        new = [path for path in (directory, *directory.parents) if not path.exists()]
+        new_paths = [path for path in (directory, *directory.parents) if not path.exists()]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not may_have_files and any(directory.iterdir()):
             raise FormationError(f"{directory} is not empty; a new data directory must be empty")
@@ -261,8 +273,8 @@ def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDi
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"disk full: cannot create {directory}; free space on that volume") from None
         raise FormationError(f"cannot create {directory}: {error.strerror}") from None
-    for path in new:
-        _sync_names(path.parent)
+    for path in new_paths:
+        _sync_directory(path.parent)
     return RealDisk(directory)
 
 
@@ -280,7 +292,7 @@ def fill_directory(
     disk.write_atomic(IDENTITY_FILE, (joined or formation.node(node)).identity.encode())
     if joined is not None:
         disk.write_atomic(JOINED_FILE, msgspec.json.encode(joined))
-    disk.write_atomic(FORMATION_FILE, _encoded(formation))
+    disk.write_atomic(FORMATION_FILE, _encode_formation(formation))
 
 
 def open_directory(directory: Path) -> RealDisk:
@@ -288,26 +300,30 @@ def open_directory(directory: Path) -> RealDisk:
     try:
         if directory.is_dir():
             return RealDisk(directory)
-        why = "it is not a directory" if directory.exists() else "it does not exist"
+        reason = "it is not a directory" if directory.exists() else "it does not exist"
     except (OSError, DiskError) as error:
-        why = _why(error)
+        reason = _error_text(error)
     raise FormationError(
-        f"cannot use data directory {directory}: {why}; form a cluster first (holdfast node form) or use --join"
+        f"cannot use data directory {directory}: {reason}; form a cluster first (holdfast node form) or use --join"
     )
 
 
 def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
     """Return the formation stored in a data directory and the record of the node that owns the directory."""
-    formation = _formation(partial(disk.read, FORMATION_FILE), f"{disk.place}/{FORMATION_FILE}")
+    formation = _load_formation(partial(disk.read, FORMATION_FILE), f"{disk.place}/{FORMATION_FILE}")
     try:
         identity = disk.read(IDENTITY_FILE).decode().strip()
     except (OSError, DiskError, UnicodeDecodeError) as error:
-        why = "it is not valid UTF-8" if isinstance(error, UnicodeDecodeError) else _why(error)
+        reason = "it is not valid UTF-8" if isinstance(error, UnicodeDecodeError) else _error_text(error)
         raise FormationError(
-            f"cannot read {disk.place}/{IDENTITY_FILE}: {why}. The directory may have lost other files "
+            f"cannot read {disk.place}/{IDENTITY_FILE}: {reason}. The directory may have lost other files "
             "too: replace the node (docs/operations/recovery.md)"
         ) from None
-    records = [_joined(disk)] if disk.exists(JOINED_FILE) else [formation.node(each.node) for each in formation.nodes]
+    records = (
+        [_read_joined_record(disk)]
+        if disk.exists(JOINED_FILE)
+        else [formation.node(each.node) for each in formation.nodes]
+    )
     for record in records:
         if record.identity == identity == formation.replaced.get(record.node, identity):
             return formation, record
@@ -317,13 +333,13 @@ def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
     )
 
 
-def _joined(disk: Disk) -> NodeRecord:
+def _read_joined_record(disk: Disk) -> NodeRecord:
     try:
         record = msgspec.json.decode(disk.read(JOINED_FILE), type=NodeRecord)
         split_address(record.address)
-    except (OSError, DiskError, ValueError, *UNREADABLE) as error:
+    except (OSError, DiskError, ValueError, *DECODE_ERRORS) as error:
         raise FormationError(
-            f"cannot read {disk.place}/{JOINED_FILE}: {_why(error)}. Replace the node (docs/operations/recovery.md)"
+            f"cannot read {disk.place}/{JOINED_FILE}: {_error_text(error)}. Replace the node (docs/operations/recovery.md)"
         ) from None
     return record
 
@@ -334,12 +350,12 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
     A node that has lost its votes and entries must never rejoin under its old identity, and a replacement must not vote
     before it has caught up.
     """
-    begun = disk.exists(BEGUN_FILE)
-    if begun and not has_journal:
+    had_journal = disk.exists(JOURNAL_MARKER_FILE)
+    if had_journal and not has_journal:
         raise FormationError(
             f"{disk.place} has lost its journal: replace this node (docs/operations/recovery.md), do not start it empty"
         )
-    if node in formation.replaced and not begun and not disk.exists(FRESH_FILE):
+    if node in formation.replaced and not had_journal and not disk.exists(FRESH_FILE):
         raise FormationError(
             f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is missing and it may not have "
             "caught up: replace this node again (docs/operations/recovery.md), do not start it"
@@ -357,8 +373,8 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
 def note_journal(disk: Disk) -> None:
     """Record that the journal exists. Call this after the journal's first file is created, so that a crash in between
     is safe."""
-    if not disk.exists(BEGUN_FILE):
-        disk.write_atomic(BEGUN_FILE, b"")
+    if not disk.exists(JOURNAL_MARKER_FILE):
+        disk.write_atomic(JOURNAL_MARKER_FILE, b"")
 
 
 def note_caught_up(disk: Disk) -> None:
@@ -381,8 +397,8 @@ def caught_up_groups(disk: Disk) -> set[int]:
 
 
 def _numbers_after(prefix: str, disk: Disk) -> set[int]:
-    endings = (name.removeprefix(prefix) for name in disk.names() if name.startswith(prefix))
-    return {int(ending) for ending in endings if ending.isdecimal()}
+    suffixes = (name.removeprefix(prefix) for name in disk.names() if name.startswith(prefix))
+    return {int(suffix) for suffix in suffixes if suffix.isdecimal()}
 
 
 def layout_version(disk: Disk) -> int:
@@ -399,18 +415,18 @@ def note_layout_version(disk: Disk, version: int) -> None:
         disk.write_atomic(f"{LAYOUT_PREFIX}{version}", b"")
 
 
-def renew_formation(disk: Disk, formation: Formation) -> None:
+def overwrite_formation(disk: Disk, formation: Formation) -> None:
     """Overwrite the formation file of an existing node, which keeps its identity."""
-    disk.write_atomic(FORMATION_FILE, _encoded(formation))
+    disk.write_atomic(FORMATION_FILE, _encode_formation(formation))
 
 
-def requiring(formation: Formation, level: int) -> Formation:
+def with_required_level(formation: Formation, level: int) -> Formation:
     """Return a formation that requires ``level``. Every node must store this formation before any group moves to that
     level."""
     return msgspec.structs.replace(formation, version=FORMATION_VERSION, requires=max(formation.requires, level))
 
 
-def _sync_names(directory: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     with closing(RealDisk(directory)) as disk:
         disk.sync_directory()
 
@@ -429,15 +445,15 @@ def place_slots(groups: Iterable[int]) -> list[int]:
         owners.update((position, group) for position, _ in ring.get_points())
     positions = sorted(owners)
     share, extra = divmod(SLOTS, len(load))
-    placed = []
+    table = []
     for slot in range(SLOTS):
-        at = bisect(positions, ring.hashi(f"slot-{slot}"))
-        while load[group := owners[positions[at % len(positions)]]] >= share + (extra > 0):
-            at += 1
+        index = bisect(positions, ring.hashi(f"slot-{slot}"))
+        while load[group := owners[positions[index % len(positions)]]] >= share + (extra > 0):
+            index += 1
         load[group] += 1
         extra -= load[group] > share
-        placed.append(group)
-    return placed
+        table.append(group)
+    return table
 
 
 def pack_slots(groups: Sequence[int]) -> bytes:

@@ -30,13 +30,13 @@ from .formation import (
     load_directory,
     note_layout_version,
     open_directory,
-    renew_formation,
+    overwrite_formation,
 )
 from .node.cluster.members import MEMBERS_FILE, read_members, write_members
 from .raft.disk import Disk
 from .raft.journal import Journal
 
-_RESTORE = "restore the cluster instead (docs/operations/recovery.md#lost-majority)"
+_RESTORE_ADVICE = "restore the cluster instead (docs/operations/recovery.md#lost-majority)"
 
 
 class Replacement:
@@ -106,7 +106,7 @@ class Replacement:
         groups = [each for each in self._layout.groups if lost.intersection(each.voters)]
         stuck = [each for each in groups if 2 * len(self._able_to_vote(each)) <= len(each.voters)]
         if not stuck:
-            return [self._about_absent_nodes()] if self._absent else []
+            return [self._absent_nodes_warning()] if self._absent else []
         problem = (
             f"group {stuck[0].group} needs a majority of nodes {list(stuck[0].voters)} to elect a leader, but only "
             f"nodes {self._able_to_vote(stuck[0])} would have its data"
@@ -114,9 +114,9 @@ class Replacement:
         if self._absent:
             raise FormationError(
                 f"the directories must be those of the surviving nodes, got nodes {sorted(self._disks)}: {problem}. "
-                f"Add the directories of nodes {self._absent} or, if they are lost too, {_RESTORE}"
+                f"Add the directories of nodes {self._absent} or, if they are lost too, {_RESTORE_ADVICE}"
             )
-        return [f"{problem}: {_RESTORE}"]
+        return [f"{problem}: {_RESTORE_ADVICE}"]
 
     def _able_to_vote(self, group: GroupLayout) -> list[int]:
         disks = {node: self._disks[node] for node in group.voters if node in self._disks}
@@ -124,7 +124,7 @@ class Replacement:
             node for node, disk in disks.items() if not disk.exists(FRESH_FILE) or group.group in caught_up_groups(disk)
         ]
 
-    def _about_absent_nodes(self) -> str:
+    def _absent_nodes_warning(self) -> str:
         return (
             f"nodes {self._absent} were not among the directories, and would reject the new node {self._node}: "
             "replace each of them next, and include the new directory"
@@ -157,16 +157,16 @@ class Replacement:
             journal.flush()
             journal.sync()
 
-    def renew_survivors(self) -> None:
+    def update_survivors(self) -> None:
         """Write the new identity to the surviving directories."""
         for disk in self._survivors:
-            renew_formation(disk, self.formation)
+            overwrite_formation(disk, self.formation)
 
 
 def _newest_members(formation: Formation, disks: Iterable[Disk]) -> AddressBook:
     """Return the newest addresses and the newest layout that the formation or any readable ``members.json`` has."""
     book = AddressBook(lambda moved: None)
-    book.follow({record.node: record.address for record in formation.nodes}, 0)
+    book.merge_logged({record.node: record.address for record in formation.nodes}, 0)
     for disk in disks:
         with suppress(ValueError):
             book.merge(read_members(disk, formation.cluster))
@@ -187,14 +187,14 @@ def replace_node(
     :class:`FormationError` if the replacement is not possible, and ``DirectoryInUse`` if a survivor is running.
     """
     identity = secrets.token_hex(16)
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         distinct = {path.resolve(): path for path in survivors}.values()
-        disks = [opened.enter_context(closing(open_directory(path))) for path in distinct]
+        disks = [stack.enter_context(closing(open_directory(path))) for path in distinct]
         replacement = Replacement(node, disks, identity)
         for disk in disks:
             disk.lock()
-        replacement.fill(opened.enter_context(closing(create_directory(target))))
-        replacement.renew_survivors()
+        replacement.fill(stack.enter_context(closing(create_directory(target))))
+        replacement.update_survivors()
     for warning in replacement.warnings:
         warn(warning)
     return identity

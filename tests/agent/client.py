@@ -20,7 +20,7 @@ from holdfast.protocol.agent import (
     Claim,
     Claimed,
     ClaimedHold,
-    Look,
+    LeaseQuery,
     Lost,
     Release,
     decode_claimed,
@@ -99,7 +99,7 @@ class AgentClient:
         self.ask(AgentMsg.RELEASE, Release(name, token))
 
     def look(self, name: str, token: int) -> int:
-        return decode_held(self.ask(AgentMsg.LOOK, Look(name, token))).remaining_ms
+        return decode_held(self.ask(AgentMsg.LOOK, LeaseQuery(name, token))).remaining_ms
 
     def claim(self, instance: str, *holds: ClaimedHold) -> list[Claimed]:
         return decode_claimed(self.ask(AgentMsg.CLAIM, Claim(instance, list(holds))))

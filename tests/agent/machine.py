@@ -21,8 +21,8 @@ from holdfast.protocol.agent import (
     decode_claimed,
     decode_held,
     decode_lock_refusal,
+    decode_lock_view,
     decode_lost,
-    decode_seen,
 )
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
@@ -63,7 +63,7 @@ class Wire:
             AgentMsg.HELD: decode_held,
             AgentMsg.CLAIMED: decode_claimed,
             AgentMsg.DONE: lambda _: None,
-            AgentMsg.SEEN: decode_seen,
+            AgentMsg.SEEN: decode_lock_view,
         }
         return decoders[AgentMsg(kind)](body)  # type: ignore[operator]
 

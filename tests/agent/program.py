@@ -123,7 +123,7 @@ class Program:
 
     def end_agent(self):
         for process in self.agent.processes.values():
-            process.leave()
+            process.on_agent_shutdown()
         self.world.settle()
         self.agent = None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.agent.idle import RELEASE_WITHIN_MS
-from holdfast.core.agent_hold import LOOK_LIMIT_MS, AgentHold
+from holdfast.core.agent_hold import QUERY_TIMEOUT_MS, AgentHold
 from holdfast.core.grant import HELD, LOST
 from holdfast.errors import LockLost, Unavailable
 from holdfast.protocol.agent import AgentMsg
@@ -67,10 +67,10 @@ def test_timer_does_not_keep_a_lock_beyond_max_hold(program, is_agent_old):
 def test_background_refresh_does_not_count_as_a_sign_of_life_from_the_program(program):
     program.acquire(listens=True)
     (lock,) = program.agent.processes["program"].held.values()
-    alive_ms = lock.alive_ms
+    alive_ms = lock.last_heartbeat_ms
     program.pass_time(TTL_MS)
     assert AgentMsg.CLAIM in program.requests
-    assert lock.alive_ms == alive_ms
+    assert lock.last_heartbeat_ms == alive_ms
 
 
 def test_program_that_checks_its_lock_keeps_it_beyond_max_hold(program):
@@ -115,7 +115,7 @@ def test_listening_holder_that_was_paused_asks_the_agent_before_it_reports_a_los
     woke_ms = program.clock()
     program.pass_time(1_000)
     assert hold.state is state
-    assert all(at_ms <= woke_ms + LOOK_LIMIT_MS + 2 * TICK_MS for _, at_ms in program.losses)
+    assert all(at_ms <= woke_ms + QUERY_TIMEOUT_MS + 2 * TICK_MS for _, at_ms in program.losses)
 
 
 def test_program_that_starts_to_listen_late_is_notified_at_once(program):
@@ -201,9 +201,9 @@ def test_release_by_id_frees_a_lock_at_once_only_after_its_program_exited(progra
         program.end_agent()
         program.start_agent("second")
     if end == "exits":
-        program.start(program.core.farewell())
+        program.start(program.core.hand_over_at_exit())
     if end != "lives" and "program" in program.agent.processes:
-        program.agent.processes["program"].ended()
+        program.agent.processes["program"].on_exit()
         program.core.pool.close_idle()
     assert program.is_held(hold)
     program.release_elsewhere(hold)

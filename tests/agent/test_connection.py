@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from holdfast._transport.agent.blocking import AgentConnection
-from holdfast.agent.callers import Caller
+from holdfast.agent.callers import PeerCredentials
 from holdfast.agent.connection import ProcessConnection
 from holdfast.protocol.agent import AgentMsg, Lost
 from holdfast.protocol.frames import encode
@@ -24,7 +24,7 @@ both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asy
 async def unread_connection():
     """Return a connection whose transport does not read, and the process's end of it."""
     ours, theirs = socket.socketpair()
-    connection = ProcessConnection(Mock(is_paused=True, is_closing=False), Caller(1, 1), Mock(), Mock())
+    connection = ProcessConnection(Mock(is_paused=True, is_closing=False), PeerCredentials(1, 1), Mock(), Mock())
     await asyncio.get_running_loop().connect_accepted_socket(lambda: connection.stream, ours)
     connection.update_flow_control()
     return connection, theirs

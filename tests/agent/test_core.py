@@ -10,8 +10,8 @@ from holdfast.errors import InvalidArgument, LockLost, LockTimeout, NotHeld, Rej
 from holdfast.protocol.agent import (
     Acquire,
     AgentMsg,
+    LeaseQuery,
     Listen,
-    Look,
     Release,
 )
 from holdfast.protocol.frames import Kind, Options, Reason, Status, encode
@@ -65,9 +65,9 @@ def test_agent_renews_a_lock_and_reports_its_remaining_time_when_asked(machine: 
     wire = machine.process()
     lock = held(wire)
     machine.pass_time(60_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     assert wire.answer().remaining_ms > 6_000
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token, ttl_ms=60_000))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, ttl_ms=60_000))
     machine.settle()
     assert wire.answer().remaining_ms > 59_000
 
@@ -76,11 +76,11 @@ def test_lock_without_automatic_renewal_expires_unless_the_process_renews_it(mac
     wire = machine.process()
     lock = held(wire, renews=False)
     machine.pass_time(8_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token, renew=True))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
     machine.settle()
     assert wire.answer().remaining_ms > 9_000
     machine.pass_time(11_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     with pytest.raises(LockLost):
         wire.answer()
 
@@ -92,7 +92,7 @@ def test_process_exit_releases_locks_and_cancels_waiters(machine: Machine) -> No
     first.acquire(B, wait_ms=60_000)
     third.acquire(A, wait_ms=60_000)
     machine.settle()
-    first.process.ended()
+    first.process.on_exit()
     machine.settle()
     assert third.answer().token
     assert machine.world.counts()["waiters"] == 0
@@ -103,7 +103,7 @@ def test_lock_without_automatic_renewal_outlives_its_process(machine: Machine) -
     first, second = machine.process("p"), machine.process("q")
     held(first, renews=False)
     second.acquire(A, wait_ms=60_000)
-    first.process.ended()
+    first.process.on_exit()
     machine.pass_time(9_000)
     assert not second.got
     machine.pass_time(2_000)
@@ -114,7 +114,7 @@ def test_process_exit_applies_lock_delay(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     held(first, ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
     second.acquire(A, wait_ms=60_000)
-    first.process.ended()
+    first.process.on_exit()
     machine.pass_time(4_900)
     assert not second.got
     machine.pass_time(200)
@@ -130,7 +130,7 @@ def test_closed_connection_cancels_only_its_own_acquires(machine: Machine) -> No
     wire.process.disconnected(wire)
     machine.pass_time(30_000)
     assert machine.world.counts()["waiters"] == 0
-    again.ask(AgentMsg.LOOK, Look(A, lock.token))
+    again.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     assert again.answer().remaining_ms > 6_000
     other.ask(AgentMsg.RELEASE, Release(B, taken.token))
     machine.settle()
@@ -146,7 +146,7 @@ def test_process_without_connections_keeps_locks_for_limited_time(machine: Machi
     machine.pass_time(310_000)
     assert machine.world.counts()["held"] == int(end_is_seen)
     again = machine.process(end_is_seen=end_is_seen)
-    again.ask(AgentMsg.LOOK, Look(A, lock.token))
+    again.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     if end_is_seen:
         again.answer()
         again.process.disconnected(again)
@@ -181,7 +181,7 @@ def test_new_program_after_an_exec_takes_over_only_the_automatically_renewed_loc
     old, new = machine.process("old"), machine.process("new")
     held(old, A), held(old, B, renews=False), held(old, C)
     new.process.predecessors = [old.process]
-    old.process.replaced()
+    old.process.on_exec()
     held(new, A)
     with pytest.raises(LockTimeout):
         held(new, B)
@@ -208,9 +208,9 @@ def test_lock_is_renewed_only_for_a_limited_time_if_the_process_never_reads_the_
     known, unknown = held(wire, ttl_ms=100_000), held(wire, B, ttl_ms=100_000)
     wire.process.disconnected(wire, unread=True)
     machine.pass_time(DETACHED_MS + 110_000)
-    other.ask(AgentMsg.LOOK, Look(A, known.token))
+    other.ask(AgentMsg.LOOK, LeaseQuery(A, known.token))
     assert other.answer().remaining_ms
-    other.ask(AgentMsg.LOOK, Look(B, unknown.token))
+    other.ask(AgentMsg.LOOK, LeaseQuery(B, unknown.token))
     with pytest.raises(LockLost):
         other.answer()
 
@@ -219,7 +219,7 @@ def test_silent_process_keeps_lock_until_max_hold(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire, max_hold_ms=60_000)
     machine.pass_time(50_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     machine.pass_time(59_000)
     assert machine.world.counts()["held"] == 1
     wire.ask(AgentMsg.LISTEN)
@@ -277,7 +277,7 @@ def test_renewing_a_stolen_lock_reports_why_it_was_lost(machine: Machine) -> Non
     Call(machine.world.peer().core, broken, Kind.FORCE, A, 0, Options(now=True, reason="deploy"))
     machine.pass_time(3_000)
     assert broken.result[0] == Status.OK
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token, renew=True))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
     machine.settle()
     with pytest.raises(LockLost, match="deploy"):
         wire.answer()
@@ -296,7 +296,7 @@ def test_lost_lock_is_released_after_the_deadline_that_the_process_was_given(mac
 def test_process_cannot_use_lock_of_another_process(machine: Machine) -> None:
     lock = held(machine.process())
     other = machine.process("q")
-    for kind, what in ((AgentMsg.RELEASE, Release(A, lock.token)), (AgentMsg.LOOK, Look(A, lock.token))):
+    for kind, what in ((AgentMsg.RELEASE, Release(A, lock.token)), (AgentMsg.LOOK, LeaseQuery(A, lock.token))):
         other.ask(kind, what)
         with pytest.raises(NotHeld):
             other.answer()
@@ -314,7 +314,7 @@ def test_locks_in_different_shard_groups_may_have_the_same_token(machine: Machin
         here, there = (held(wire), there) if name == A else (here, held(wire, elsewhere))
     wire.ask(AgentMsg.RELEASE, Release(A, here.token))
     machine.settle()
-    wire.ask(AgentMsg.LOOK, Look(elsewhere, there.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(elsewhere, there.token))
     assert wire.answer().remaining_ms
 
 

@@ -9,7 +9,7 @@ from holdfast.agent.key_client import Settings
 from holdfast.errors import LockTimeout
 from holdfast.protocol.agent import (
     AgentMsg,
-    Look,
+    LeaseQuery,
     Release,
 )
 from holdfast.protocol.frames import Kind, Options
@@ -43,7 +43,7 @@ def test_local_grant_is_not_valid_beyond_lease(machine: Machine) -> None:
     lock = wire.answer()
     assert 28_000 < lock.remaining_ms < 28_500
     machine.pass_time(60_000)  # it is renewed again
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     assert wire.answer().remaining_ms > 19_000
 
 
@@ -116,7 +116,7 @@ def test_try_lock_from_another_client_gets_idle_lock(machine: Machine) -> None:
     lock = held(other.process("o"))
     assert lock.token > token
     other.upstream.idle.close()
-    other.process("o").process.ended()
+    other.process("o").process.on_exit()
     machine.settle()
     wire = machine.process()
     for _ in range(3):  # it is not kept again soon
@@ -139,7 +139,7 @@ def test_recalled_lock_stays_with_its_process(machine: Machine) -> None:
     with pytest.raises(LockTimeout):
         trying.answer()
     machine.pass_time(40_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     assert wire.answer().remaining_ms > 19_000
     assert not waiting.got
     wire.ask(AgentMsg.RELEASE, Release(A, lock.token))
@@ -168,7 +168,7 @@ def test_delegated_lock_passes_to_next_process_after_exit(machine: Machine) -> N
     came_back(machine)
     first, second = machine.process("p"), machine.process("q")
     first.acquire(A, ttl_ms=30_000)
-    first.process.ended()
+    first.process.on_exit()
     second.acquire(A, ttl_ms=30_000)
     assert second.answer().token == first.answer().token + 1
 
@@ -212,7 +212,7 @@ def test_lease_can_be_renewed_while_the_service_recalls_the_lock(machine: Machin
     machine.pass_time(20_000)
     other.process("o").acquire(wait_ms=60_000)
     machine.world.flush()
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token, renew=True))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
     machine.world.deliver_up(other.peer)
     machine.settle()
     assert wire.answer().remaining_ms > 29_000
@@ -223,7 +223,7 @@ def test_lock_extended_to_a_long_ttl_does_not_stay_blocked_after_the_agent_crash
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000)
     lock = wire.answer()
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token, ttl_ms=3_600_000))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, ttl_ms=3_600_000))
     machine.settle()
     assert wire.answer().remaining_ms > 3_500_000
     wire.ask(AgentMsg.RELEASE, Release(A, lock.token))

@@ -12,12 +12,12 @@ import uvloop
 from holdfast._transport.url import Address, parse_url
 from holdfast.agent import server as agent_server
 from holdfast.agent import tunnel
-from holdfast.agent.upstream import KeyLink
+from holdfast.agent.upstream import KeyTransport
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role
-from holdfast.protocol.stream import notice_silence, open_connection, pack
+from holdfast.protocol.stream import enable_keepalive, open_connection, pack
 from tests.support.polling import until
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
@@ -49,7 +49,7 @@ async def greeted_agent(path, routers, role, key):
 def test_process_that_leaves_before_the_router_responds_leaves_nothing_behind(
     run, is_accepted, service, tmp_path, monkeypatch
 ):
-    has_left, ready = asyncio.Event(), KeyLink.ready
+    has_left, ready = asyncio.Event(), KeyTransport.ready
 
     async def ready_late(self):
         await has_left.wait()
@@ -64,7 +64,7 @@ def test_process_that_leaves_before_the_router_responds_leaves_nothing_behind(
             has_left.set()
             await until(lambda: not agent.status()["keys"])
 
-    monkeypatch.setattr(KeyLink, "ready", ready_late)
+    monkeypatch.setattr(KeyTransport, "ready", ready_late)
     monkeypatch.setattr(agent_server, "KEY_IDLE_S", 0.01)
     run(main())
 
@@ -119,7 +119,7 @@ def test_tunnel_tries_the_next_router_if_an_attempt_times_out_just_as_it_connect
 
 def test_tunnels_that_connect_at_the_same_time_all_skip_a_dead_router(run):
     async def connect(routers):
-        near, far = tunnel.End(lambda: None), tunnel.End(lambda: None, responses.append)
+        near, far = tunnel.TunnelEnd(lambda: None), tunnel.TunnelEnd(lambda: None, responses.append)
         near.other, far.other = far, near
         await routers.connect(far)
         await until(lambda: far.is_closed)
@@ -140,10 +140,10 @@ def test_keepalive_options_are_ignored_for_a_closed_connection(run):
     async def main():
         async with full_router() as router:
             reader, writer = await asyncio.open_connection(*router)
-            notice_silence(writer.transport)
+            enable_keepalive(writer.transport)
             assert await reader.read() == FULL
             writer.close()
             await writer.wait_closed()
-            notice_silence(writer.transport)
+            enable_keepalive(writer.transport)
 
     run(main())

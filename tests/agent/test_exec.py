@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from holdfast.agent.callers import is_memory_gone, memory_of
+from holdfast.agent.callers import is_memory_gone, open_pagemap
 from holdfast.errors import LockTimeout
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
@@ -57,7 +57,7 @@ def test_memory_of_a_process_is_reported_gone_only_after_an_exec():
     with subprocess.Popen(["sh", "-c", "echo; read line; exec sleep 600"], stdin=-1, stdout=-1) as process:
         process.stdout.readline()
         pidfd = os.pidfd_open(process.pid) if hasattr(os, "pidfd_open") else None
-        memory = memory_of(pidfd)
+        memory = open_pagemap(pidfd)
         try:
             if pidfd is None:
                 pytest.skip("this Python has no pidfd_open")

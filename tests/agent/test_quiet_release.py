@@ -9,7 +9,7 @@ from holdfast.core.call import Call
 from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.errors import LockLost
-from holdfast.protocol.agent import AgentMsg, Listen, Look, Release
+from holdfast.protocol.agent import AgentMsg, LeaseQuery, Listen, Release
 from holdfast.protocol.frames import Kind, Options, Reason, encode
 from tests.sdk.world import Promise
 
@@ -132,7 +132,7 @@ def test_release_that_is_interrupted_after_its_write_can_be_repeated(program):
     program.before_poll = interrupt
     with pytest.raises(KeyboardInterrupt):
         release(program, hold)
-    hold.give_up()
+    hold.cancel_or_release()
     assert not hold.reason
     assert is_free_elsewhere(program)
 
@@ -196,7 +196,7 @@ def test_renewal_that_crosses_a_recall_waits_until_the_lock_is_settled_or_releas
     token = held(wire, ttl_ms=10_000).token
     other.lock(A, wait_ms=60_000).acquire()
     machine.settle()
-    number = wire.ask(AgentMsg.LOOK, Look(A, token, renew=True, ttl_ms=50_000))
+    number = wire.ask(AgentMsg.LOOK, LeaseQuery(A, token, renew=True, ttl_ms=50_000))
     machine.settle()
     if is_released:
         wire.ask(QUIET, Release(A, token))

@@ -12,7 +12,7 @@ from holdfast.protocol.agent import (
     AgentMsg,
     Claimed,
     ClaimedHold,
-    Look,
+    LeaseQuery,
     Release,
 )
 from holdfast.protocol.errors import Code
@@ -35,7 +35,7 @@ def test_process_reclaims_locks_from_next_agent(machine: Machine) -> None:
     assert known.remaining_ms > 9_000
     assert (unknown.remaining_ms, unknown.reason) == (0, Reason.EXPIRED)
     second.pass_time(60_000)
-    wire.ask(AgentMsg.LOOK, Look(A, lock.token))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token))
     assert wire.answer().remaining_ms > 6_000
     wire.ask(AgentMsg.RELEASE, Release(A, lock.token))
     second.settle()
@@ -50,7 +50,7 @@ def test_reclaimed_lock_is_released_when_process_exits(machine: Machine) -> None
     wire = second.process()
     claim(wire, ClaimedHold(A, lock.token, 10_000))
     second.settle()
-    wire.process.ended()
+    wire.process.on_exit()
     second.pass_time(11_000)
     assert second.world.counts()["held"] == 0
     assert not second.upstream.adopted
@@ -111,7 +111,7 @@ def test_agent_shutdown_leaves_locks_with_their_processes(machine: Machine) -> N
     other.acquire(A, wait_ms=60_000)
     machine.settle()
     for process in (wire.process, other.process):
-        process.leave()
+        process.on_agent_shutdown()
     machine.peer.core.release_all()
     machine.settle()
     counts = machine.world.counts()
@@ -128,7 +128,7 @@ def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Mach
     wire, ordinary = machine.process(), held(machine.process(), B, ttl_ms=60_000, options=Options(lock_delay_ms=1))
     wire.acquire(A, ttl_ms=30_000)
     assert wire.answer().token == token + 1
-    wire.process.leave()
+    wire.process.on_agent_shutdown()
     machine.upstream.idle.close()
     machine.peer.core.release_all()
     machine.settle()
@@ -148,7 +148,7 @@ def test_lock_left_by_several_agents_is_free_when_next_agent_releases_it(machine
     wire = machine.process()
     lock = held(wire, ttl_ms=60_000)
     for instance in ("first", "second", "second"):
-        wire.process.leave()
+        wire.process.on_agent_shutdown()
         machine.settle()
         machine = after_a_crash(machine)
         wire = machine.process()
@@ -165,7 +165,7 @@ def test_reclaimed_lock_is_not_freed_while_its_process_relies_on_it(machine: Mac
     """This matches the behaviour of any SDK lock. The previous agent was shut down gracefully."""
     wire = machine.process()
     lock = held(wire)
-    wire.process.leave()
+    wire.process.on_agent_shutdown()
     machine.settle()
     second = after_a_crash(machine)
     again, other = second.process(), second.process("q")
@@ -206,7 +206,7 @@ def test_delegated_lock_is_reclaimed_with_the_token_that_its_process_is_using(ma
     other.acquire(A, wait_ms=60_000)
     next_agent.pass_time(60_000)
     late.answer()
-    holding.ask(AgentMsg.LOOK, Look(A, token + 2))
+    holding.ask(AgentMsg.LOOK, LeaseQuery(A, token + 2))
     assert holding.answer().remaining_ms > 19_000
     assert not other.got
 
@@ -230,12 +230,12 @@ def test_reload_does_not_wait_for_retries_whose_api_key_is_rejected(machine: Mac
 
 def test_lock_delay_of_reclaimed_lock_survives_reload(machine: Machine) -> None:
     lock = held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
-    machine.process().process.leave()
+    machine.process().process.on_agent_shutdown()
     machine.settle()
     second = after_a_crash(machine)
     claim(second.process(), ClaimedHold(A, lock.token, 600_000, lock_delay_ms=5_000))
     second.settle()
-    second.process().process.ended()
+    second.process().process.on_exit()
     second.pass_time(3_000)
     again = reloaded(second)
     again.pass_time(1_900)
@@ -251,7 +251,7 @@ def test_idle_locks_survive_reload(machine: Machine) -> None:
     wire.acquire(A, ttl_ms=30_000)
     assert wire.answer().token == token + 1
     again.pass_time(60_000)
-    wire.ask(AgentMsg.LOOK, Look(A, token + 1))
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, token + 1))
     assert wire.answer().remaining_ms > 19_000
 
 
@@ -264,7 +264,7 @@ def test_idle_locks_are_released_in_time_after_reload(machine: Machine) -> None:
 
 def test_lock_delay_survives_reload(machine: Machine) -> None:
     held(machine.process(), ttl_ms=600_000, options=Options(lock_delay_ms=5_000))
-    machine.process().process.ended()
+    machine.process().process.on_exit()
     machine.pass_time(3_000)
     again = reloaded(machine)
     again.pass_time(1_900)
@@ -275,7 +275,7 @@ def test_lock_delay_survives_reload(machine: Machine) -> None:
 
 def test_lock_delay_survives_agent_shutdown(machine: Machine) -> None:
     held(machine.process(), ttl_ms=10_000, options=Options(lock_delay_ms=5_000))
-    machine.process().process.ended()
+    machine.process().process.on_exit()
     machine.pass_time(1_000)
     machine.upstream.idle.close()
     machine.peer.core.release_all()
@@ -316,7 +316,7 @@ def test_reload_preserves_locks_waiters_and_listeners(machine: Machine) -> None:
     with pytest.raises(LockLost):
         holding.answer()
     assert waiting.answer(stealing).token > lost.token
-    claiming.ask(AgentMsg.LOOK, Look(A, crashed.token))
+    claiming.ask(AgentMsg.LOOK, LeaseQuery(A, crashed.token))
     again.settle()
     assert claiming.answer().remaining_ms > 12_000
     assert waiting.answer(asked).token > lock.token

@@ -20,7 +20,7 @@ from holdfast.protocol.agent import (
     AgentMsg,
     Claim,
     ClaimedHold,
-    Look,
+    LeaseQuery,
     Release,
     decode_claimed,
     decode_held,
@@ -68,7 +68,7 @@ class Machine:
         """Shut the agent down gracefully."""
         self.wake()
         for process in [*self.agent.processes.values()]:
-            process.leave()
+            process.on_agent_shutdown()
         self.peer.core.release_all()
         self.world.settle()
         self.kill()
@@ -174,11 +174,11 @@ class Program:
 
     def ended(self) -> None:
         if self.process is not None:
-            self.process.ended()
+            self.process.on_exit()
         else:
             process = self.machine.agent.processes.get(self.key)
             if process is not None:
-                process.ended()
+                process.on_exit()
         self.begin()
 
     # The program's actions.
@@ -201,7 +201,7 @@ class Program:
             if chance < 0.3:
                 self.release(grant)
             else:
-                self.ask(AgentMsg.LOOK, Look(*grant, renew=rng.random() < 0.3))
+                self.ask(AgentMsg.LOOK, LeaseQuery(*grant, renew=rng.random() < 0.3))
         elif acquires and chance < 0.6:
             self.give_up(rng.choice(acquires))
         elif len(acquires) + len(self.valid) < 4:

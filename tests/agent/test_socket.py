@@ -10,7 +10,7 @@ import stat
 
 import pytest
 
-from holdfast.agent.listening import FAILURES_MAX, PATH_BYTES_MAX, Listening
+from holdfast.agent.listening import FAILURES_MAX, PATH_BYTES_MAX, ListeningSockets
 from holdfast.errors import InvalidArgument, Unavailable
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
@@ -25,7 +25,7 @@ def path(tmp_path_factory):
 
 @pytest.fixture
 def keep():
-    """Close a ``Listening`` at the end of the test."""
+    """Close a ``ListeningSockets`` at the end of the test."""
     kept = []
     yield lambda listening: kept.append(listening) or listening
     for listening in kept:
@@ -54,7 +54,7 @@ def restore(listening):
 def test_missing_folders_are_made_reachable_but_not_writable_for_others(keep, path, umask):
     before = os.umask(umask)
     try:
-        keep(Listening.start(path, 0o660))
+        keep(ListeningSockets.start(path, 0o660))
     finally:
         os.umask(before)
     assert [mode_of(each) for each in (path, path.parent, path.parent.parent)] == [0o660, 0o755, 0o755]
@@ -63,7 +63,7 @@ def test_missing_folders_are_made_reachable_but_not_writable_for_others(keep, pa
 def test_stale_socket_is_replaced_and_its_folder_keeps_its_mode(keep, path):
     listening_socket(path).close()
     path.parent.chmod(0o700)
-    keep(Listening.start(path, 0o600))
+    keep(ListeningSockets.start(path, 0o600))
     assert (answers(path), mode_of(path.parent)) == (True, 0o700)
 
 
@@ -71,23 +71,23 @@ def test_regular_file_at_the_path_is_refused_and_kept(path):
     path.parent.mkdir(parents=True)
     path.write_text("data")
     with pytest.raises(InvalidArgument, match="is not a socket"):
-        Listening.start(path, 0o600)
+        ListeningSockets.start(path, 0o600)
     with pytest.raises(InvalidArgument, match="cannot listen at"):
-        Listening.start(path / "agent.sock", 0o600)
+        ListeningSockets.start(path / "agent.sock", 0o600)
     assert ([*path.parent.iterdir()], path.read_text()) == ([path], "data")
 
 
 def test_socket_path_that_is_too_long_is_refused(keep, path):
     longest = path.with_name("s" * (PATH_BYTES_MAX - len(str(path.parent)) - 1))
     with pytest.raises(InvalidArgument, match="at most 107 bytes, got 108"):
-        Listening.start(longest.with_name(longest.name + "s"), 0o600)
+        ListeningSockets.start(longest.with_name(longest.name + "s"), 0o600)
     assert not path.parent.exists()
-    keep(Listening.start(longest, 0o600))
+    keep(ListeningSockets.start(longest, 0o600))
 
 
 @pytest.mark.parametrize("removed", ["agent.sock", "agent.sock.lock", "folder"])
 def test_removed_socket_and_lock_files_are_recreated(keep, path, removed):
-    listening = keep(Listening.start(path, 0o660))
+    listening = keep(ListeningSockets.start(path, 0o660))
     shutil.rmtree(path.parent) if removed == "folder" else path.with_name(removed).unlink()
     restore(listening)
     assert (answers(path), mode_of(path)) == (True, 0o660)
@@ -97,19 +97,19 @@ def test_removed_socket_and_lock_files_are_recreated(keep, path, removed):
 
 
 def test_second_agent_does_not_replace_a_live_socket_whose_lock_file_was_removed(keep, path):
-    first = keep(Listening.start(path, 0o600))
+    first = keep(ListeningSockets.start(path, 0o600))
     before = path.stat()
     path.with_name("agent.sock.lock").unlink()
     with pytest.raises(Unavailable, match="another agent serves"):
-        Listening.start(path, 0o600)
+        ListeningSockets.start(path, 0o600)
     restore(first)
     assert os.path.samestat(path.stat(), before)
 
 
 def test_old_agent_does_not_remove_the_socket_of_its_successor(keep, path):
-    first = keep(Listening.start(path, 0o600))
+    first = keep(ListeningSockets.start(path, 0o600))
     shutil.rmtree(path.parent)
-    keep(Listening.start(path, 0o600))
+    keep(ListeningSockets.start(path, 0o600))
     with pytest.raises(Unavailable, match="another agent serves"):
         restore(first)
     first.remove()
@@ -117,7 +117,7 @@ def test_old_agent_does_not_remove_the_socket_of_its_successor(keep, path):
 
 
 def test_agent_gives_up_if_a_regular_file_stays_at_its_path(keep, path):
-    listening = keep(Listening.start(path, 0o600))
+    listening = keep(ListeningSockets.start(path, 0o600))
     path.unlink()
     path.write_text("data")
     for _ in range(FAILURES_MAX - 1):
@@ -132,7 +132,7 @@ def test_socket_from_systemd_is_recreated_with_the_same_mode_if_it_is_removed(ke
     activated = listening_socket(path)
     path.chmod(0o666)
     lock = os.open(path.with_name("agent.sock.lock"), os.O_RDWR | os.O_CREAT)
-    listening = keep(Listening.resumed(lock, activated.detach(), 0o600, is_own=False))
+    listening = keep(ListeningSockets.resumed(lock, activated.detach(), 0o600, is_own=False))
     restore(listening)
     listening.remove()
     assert (len(listening.sockets), answers(path)) == (1, True)
@@ -161,6 +161,6 @@ def test_running_agent_exits_when_another_agent_takes_over_its_socket_path(keep,
     os.waitid(os.P_PID, agent.process.pid, os.WSTOPPED)
     agent.path.unlink()
     agent.path.with_name("agent.sock.lock").unlink()
-    keep(Listening.start(agent.path, 0o600))
+    keep(ListeningSockets.start(agent.path, 0o600))
     assert agent.stop(signal.SIGCONT) == 69
     assert answers(agent.path)

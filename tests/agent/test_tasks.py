@@ -173,7 +173,7 @@ async def test_release_by_lock_id_through_the_same_client_frees_the_lock(client,
 
 @pytest.mark.parametrize("renew", [True, False])
 async def test_own_lock_is_lost_when_a_steal_with_now_returns(client, name, renew, monkeypatch):
-    monkeypatch.setattr(client._link.agent.core.pool, "_on_lost", lambda lost: None)  # The notification is late.
+    monkeypatch.setattr(client._transport.agent.core.pool, "_on_lost", lambda lost: None)  # The notification is late.
     for victim in (client.lock(name), client.lock(name, renew=False)):
         await victim.acquire()
         async with await client.steal(name, now=True, renew=renew):
@@ -311,7 +311,7 @@ async def test_busy_client_holds_locks_itself_until_it_has_calmed_down(client, n
     async with locks[0] as lock:
         assert lock.held_by == "client"
     monkeypatch.setattr(agent_tasks, "boottime_ms", lambda clock=agent_tasks.boottime_ms: clock() + 120_000)
-    assert client._link.agent.takes_acquire()
+    assert client._transport.agent.admit_acquire()
 
 
 @pytest.mark.long

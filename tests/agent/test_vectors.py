@@ -20,8 +20,8 @@ from holdfast.protocol.agent import (
     ClaimedHold,
     Granted,
     Held,
+    LeaseQuery,
     LockRefusal,
-    Look,
     Lost,
     Release,
     decode_lock_refusal,
@@ -42,7 +42,7 @@ def test_documented_vectors_match_encoding() -> None:
         encode(Held(42, 9_898)),
         encode(Granted(42, 9_898, 1_900)),
         encode(Release("orders/7", 42)),
-        encode(Look("orders/7", 42)),
+        encode(LeaseQuery("orders/7", 42)),
         encode(Lost("orders/7", 42, Reason.STOLEN, "deploy")),
         encode(Claim("a1", [ClaimedHold("orders/7", 42, 10_000)])),
         encode([Claimed(9_898)]),
@@ -53,7 +53,7 @@ def test_documented_vectors_match_encoding() -> None:
     assert re.findall(r"^\| .* \| `([0-9a-f]+)` \|$", PAGE, re.MULTILINE) == [data.hex() for data in made]
 
 
-@pytest.mark.parametrize("asked", [Acquire(7, "a", 10_000, 0), Release("a", 42), Look("a", 42)])
+@pytest.mark.parametrize("asked", [Acquire(7, "a", 10_000, 0), Release("a", 42), LeaseQuery("a", 42)])
 def test_older_agent_ignores_trace_context(asked: msgspec.Struct) -> None:
     traced = encode((*msgspec.structs.astuple(asked), Traced(0, format_traceparent(7, 8))))
     assert decoder(type(asked))(traced) == asked

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from holdfast_shard.raft.segments import HEADER, HEADER_BYTES, is_whole
+from holdfast_shard.raft.segments import HEADER, HEADER_BYTES, is_valid_record
 
 DISK_BYTES: Final = 64 << 20
 LEFT_BYTES: Final = 64 << 10
@@ -122,7 +122,7 @@ def _records(path: Path) -> list[tuple[int, int, int, int]]:
     """Return the offset, length, number and ``synced`` of each record, up to the first damaged one."""
     data, segment = path.read_bytes(), int(path.stem.rpartition("-")[2], 16)
     found, at = [], 0
-    while at + HEADER_BYTES <= len(data) and is_whole(data, at, segment):
+    while at + HEADER_BYTES <= len(data) and is_valid_record(data, at, segment):
         _, length, number, synced, *_ = HEADER.unpack_from(data, at)
         found.append((at, length, number, synced))
         at += length

@@ -106,7 +106,7 @@ async def _prefixes(url: str) -> dict[int, str]:
     """Return for each group a prefix whose hash tag puts a name into that group."""
     async with holdfast.connect(url) as client:
         prefixes = [f"steady/{{{number}}}/" for number in range(200)]
-        return {client._link.core.group_of(prefix).number: prefix for prefix in prefixes}
+        return {client._transport.core.group_of(prefix).number: prefix for prefix in prefixes}
 
 
 async def _hold_forever(holder: str, way: Way, prefix: str, holds: list[Hold]) -> None:

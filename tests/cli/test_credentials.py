@@ -83,14 +83,14 @@ def test_operator_key_from_environment_overrides_local_cluster(
 ) -> None:
     announce(msgspec.structs.replace(LOCAL, operator_key="hf_ruler"), "127.0.0.1:8420")
     monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", "hf_mine")
-    assert credentials.find(rules=True).operator_key == "hf_mine"
+    assert credentials.find(allow_operator=True).operator_key == "hf_mine"
     monkeypatch.setenv("HOLDFAST_URL", LOCAL.url)
-    assert credentials.find(rules=True).operator_key == "hf_mine"
+    assert credentials.find(allow_operator=True).operator_key == "hf_mine"
 
 
 def test_operator_key_is_enough_for_admin_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_URL", "holdfast://far:1")
     monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", "hf_mine")
-    found = credentials.find(rules=True)
+    found = credentials.find(allow_operator=True)
     assert (found.url, found.operator_key) == ("holdfast://far:1", "hf_mine")
     assert "HOLDFAST_API_KEY" in _refusal()

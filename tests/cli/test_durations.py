@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import typer
 
-from holdfast.cli.durations import moment_ms, seconds
+from holdfast.cli.durations import parse_seconds, parse_time_option_ms
 
 
 @pytest.mark.parametrize(
@@ -15,7 +15,7 @@ from holdfast.cli.durations import moment_ms, seconds
     ],
 )  # fmt: skip
 def test_valid_duration_is_parsed(text: str, value: float) -> None:
-    assert seconds(text) == pytest.approx(value)
+    assert parse_seconds(text) == pytest.approx(value)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_valid_duration_is_parsed(text: str, value: float) -> None:
 )
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a duration"):
-        seconds(text)
+        parse_seconds(text)
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,13 @@ def test_invalid_duration_is_rejected(text: str) -> None:
     ],
 )  # fmt: skip
 def test_timestamp_or_age_is_parsed(text: str, value_ms: int) -> None:
-    assert moment_ms(text, 1_800_000_000) == value_ms
+    assert parse_time_option_ms(text, 1_800_000_000) == value_ms
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "2026-08-32", "2026-08-01T00:00:00", "1969-01-01T00:00:00Z", "501h"])
 def test_invalid_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a time"):
-        moment_ms(text, 1_800_000_000)
+        parse_time_option_ms(text, 1_800_000_000)
 
 
 NOW_MS = 1_798_250_000_000
@@ -69,12 +69,12 @@ CHRISTMAS_MS = 1_798_156_800_000
     "text", ["2026-12-25", "20261225", "'2026-12-25'\r", "2026-12-25 01:00+01:00", "1798156800", "1798156800000"]
 )
 def test_date_or_unix_time_is_not_read_as_age(text: str) -> None:
-    assert moment_ms(text, NOW_MS) == CHRISTMAS_MS
+    assert parse_time_option_ms(text, NOW_MS) == CHRISTMAS_MS
 
 
 @pytest.mark.parametrize("age_s", [2000, 86_400, 2_592_000, 31_536_000])
 def test_plain_number_of_seconds_is_an_age(age_s: int) -> None:
-    assert moment_ms(str(age_s), NOW_MS) == NOW_MS - 1000 * age_s
+    assert parse_time_option_ms(str(age_s), NOW_MS) == NOW_MS - 1000 * age_s
 
 
 @pytest.mark.parametrize(
@@ -87,4 +87,4 @@ def test_plain_number_of_seconds_is_an_age(age_s: int) -> None:
 )  # fmt: skip
 def test_ambiguous_or_impossible_time_is_rejected_with_its_cause(text: str, cause: str) -> None:
     with pytest.raises(typer.BadParameter, match=cause):
-        moment_ms(text, NOW_MS)
+        parse_time_option_ms(text, NOW_MS)

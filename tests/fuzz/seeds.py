@@ -169,7 +169,7 @@ def seeds() -> dict[str, list[bytes]]:
         "admin_result": [encode(administration.Done("shop")), encode(administration.TenantPage([], ""))],
         "agent_request": [
             encode(agent.Acquire(7, "orders/7", 10_000, 5_000, options=Options(mode=2, permits=1, capacity=2))),
-            encode(agent.Look("orders/7", 1, renew=True, ttl_ms=1_000)),
+            encode(agent.LeaseQuery("orders/7", 1, renew=True, ttl_ms=1_000)),
             encode(agent.Claim("first", [agent.ClaimedHold("orders/7", 1, 10_000)])),
         ],
         "http_request": [

@@ -18,11 +18,11 @@ import msgspec
 from holdfast.protocol import changes, frames, layout, messages
 from holdfast.protocol.admin import requests as administration
 from holdfast.protocol.errors import BadMessage, InvalidArgument, InvalidLockID, TooLarge
-from holdfast.protocol.frames import UNREADABLE, QuotaShare, encode
+from holdfast.protocol.frames import DECODE_ERRORS, QuotaShare, encode
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
 from holdfast.protocol.security.join_tokens import parse_join_token
 from holdfast.protocol.security.lockid import PREFIX, LockID, parse_lock_id
-from holdfast.protocol.security.signing import signed
+from holdfast.protocol.security.signing import sign
 from holdfast.protocol.stream import Splitter, pack
 from holdfast.servers.formation import FormationError, FormationFile, decode_formation
 from holdfast_shard.formation import Formation
@@ -33,11 +33,11 @@ from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.recovery import JournalDamaged, Recovery
 from holdfast_shard.raft.segments import (
+    crc_seed,
     decode_checkpoint,
     encode_checkpoint,
     encode_header,
-    highest_mark,
-    place,
+    highest_synced_write,
     segment_name,
 )
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
@@ -63,7 +63,7 @@ def _msgpack(decode: Callable[[bytes], Any]) -> Target:
     def target(data: bytes) -> None:
         try:
             found = decode(data)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return
         again = encode(found)
         assert encode(decode(again)) == again
@@ -91,7 +91,7 @@ _DECODERS: Final = [
 def any_message(data: bytes) -> None:
     """Pass the bytes to every MessagePack decoder in the modules that define messages."""
     for decode in _DECODERS:
-        with suppress(*UNREADABLE):
+        with suppress(*DECODE_ERRORS):
             decode(data)
 
 
@@ -111,7 +111,7 @@ def admin_result(data: bytes) -> None:
     for kind in get_args(administration.AdminResult):
         try:
             found = administration.decode_result(data, kind)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             continue
         encode(found)
 
@@ -119,7 +119,7 @@ def admin_result(data: bytes) -> None:
 def lock_id(data: bytes) -> None:
     """Parse the bytes as a LockID, and then as the body of a correctly signed LockID."""
     key = b"key"
-    for text in (data.decode("latin-1"), PREFIX + signed(key, b"lock id", data)):
+    for text in (data.decode("latin-1"), PREFIX + sign(key, b"lock id", data)):
         try:
             found = parse_lock_id(text, 1, key)
         except InvalidLockID:
@@ -135,9 +135,9 @@ def frame_request(data: bytes) -> None:
     except (BadMessage, TooLarge):
         return
     for now in (0.001, 5.0, 61.0):
-        left = came.awaited(now)
+        left = came.without_expired(now)
         kept = frames.decode_raw_list(left.body)
-        told = frames.decode_raw_list(left.complete(encode(kept)))
+        told = frames.decode_raw_list(left.pad_answers(encode(kept)))
         assert [bytes(each) for each in told if bytes(each) != frames.DROPPED] == [bytes(each) for each in kept]
         assert len(told) == len(senders)
 
@@ -242,7 +242,7 @@ def snapshot_file(data: bytes) -> None:
 def peer_bundle(data: bytes) -> None:
     try:
         found = peers.decode(data)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return
     assert peers.decode(peers.encode(found)) == found
 
@@ -269,8 +269,8 @@ def journal(data: bytes) -> None:
         for group in found.recovered().values():
             indices = [index for index, _, _ in group.entries]
             assert indices == list(range(group.released + 1, group.released + 1 + len(indices)))
-        found.unproved()
-    highest_mark(data, 0, 1, 1)
+        found.unsynced_offsets()
+    highest_synced_write(data, 0, 1, 1)
 
 
 def _records(data: bytes) -> Iterator[bytes]:
@@ -281,7 +281,7 @@ def _records(data: bytes) -> Iterator[bytes]:
         kind, group, index, term = (piece + bytes(4))[:4]
         chosen = kinds[kind % len(kinds)] if number > 1 else kinds[0]
         payload = piece[4:] if number > 1 else encode_checkpoint([])
-        header = encode_header(chosen, group % 3, number, number - 1, 1 + index, term, payload, place(1, at))
+        header = encode_header(chosen, group % 3, number, number - 1, 1 + index, term, payload, crc_seed(1, at))
         yield header + payload
         at += len(header) + len(payload)
 

@@ -30,8 +30,8 @@ def agent_request(data: bytes) -> None:
         process.message(outlet, kind, number, data)
     world.settle()
     assert other.answered == {1: AgentMsg.HELD} or "neighbour" in data.decode("latin-1")
-    waits = process.asked.values()
+    waits = process.acquiring.values()
     assert len(outlet.answered) + len(waits) == len(ASKED)
-    process.ended()
+    process.on_exit()
     world.settle()
     assert Msg.REFUSED in outlet.answered.values(), "no bytes are a request of every kind"

@@ -37,7 +37,7 @@ def sample_records() -> tuple[bytes, ...]:
     """Return the kind and the payload of each record in the sample, except for the last one."""
     records = []
     with Backup(SAMPLE) as backup:
-        for kind, _, payload, _ in backup._records(len(backup._file_header())):
+        for kind, _, payload, _ in backup._read_records(len(backup._read_file_header())):
             if kind == file._END:
                 break
             records.append(kind + payload)

@@ -10,13 +10,13 @@ from google.protobuf.message import DecodeError, Message
 
 from holdfast.errors import HoldfastError, InvalidArgument
 from holdfast.protocol.frames import encode
-from holdfast.protocol.security.signing import signed
+from holdfast.protocol.security.signing import sign
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.http.endpoints import ENDPOINTS
-from holdfast_router.http.request import put_together
+from holdfast_router.http.request import build_request
 from holdfast_router.operations.signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 from holdfast_router.resp import protocol as resp
 from holdfast_router.resp.replies import Refused
@@ -61,7 +61,7 @@ def http_request(data: bytes) -> None:
         path = dict.fromkeys(re.findall(r"{(\w+)}", endpoint.path), text)
         for given in ({}, named):
             try:
-                encode(put_together(endpoint, given, data, path))
+                encode(build_request(endpoint, given, data, path))
             except HoldfastError:
                 continue
 
@@ -102,7 +102,7 @@ def grpc_request(data: bytes) -> None:
 def signed_text(data: bytes) -> None:
     """Verify the bytes as a session string and a cursor, both directly and as the body of a correctly signed string."""
     for kind, purpose, shape in ((SESSION, b"session", SessionKey), (CURSOR, b"cursor", Cursor)):
-        for text in (data.decode("latin-1"), f"{kind}_{signed(SIGNER.key(1), purpose, data)}"):
+        for text in (data.decode("latin-1"), f"{kind}_{sign(SIGNER.key(1), purpose, data)}"):
             try:
                 found = SIGNER.verify(1, kind, text, shape)
             except InvalidArgument:

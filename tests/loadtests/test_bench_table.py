@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from holdfast.bench import Mode, Report
-from holdfast.bench.processes import Moved
-from holdfast.bench.work import Counts
+from holdfast.bench.processes import IoCounters
+from holdfast.bench.work import ServerCounters
 from holdfast.cluster import ClusterStatus
 from holdfast.cluster.status import GroupStatus, NodeStatus, RouterStatus
 from loadtests import bench
@@ -73,25 +73,25 @@ def test_flame_option_without_py_spy_explains_how_to_install_it(
     assert "pip install py-spy" in capsys.readouterr().err
 
 
-def counts(at: float, *, pid: int = 7, up: bool = True, commit: int = 0, messages: int = 0) -> Counts | None:
+def counts(at: float, *, pid: int = 7, up: bool = True, commit: int = 0, messages: int = 0) -> ServerCounters | None:
     groups = [GroupStatus(group, "leader", 1, 1, ready=True, commit=commit) for group in (0, 1)]
     nodes = [
         NodeStatus(number, up, pid=pid + number, received=messages, syncs=commit, groups=groups) for number in (1, 2)
     ]
-    counted = Counts.of(ClusterStatus(RouterStatus("", 5, messages), nodes, whole=True), None)
-    return None if counted is None else msgspec.structs.replace(counted, at=at, moved=Moved(4 * commit, 100 * commit))
+    counted = ServerCounters.from_status(ClusterStatus(RouterStatus("", 5, messages), nodes, whole=True), None)
+    return None if counted is None else msgspec.structs.replace(counted, at=at, io=IoCounters(4 * commit, 100 * commit))
 
 
 def test_server_counters_are_divided_by_the_number_of_lock_cycles_measured() -> None:
     before, after = counts(10.0, commit=50, messages=1000), counts(12.0, commit=150, messages=1300)
     assert before is not None
     assert after is not None
-    work = before.until(after, 1000.0)
+    work = before.work_until(after, 1000.0)
     # The window has 2,000 cycles, and 100 entries in the only shard group on each of two nodes.
     assert work is not None
     assert (work.operations_per_entry, work.syncs, work.messages) == (40.0, 0.1, 0.45)
     assert (work.calls, work.written_bytes) == (0.2, 5.0)
-    assert before.until(after, 0.0) is None
+    assert before.work_until(after, 0.0) is None
 
 
 def test_server_counters_are_omitted_if_a_node_was_down_or_restarted() -> None:
@@ -101,5 +101,5 @@ def test_server_counters_are_omitted_if_a_node_was_down_or_restarted() -> None:
     restarted, reconnected = counts(12.0, pid=8, commit=150, messages=1300), counts(12.0, commit=150, messages=900)
     assert restarted is not None
     assert reconnected is not None
-    assert before.until(restarted, 1000.0) is None
-    assert before.until(reconnected, 1000.0) is None
+    assert before.work_until(restarted, 1000.0) is None
+    assert before.work_until(reconnected, 1000.0) is None

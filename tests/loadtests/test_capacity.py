@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.bench import Mode, Report, Spec
 from holdfast.bench.report import CpuPerCycle, Machine
-from holdfast.bench.work import Work
+from holdfast.bench.work import ServerWork
 from loadtests import capacity
 from loadtests.capacity import Cost, Costs, Plan, Point
 from loadtests.capacity import __main__ as command
@@ -67,7 +67,7 @@ def test_smallest_fleet_has_three_nodes_and_two_routers() -> None:
 
 
 def report(at_once: int, total_us: float, processes: int = 1) -> Report:
-    work = Work(at_once / 4, 0.5, 1.0, 1.0, 500.0)
+    work = ServerWork(at_once / 4, 0.5, 1.0, 1.0, 500.0)
     cost = CpuPerCycle(10.0, 5.0, total_us, 15 + total_us)
     return Report(
         Spec(Mode.CYCLE, 1.0, at_once, processes), 10, 10.0, None, None, None, cost, work, {}, 3, 2,

@@ -10,7 +10,7 @@ from holdfast._transport.api_keys import follow_file
 from holdfast.errors import InvalidArgument
 from holdfast.locust import RequestFailed
 from holdfast.locust._http import HttpClient
-from holdfast.locust._target import VARIABLES, address_of, without_credentials
+from holdfast.locust._target import ADDRESS_VARIABLES, address_of, without_credentials
 from tests.support.tenants import key_text
 
 KEY = key_text("abcdefghijkl")
@@ -18,7 +18,7 @@ KEY = key_text("abcdefghijkl")
 
 @pytest.fixture(autouse=True)
 def no_settings(monkeypatch):
-    for name in (*VARIABLES.values(), "HOLDFAST_CA", "HOLDFAST_LOCUST_CERT"):
+    for name in (*ADDRESS_VARIABLES.values(), "HOLDFAST_CA", "HOLDFAST_LOCUST_CERT"):
         monkeypatch.delenv(name, raising=False)
 
 

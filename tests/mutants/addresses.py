@@ -11,5 +11,5 @@ _MOVES = Selection(("tests/simulation/test_moves.py",))
 
 MUTANTS = (
     Mutant("addresses: they are not stored", Promise.ANSWERED, patch(Members, "_store", lambda self: None), (_MOVES,)),
-    Mutant("addresses: only the higher node dials", Promise.ANSWERED, patch(peers, "YIELD_S", 1e6), (_MOVES,)),
+    Mutant("addresses: only the higher node dials", Promise.ANSWERED, patch(peers, "DIAL_DELAY_S", 1e6), (_MOVES,)),
 )  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.core.channel import Batch, ReadChannel, WriteChannel
+from holdfast.core.channel import Batch, Channel, WriteChannel
 from holdfast.protocol.messages import Refusal
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -13,8 +13,8 @@ _THROTTLED = Selection(("tests/sdk/core/test_throttled.py",))
 # The SDK.
 
 
-def _is_sure_of_every_copy(self: ReadChannel, batch: Batch, refusal: Refusal) -> None:
-    batch.maybe = False
+def _is_sure_of_every_copy(self: Channel, batch: Batch, refusal: Refusal) -> None:
+    batch.may_be_applied = False
     _THROTTLE(self, batch, refusal)
 
 
@@ -23,13 +23,13 @@ def _watermark_of_the_whole_ones(self: WriteChannel) -> int:
     return min(watermark, *self._pinned) if self._pinned else watermark
 
 
-_THROTTLE = ReadChannel._throttled
+_THROTTLE = Channel._on_throttled
 
 
 MUTANTS = (
     Mutant(
         "throttled although an earlier copy may live", Promise.REJECTED,
-        patch(ReadChannel, "_throttled", _is_sure_of_every_copy), (_THROTTLED,),
+        patch(Channel, "_on_throttled", _is_sure_of_every_copy), (_THROTTLED,),
     ),
     Mutant(
         "the watermark passes what left a throttled section", Promise.ONCE,

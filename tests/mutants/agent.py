@@ -8,7 +8,7 @@ from holdfast.agent.idle import IdleLocks
 from holdfast.agent.key_client import Outlet, Reply, Upstream
 from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, OwnLock
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.call import Call, Nobody
+from holdfast.core.call import Call, NullWaiter
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.grant import HELD
 from holdfast.protocol.agent import Claim, ClaimedHold
@@ -20,9 +20,9 @@ _RULES = Selection(("tests/agent/test_core.py", "tests/agent/test_delegation.py"
 _READS = Selection(("tests/agent/test_reads.py",))
 _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
-_TOLD = Reply.held
+_TOLD = Reply.send_held
 _DISCONNECTED = Process.disconnected
-_ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
+_ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.start_acquire
 _BELIEVE = AgentHold.set_deadline
 
 
@@ -38,7 +38,7 @@ def _counts_from_before_the_request(self: Reply, token: int, until_ms: float, qu
 def _takes_a_closed_connection_for_an_end(self: Process, outlet: Outlet, *, unread: bool = False) -> None:
     _DISCONNECTED(self, outlet, unread=unread)
     for lock in self.held.values():
-        lock.abandon()
+        lock.on_process_exit()
     self.held.clear()
 
 
@@ -71,7 +71,7 @@ def _believes_who_has_let_go(self: AdoptedLock, process: Holder, upstream: Upstr
 
 def _passes_those_who_wait(self: IdleLocks, name: str) -> int:
     tokens = _ASKS(self, name)
-    del self._awaited[name]
+    del self._pending_acquires[name]
     return tokens
 
 
@@ -80,7 +80,7 @@ def _was_asked_for_nothing(self: IdleLocks, name: str) -> None:
 
 
 def _keeps_delays_to_itself(self: IdleLocks, hold: DelegatedHold, delay_ms: int) -> None:
-    self._core.after(delay_ms, hold.give_up)
+    self._core.after(delay_ms, hold.cancel_or_release)
 
 
 def _counts_from_reading(self: AgentHold, asked_ms: float, remaining_ms: int) -> None:
@@ -90,24 +90,24 @@ def _counts_from_reading(self: AgentHold, asked_ms: float, remaining_ms: int) ->
 def _clears_up_after_the_dead(self: AdoptedLock, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:
     _ADOPTED(self, process, upstream, claimed)
     core = upstream.core
-    core.after(0.0, lambda: Call(core, Nobody(), int(Kind.RELEASE), self.name, self.token))
+    core.after(0.0, lambda: Call(core, NullWaiter(), int(Kind.RELEASE), self.name, self.token))
 
 
 def _frees_what_others_hold(self: Process, outlet: Outlet, *, unread: bool = False) -> None:
     _DISCONNECTED(self, outlet, unread=unread)
     for other in [*self._agent.processes.values()]:
         if other is not self:
-            other.ended()
+            other.on_exit()
 
 
 MUTANTS = (
     Mutant(
         "an agent that counts a lease from its own answer", Promise.FULL_TIME,
-        patch(Reply, "held", _counts_from_the_answer), (_RULES,),
+        patch(Reply, "send_held", _counts_from_the_answer), (_RULES,),
     ),
     Mutant(
         "an agent that tells more than is left of a lease", Promise.ONE_HOLDER,
-        patch(Reply, "held", _counts_from_before_the_request), (_SCHEDULES,),
+        patch(Reply, "send_held", _counts_from_before_the_request), (_SCHEDULES,),
     ),
     Mutant(
         "an agent that takes a closed connection for the end of a process", Promise.ONE_HOLDER,
@@ -119,7 +119,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that releases at its end what processes hold", Promise.ONE_HOLDER,
-        patch(OwnLock, "leave", _releases_what_processes_hold), (_SCHEDULES,),
+        patch(OwnLock, "disown_for_reclaim", _releases_what_processes_hold), (_SCHEDULES,),
     ),
     Mutant(
         "an agent that grants what is claimed a second time", Promise.ONE_HOLDER,
@@ -127,7 +127,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that tells a deadline of its own", Promise.ONE_HOLDER,
-        patch(Reply, "held", _tells_a_deadline_of_its_own), (_RULES,),
+        patch(Reply, "send_held", _tells_a_deadline_of_its_own), (_RULES,),
     ),
     Mutant(
         "a new agent that believes whoever has let go", Promise.ONE_HOLDER,
@@ -135,20 +135,20 @@ MUTANTS = (
     ),
     Mutant(
         "an agent whose processes pass those who wait at the service", Promise.IN_ORDER,
-        patches(patch(IdleLocks, "asks", _passes_those_who_wait), patch(IdleLocks, "answered", _was_asked_for_nothing)),
+        patches(patch(IdleLocks, "start_acquire", _passes_those_who_wait), patch(IdleLocks, "finish_acquire", _was_asked_for_nothing)),
         (_RULES,),
     ),
     Mutant(
         "an agent that gives what is left of a lease to who lets it run out", Promise.FULL_TIME,
-        patch(idle, "UNRENEWED_SHARE", 0.0), (_RULES,),
+        patch(idle, "FULL_TTL_FRACTION", 0.0), (_RULES,),
     ),
     Mutant(
         "an agent that confirms a renewal which extended nothing", Promise.FULL_TIME,
-        patch(OwnLock, "is_short", False), (_RULES,),
+        patch(OwnLock, "is_lease_short", False), (_RULES,),
     ),
     Mutant(
         "an agent that leaves to anybody at its end what processes hold", Promise.ONE_HOLDER,
-        patch(DelegatedHold, "leave_to_its_user", DelegatedHold.leave_to_its_caller), (_RULES,),
+        patch(DelegatedHold, "disown_for_reclaim", DelegatedHold.disown), (_RULES,),
     ),
     Mutant(
         "an agent that forgets at its end who has died just now", Promise.ONE_HOLDER,
@@ -156,7 +156,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
-        patch(Upstream, "knows_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
+        patch(Upstream, "is_cached_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
     ),
     Mutant(
         "a process that believes a late grant", Promise.ONE_HOLDER,

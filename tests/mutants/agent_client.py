@@ -13,13 +13,13 @@ from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _RULES = Selection(("tests/agent/test_client_core.py",))
 
-_RECLAIM, _ABANDON = AgentCore._reclaim, OwnLock.abandon
+_RECLAIM, _ABANDON = AgentCore._reclaim, OwnLock.on_process_exit
 
 
 def _closes_silently(self: AgentCore) -> None:
     self.closing = True
     for hold in [*self.held.values()]:
-        hold.give_up()
+        hold.cancel_or_release()
 
 
 async def _reclaims_only_young_locks(self: AgentCore, connection: Connection, instance: str, until_ms: float) -> None:
@@ -51,7 +51,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent's client that takes an old deadline for a loss", Promise.FULL_TIME,
-        patch(AgentHold, "_verify", _does_not_ask), (_RULES,),
+        patch(AgentHold, "_verify_lease", _does_not_ask), (_RULES,),
     ),
     Mutant(
         "an agent's client that reclaims only young locks", Promise.FULL_TIME,
@@ -59,6 +59,6 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that hands over the locks of a killed program", Promise.ONE_HOLDER,
-        patch(OwnLock, "abandon", _hands_over_after_a_kill), (_RULES,),
+        patch(OwnLock, "on_process_exit", _hands_over_after_a_kill), (_RULES,),
     ),
 )  # fmt: skip

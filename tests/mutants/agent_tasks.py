@@ -19,12 +19,12 @@ MUTANTS = (
     ),
     Mutant(
         "a task leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
-        patch(agent_stream, "extra_patience_ms", lambda kind, body: 0),
+        patch(agent_stream, "extra_timeout_ms", lambda kind, body: 0),
         (Selection((f"{_TASKS}::test_waiter_keeps_its_place_while_the_agent_is_stopped",)),),
     ),
     Mutant(
         "a thread leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
-        patch(agent_socket, "extra_patience_ms", lambda kind, body: 0),
+        patch(agent_socket, "extra_timeout_ms", lambda kind, body: 0),
         (Selection(("tests/agent/test_threads.py::test_waiter_keeps_its_place_while_agent_is_paused",)),),
     ),
 )  # fmt: skip

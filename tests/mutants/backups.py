@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_shard.backup import contents, directories, download
-from holdfast_shard.backup.contents import Contents
+from holdfast_shard.backup.contents import BackupContents
 from holdfast_shard.node.backups import SnapshotServer
 from holdfast_shard.raft.disk import RealDisk
 
@@ -27,8 +27,8 @@ def _trusts_any_leader(self, opened):
 
 
 def _only_its_own_snapshot(self, group):
-    own = self.survey_of(group)
-    slots = {slot: [each for each in sources if each.survey is own] for slot, sources in enumerate(self._sources)}
+    own = self.snapshot_of(group)
+    slots = {slot: [each for each in sources if each.snapshot is own] for slot, sources in enumerate(self._sources)}
     return contents.GroupMarks(self._backup, own, slots)
 
 
@@ -55,20 +55,20 @@ MUTANTS = (
     ),
     Mutant(
         "backup: marks stay in the snapshot in which they were found", Promise.KEPT,
-        patch(Contents, "marks_of", _only_its_own_snapshot), (_MOVES,),
+        patch(BackupContents, "marks_of", _only_its_own_snapshot), (_MOVES,),
     ),
     Mutant(
         "backup: an unfinished export is ignored", Promise.KEPT,
-        patch(Contents, "has_arrived", lambda self, slot, move: True), (_MOVES,),
+        patch(BackupContents, "has_arrived", lambda self, slot, move: True), (_MOVES,),
     ),
     Mutant(
         "backup: a finished export brings back work that is done", Promise.WORK,
-        patch(Contents, "has_arrived", lambda self, slot, move: False), (_MOVES,),
+        patch(BackupContents, "has_arrived", lambda self, slot, move: False), (_MOVES,),
     ),
     Mutant("backup: the first of two marks wins", Promise.GATE, patch(contents, "rank", lambda mark: 0), (_MOVES,)),
     Mutant(
         "backup: a mark keeps the clock of its old group", Promise.WINDOW,
-        patch(contents, "_shift", lambda *_: None), (_MOVES,),
+        patch(contents, "_shift_marks", lambda *_: None), (_MOVES,),
     ),
     Mutant(
         "backup: an earlier backup fills only whole groups", Promise.KEPT,

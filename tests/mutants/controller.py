@@ -18,7 +18,7 @@ def _simulated(test: str) -> Selection:
 
 
 def _ignores_the_term(self: StepExecutor, transfer: Transfer) -> bool:
-    return self._engine.host.replicas[transfer.group].proposes
+    return self._engine.host.replicas[transfer.group].accepts_proposals
 
 
 def _does_not_write_the_time(self: EngineLoop, group: int, target: int) -> None:

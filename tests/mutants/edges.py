@@ -7,10 +7,10 @@ import ssl
 import msgspec
 
 from holdfast.protocol.security import tls
-from holdfast.protocol.security.tls import Material
+from holdfast.protocol.security.tls import TlsMaterial
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.meta.directory import Directory
-from holdfast_shard.node.cluster.admission import Admission
+from holdfast_shard.node.cluster.admission import ServerAdmission
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -32,13 +32,13 @@ def _first_tenant(self: Directory, text: str, address: str = "") -> Principal:
     return msgspec.structs.replace(_AUTHENTICATE(self, text, address), tenant=1)
 
 
-def _any_name_will_do(material: Material) -> ssl.SSLContext:
+def _any_name_will_do(material: TlsMaterial) -> ssl.SSLContext:
     context = _DIALLING(material)
     context.check_hostname = False
     return context
 
 
-_AUTHENTICATE, _DIALLING = Directory.authenticate, tls._dialling
+_AUTHENTICATE, _DIALLING = Directory.authenticate, tls._build_dialling_context
 _NOBODY = Principal(1, "", KeyRole.ADMIN)
 
 MUTANTS = (
@@ -51,15 +51,15 @@ MUTANTS = (
         (_DIRECTORY,),
     ),
     Mutant(
-        "a stranger let into the cluster", Promise.APART, patch(Admission, "check_hello", lambda self, hello: None),
+        "a stranger let into the cluster", Promise.APART, patch(ServerAdmission, "check_hello", lambda self, hello: None),
         (_NODES,),
     ),
     Mutant(
         "the name in a caller's certificate not looked at", Promise.APART,
-        patch(Admission, "check_names", lambda self, role, node, names: None), (_CERTIFICATES,),
+        patch(ServerAdmission, "check_names", lambda self, role, node, names: None), (_CERTIFICATES,),
     ),
     Mutant(
         "the name in a server's certificate not looked at", Promise.APART,
-        patch(tls, "_dialling", _any_name_will_do), (_TLS,),
+        patch(tls, "_build_dialling_context", _any_name_will_do), (_TLS,),
     ),
 )  # fmt: skip

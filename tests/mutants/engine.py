@@ -30,7 +30,7 @@ def _counts_everybody(self: Replication, now: float) -> None:
     """Commit an entry as soon as it is on the leader's own disk."""
     for peer in self.progress:
         self._replica.engine.acknowledged(peer, self._replica.durability.index, now)
-        self._replica.count_soon()
+        self._replica.request_tick()
 
 
 def _counts_every_term(self: Engine, now: float) -> bool:
@@ -103,7 +103,7 @@ def _votes_for_any_log(self: Engine, peer: int, term: int, last_index: int, last
 
 
 def _consents_to_any_log(self: Elections, peer: int, message: AskPreVote, now: float) -> None:
-    if not self.hears_leader(now) or self._replica.leader == peer:
+    if not self.has_live_leader(now) or self._replica.leader == peer:
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
 
 
@@ -124,11 +124,11 @@ def _may_propose_while_handing_over(self: Replica, payload: bytes) -> None:
 def _counts_every_consent(self: Elections, peer: int, message: PreVote, now: float) -> None:
     """Count every pre-vote, even one that was requested in an earlier term or before a leader made contact."""
     if not self._replica.engine.leading:
-        self._consents |= {self._replica.me, peer}
-        self._consented(now)
+        self._pre_votes |= {self._replica.me, peer}
+        self._campaign_if_majority(now)
 
 
-_VOTE, _MAY_PROPOSE = Engine.vote_requested, Replica.may_propose
+_VOTE, _MAY_PROPOSE = Engine.vote_requested, Replica.check_proposal
 
 
 # The stopwatch.
@@ -185,7 +185,7 @@ _BEGIN, _RESTART, _WORK = Compaction.begin, Log.restart_at, Replica.work
 
 MUTANTS = (
     Mutant(
-        "commit without a majority", Promise.KEPT, patch(Replication, "durable_grew", _counts_everybody),
+        "commit without a majority", Promise.KEPT, patch(Replication, "on_durable_advanced", _counts_everybody),
         (_SCHEDULES, _SIMULATION),
     ),
     Mutant(
@@ -208,7 +208,7 @@ MUTANTS = (
     Mutant(
         "an entry applied before it is committed", Promise.KEPT,
         patches(
-            patch(Durability, "appliable", lambda self, commit: self.index),
+            patch(Durability, "apply_limit", lambda self, commit: self.index),
             patch(Replica, "work", _applies_what_is_on_its_disk),
         ),
         (_SCHEDULES, _SIMULATION),
@@ -242,7 +242,7 @@ MUTANTS = (
         (_ELECTIONS, _SCHEDULES, _SIMULATION),
     ),
     Mutant(
-        "no heartbeats", Promise.ANSWERED, patch(MultiRaftHost, "_beat", lambda self: None), (_ELECTIONS, _SIMULATION),
+        "no heartbeats", Promise.ANSWERED, patch(MultiRaftHost, "_send_heartbeats", lambda self: None), (_ELECTIONS, _SIMULATION),
     ),
     Mutant(
         "an empty disk in a lost one's place votes", Promise.KEPT,
@@ -255,7 +255,7 @@ MUTANTS = (
     ),
     Mutant(
         "proposals taken while leadership is handed over", Promise.ANSWERED,
-        patch(Replica, "may_propose", _may_propose_while_handing_over), (_ELECTIONS, _SIMULATION),
+        patch(Replica, "check_proposal", _may_propose_while_handing_over), (_ELECTIONS, _SIMULATION),
     ),
     Mutant(
         "a leader serves before it has applied what came before", Promise.FRESH_READS,

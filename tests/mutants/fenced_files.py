@@ -32,6 +32,6 @@ MUTANTS = (
     ),
     Mutant(
         "a WSGI stream continues outside its guard", Promise.ONE_HOLDER,
-        patch(WSGIExchange, "_resume", _nothing), _WEB,
+        patch(WSGIExchange, "_resume_app", _nothing), _WEB,
     ),
 )  # fmt: skip

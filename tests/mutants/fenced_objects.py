@@ -14,8 +14,8 @@ def _deletes_any_content(store: object, bucket: str, key: str, content: str | No
     _DELETE_CONTENT(store, bucket, (content or "").rpartition(".fenced/")[0], content)
 
 
-def _ignores_the_history(self: s3._Swap, current: s3._Pointer) -> bool:
-    return current.content is not None and current.content == self._content
+def _ignores_the_history(self: s3._PointerSwap, current: s3._Pointer) -> bool:
+    return current.content is not None and current.content == self._content_key
 
 
 _DELETE_CONTENT = s3._delete_content
@@ -23,11 +23,11 @@ _DELETE_CONTENT = s3._delete_content
 MUTANTS = (
     Mutant(
         "S3: a refused put is taken for one that was not stored", Promise.KEPT,
-        patch(s3._Swap, "was_stored", lambda self, current: False), (_S3,),
+        patch(s3._PointerSwap, "was_stored", lambda self, current: False), (_S3,),
     ),
     Mutant(
         "S3: a write that was stored and replaced is stored again", Promise.ONCE,
-        patch(s3._Swap, "was_stored", _ignores_the_history), (_S3,),
+        patch(s3._PointerSwap, "was_stored", _ignores_the_history), (_S3,),
     ),
     Mutant(
         "S3: a write deletes the content of another key", Promise.KEPT,

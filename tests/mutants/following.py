@@ -18,10 +18,10 @@ MUTANTS = (
     ),
     Mutant(
         "a job counts as running because its name is moving", Promise.WINDOW,
-        patch(once.Starting, "_take_the_lock", lambda self, limit: self._take_by_name(limit)), _MOVES,
+        patch(once.JobStart, "_acquire_job_lock", lambda self, limit: self._acquire_by_name(limit)), _MOVES,
     ),
     Mutant(
         "the order of writes to a name stays with its old group", Promise.WORK,
-        patch(WriteChannel, "pass_order", lambda self, name, owner: None), _CORE,
+        patch(WriteChannel, "transfer_order", lambda self, name, owner: None), _CORE,
     ),
 )  # fmt: skip

@@ -31,17 +31,17 @@ def _forgets_every_loss(self: LockTable, lease: Session, change: int) -> None:
 
 
 class _KnowsNoneThatAreOver(LockTable):
-    def is_void(self, waiter: Waiter) -> bool:
+    def has_wait_ended(self, waiter: Waiter) -> bool:
         return False
 
 
 MUTANTS = (
     Mutant(
-        "one queue for what is over of all tenants", Promise.IN_TURN, patch(LockTable, "over", _in_one_queue),
+        "one queue for what is over of all tenants", Promise.IN_TURN, patch(LockTable, "schedule_free", _in_one_queue),
         (_MODEL, _SIMULATED),
     ),
     Mutant(
-        "a rule of level 2 at level 1", Promise.ALIKE, patch(LockTable, "over", _by_tenant_at_every_level),
+        "a rule of level 2 at level 1", Promise.ALIKE, patch(LockTable, "schedule_free", _by_tenant_at_every_level),
         (_RELEASED,),
     ),
     Mutant(

@@ -12,12 +12,12 @@ from msgspec import Struct
 from holdfast.protocol.limits import REQUEST_ID_BYTES
 from holdfast.protocol.tenants import Principal
 from holdfast_router.http import idempotency
-from holdfast_router.http.idempotency import First, FirstAnswers
+from holdfast_router.http.idempotency import CachedResult, IdempotencyCache
 from holdfast_router.operations import Caller, locks, sessions
 from holdfast_router.operations.requests import Done
 from holdfast_shard.machine import Lock
 from holdfast_shard.machine.handlers.acquire import Acquire
-from holdfast_shard.machine.table.rows import TOLD, Answer
+from holdfast_shard.machine.table.rows import SEEN_BY_RETRY, Answer
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -32,14 +32,14 @@ _COPIES = Selection(
 
 
 async def _every_time(
-    self: FirstAnswers, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
-) -> First:
-    return First(await carry_out(), 0.0, lambda is_there: None)
+    self: IdempotencyCache, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
+) -> CachedResult:
+    return CachedResult(await carry_out(), 0.0, lambda is_there: None)
 
 
 async def _whatever_is_asked(
-    self: FirstAnswers, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
-) -> First:
+    self: IdempotencyCache, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
+) -> CachedResult:
     return await _ONCE(self, caller, "", _ALIKE, carry_out)
 
 
@@ -54,25 +54,25 @@ def _as_if_clocks_agreed(self: Caller, until_ms: float) -> int:
 def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes) -> Answer | None:
     answer = _AGAIN(self, lock, request)
     for hold in lock.holders:
-        hold.flags &= ~TOLD
+        hold.flags &= ~SEEN_BY_RETRY
     return answer
 
 
 _AGAIN = Acquire._handle_repeated_request
-_ONCE = FirstAnswers.once
+_ONCE = IdempotencyCache.run_once
 _ALIKE = Done()
 
 MUTANTS = (
     Mutant(
-        "an Idempotency-Key not looked at", Promise.ONCE, patch(FirstAnswers, "once", _every_time), (_IDEMPOTENCY,),
+        "an Idempotency-Key not looked at", Promise.ONCE, patch(IdempotencyCache, "run_once", _every_time), (_IDEMPOTENCY,),
     ),
     Mutant(
         "another request under the same Idempotency-Key given the first one's answer", Promise.KEPT,
-        patch(FirstAnswers, "once", _whatever_is_asked), (_IDEMPOTENCY,),
+        patch(IdempotencyCache, "run_once", _whatever_is_asked), (_IDEMPOTENCY,),
     ),
     Mutant(
         "one Idempotency-Key for all API keys of a tenant", Promise.APART,
-        patch(idempotency, "request_id", _of_the_tenant), (_IDEMPOTENCY,),
+        patch(idempotency, "derive_request_id", _of_the_tenant), (_IDEMPOTENCY,),
     ),
     Mutant(
         "drift counts for a lease and not for the wait before it", Promise.ONE_HOLDER,
@@ -80,28 +80,28 @@ MUTANTS = (
     ),
     Mutant(
         "a short lease is over when its caller hears of it after a long wait", Promise.FULL_TIME,
-        patch(locks, "DRIFT_PART_MAX", inf), (_DRIFT,),
+        patch(locks, "DRIFT_FRACTION_MAX", inf), (_DRIFT,),
     ),
     Mutant(
         "a keepalive does not say what a session has lost", Promise.TOLD,
-        patch(sessions, "_lost", lambda view, prefix: []), (_LOST,),
+        patch(sessions, "_lost_locks", lambda view, prefix: []), (_LOST,),
     ),
     Mutant(
         "a session that a late copy opened is taken for the first", Promise.ONE_HOLDER,
-        patch(sessions, "_incarnation", lambda views: b""),
+        patch(sessions, "_compute_incarnation", lambda views: b""),
         (Selection(("tests/router/grpc/test_operations.py::test_late_retry_does_not_revive_ended_session",), True),),
     ),
     Mutant(
         "more was lost than a keepalive names, and it does not say so", Promise.TOLD,
-        patch(sessions, "_names_all_lost", lambda view, known: True), (_LOST,),
+        patch(sessions, "_lists_all_lost", lambda view, known: True), (_LOST,),
     ),
     Mutant(
         "a refusal is repeated for ten minutes", Promise.REJECTED,
-        patch(idempotency, "_is_kept", lambda error: True), (_IDEMPOTENCY,),
+        patch(idempotency, "_is_cacheable", lambda error: True), (_IDEMPOTENCY,),
     ),
     Mutant(
         "a steal in vain is tried again under its Idempotency-Key", Promise.ONCE,
-        patch(idempotency, "_is_kept", lambda error: error is None), (_IDEMPOTENCY,),
+        patch(idempotency, "_is_cacheable", lambda error: error is None), (_IDEMPOTENCY,),
     ),
     Mutant(
         "what failed after something was changed calls itself definite", Promise.REJECTED,

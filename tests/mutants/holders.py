@@ -18,7 +18,7 @@ def _combinations(*ids: str) -> tuple[Selection, ...]:
 
 def _releases_during_the_block(self: BaseLock, reason: Reason, text: str) -> None:
     _LOCK_LOST(self, reason, text)
-    self.let_go()
+    self.release_if_lost()
 
 
 def _ignores_an_expiry(self: BaseLock, reason: Reason, text: str) -> None:
@@ -28,7 +28,7 @@ def _ignores_an_expiry(self: BaseLock, reason: Reason, text: str) -> None:
 
 def _releases_before_the_hang_up(self: ConnectionHolding, reason: Reason, text: str) -> None:
     _HOLDING_LOST(self, reason, text)
-    self._hold.give_up()
+    self._hold.cancel_or_release()
 
 
 MUTANTS = (

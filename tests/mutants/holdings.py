@@ -27,7 +27,7 @@ def _gives_back_what_is_lost(self: ConnectionHolding, *, hung_up: bool) -> None:
 
 
 def _gives_back_on_a_hang_up(self: ResumableHolding, *, hung_up: bool) -> None:
-    self._is_told &= not hung_up
+    self._is_grant_sent &= not hung_up
     _END_RESUMABLE(self, hung_up=hung_up)
 
 
@@ -69,7 +69,7 @@ MUTANTS = (
     ),
     Mutant(
         "a resumed holder hears of a loss only at its next renewal", Promise.TOLD,
-        patch(ResumableHolding, "doubt", lambda self: None), _HOLD,
+        patch(ResumableHolding, "renew_now", lambda self: None), _HOLD,
     ),
     Mutant(
         "a stopping router cuts its streams before it has sent left", Promise.TOLD,

@@ -1,7 +1,7 @@
 """Bugs in the handling of replaced and revoked API keys by clients and agents."""
 
 from holdfast.agent.core import Process
-from holdfast.agent.upstream import LinkKeys
+from holdfast.agent.upstream import TransportKeys
 from holdfast.core.key_source import KeySource
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -19,7 +19,7 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that renews locks only with the key that acquired them", Promise.HEALTHY,
-        patch(LinkKeys, "candidates", lambda self: [self.key]), (_NEIGHBOUR,),
+        patch(TransportKeys, "candidates", lambda self: [self.key]), (_NEIGHBOUR,),
     ),
     Mutant(
         "an agent that renews a revoked process's locks with another process's key", Promise.APART,

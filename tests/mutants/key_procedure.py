@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "key procedure: a revoked key is visible to every function",
         Promise.ONE_HOLDER,
-        patch(key_procedure.Procedure, "_run_on_real", _shows_revoked),
+        patch(key_procedure.Procedure, "_run_on_real_state", _shows_revoked),
         _caught_by("test_revoked_sorted_set_is_visible_only_to_a_function_that_deletes_it"),
     ),
     Mutant(

@@ -16,7 +16,7 @@ _KEYS = Selection(("tests/shard/machine/handlers/test_redis_keys.py",))
 _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
-_matches, _change, _exported, _pins = keys._matches, Keys._change, Keys.exported, Moves._pins
+_matches, _change, _exported, _pins = keys._matches, Keys._change, Keys.export_key, Moves._pins_slot
 _release = release.Release.release
 
 
@@ -34,11 +34,11 @@ def _frees_at_once(self, client, slot, name, token, on_behalf):
 
 
 def _exports(change):
-    return patch(Keys, "exported", lambda self, key: replace(_exported(self, key), **change(key)))
+    return patch(Keys, "export_key", lambda self, key: replace(_exported(self, key), **change(key)))
 
 
 def _unrevoked(key, clock):
-    return replace(backed_up.revoked(key, clock), revocation=None)
+    return replace(backed_up.revoked_hold(key, clock), revocation=None)
 
 
 def _mutant(name, breaks, apply, catcher=_KEYS):
@@ -56,7 +56,7 @@ MUTANTS = (
     _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_KEY", DONE)),
     _mutant(
         "waiters behind a key do not pin its slot", Promise.IN_ORDER,
-        patch(Moves, "_pins", lambda self, lock: lock.key is None and _pins(self, lock)), _MOVES,
+        patch(Moves, "_pins_slot", lambda self, lock: lock.key is None and _pins(self, lock)), _MOVES,
     ),
     _mutant("a move drops the revocation", Promise.ONE_HOLDER, _exports(lambda _: {"revocation": None}), _MOVES),
     _mutant(
@@ -65,9 +65,9 @@ MUTANTS = (
     ),
     _mutant(
         "a closed group creates keys", Promise.ONE_HOLDER,
-        patch(dispatch, "_WHEN_OPEN", dispatch._WHEN_OPEN - {dispatch._CREATE}), _RESTORE,
+        patch(dispatch, "_POSTPONED_WHILE_CLOSED", dispatch._POSTPONED_WHILE_CLOSED - {dispatch._CREATE}), _RESTORE,
     ),
-    _mutant("a restored key can be extended", Promise.ONE_HOLDER, patch(contents, "revoked", _unrevoked), _RESTORE),
+    _mutant("a restored key can be extended", Promise.ONE_HOLDER, patch(contents, "revoked_hold", _unrevoked), _RESTORE),
     _mutant(
         "a restore keeps the older of two keys", Promise.ONE_HOLDER,
         patch(contents, "recency", lambda key: -key.token), _RESCUE,

@@ -30,7 +30,7 @@ MUTANTS = (
     ),
     Mutant(
         "a router calls its refusal of a repeated steal definite", Promise.REJECTED,
-        patch(calls, "_may_have_robbed", lambda method, message: False),
+        patch(calls, "_may_have_preempted", lambda method, message: False),
         (_over_grpc("test_rejected_steal_has_a_definite_outcome_only_if_it_has_no_request_id"),),
     ),
     Mutant(

@@ -9,7 +9,7 @@ from holdfast_shard.machine.meta_state.joins import JoinTokens
 from holdfast_shard.machine.meta_state.layout import Committed, LayoutState
 from holdfast_shard.node.control import placement
 from holdfast_shard.node.control import voter_plan as membership
-from holdfast_shard.node.control.leader_plan import _Plan
+from holdfast_shard.node.control.leader_plan import _LeaderPlan
 from holdfast_shard.node.control.placement import _Placement
 from holdfast_shard.node.control.voter_plan import MembershipPlan
 
@@ -64,21 +64,23 @@ MUTANTS = (
     _mutant("an earlier list of voters is recorded", patch(LayoutState, "arrange", _ignores_the_index), _MACHINE),
     _mutant("a newcomer is withdrawn at once", patch(layout, "_with_wanted", _withdraws_at_once)),
     _mutant("any new list ends a withdrawal", patch(layout, "_may_be_promoted", lambda *_: False), _MACHINE),
-    _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "knows_its_replica", lambda *_: True)),
+    _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "has_synced_layout", lambda *_: True)),
     _mutant("a newcomer that may not vote is promoted", patch(MembershipPlan, "may_vote", lambda *_: True)),
     _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
     _mutant(
         "a majority needs a dead node's replacement", patch(MembershipPlan, "dead_outgoing", lambda *_: []), _PLACEMENT
     ),
-    _mutant("a group waits at an even size", patch(membership, "_needed_together", lambda _: 1)),
+    _mutant("a group waits at an even size", patch(membership, "_ready_newcomers_needed", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),
     _mutant("a node joins without a valid token", patch(JoinTokens, "check", lambda *_: None), _JOINS),
     _mutant("a newcomer replaces a node that is up", patch(LayoutState, "check_join", _counts_all_as_down), _JOINS),
     _mutant("a node number is given twice", patch(LayoutState, "join", _fills_gaps), _JOINS),
     _mutant("a removal ends early", patch(layout, "_has_left", lambda node, _: node.state == "leaving"), _JOINS),
-    _mutant("new nodes get no replicas", patch(_Placement, "even_out", lambda _: None), _PLACEMENT),
+    _mutant("new nodes get no replicas", patch(_Placement, "balance_load", lambda _: None), _PLACEMENT),
     _mutant("voters stay in one zone", patch(_Placement, "spread_out", lambda _: None), _ZONES),
     _mutant("evenness outweighs zones", patch(_Placement, "_may_move", _may_always_move), _ZONES),
     _mutant("regions are ignored", patch(placement, "region_of", lambda zone: zone), _ZONES),
-    _mutant("balance leaves the leader zone", patch(_Plan, "_alternatives", _Plan._followers), _PLANNING),
+    _mutant(
+        "balance leaves the leader zone", patch(_LeaderPlan, "_balance_targets", _LeaderPlan._followers), _PLANNING
+    ),
 )

@@ -106,7 +106,7 @@ MUTANTS = (
     ),
     Mutant(
         "a clock that moves back", Promise.ALIKE,
-        patch(BaseMachine, "reading_ms", _clock_moves_back), (_MACHINE, Simulation()),
+        patch(BaseMachine, "clock_at", _clock_moves_back), (_MACHINE, Simulation()),
     ),
     Mutant(
         "pending acquire answered by a retry", Promise.ONCE, patch(Dispatcher, "apply", _repeats_what_waits),

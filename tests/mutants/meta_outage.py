@@ -7,17 +7,17 @@ from holdfast.core.batch import Batch
 from holdfast_router import operation_kinds
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.listener import ClientListener
-from holdfast_shard.node.meta_group import MetaWatch
+from holdfast_shard.node.meta_group import MetaPublisher
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _HANDSHAKE = Selection(("tests/router/sdk/test_handshake.py",))
 _RESTARTS = Selection(("tests/shard/node/test_meta_watch.py",))
-_GREETING, _FOLLOW = MetaWatch.greeting, Directory.follow
+_GREETING, _FOLLOW = MetaPublisher.initial_messages, Directory.apply_delta
 
 
-def _confirms_its_snapshot(self: MetaWatch, known_version: int = -1) -> object:
-    self._has_followed = True
+def _confirms_its_snapshot(self: MetaPublisher, known_version: int = -1) -> object:
+    self._is_confirmed = True
     return _GREETING(self, known_version)
 
 
@@ -36,11 +36,11 @@ MUTANTS = (
     ),
     Mutant(
         "meta outage: a new router trusts no follower", Promise.FULL_TIME,
-        patch(Directory, "follow", _ignores_followers), (Selection(("tests/router/meta/test_directory.py",)),),
+        patch(Directory, "apply_delta", _ignores_followers), (Selection(("tests/router/meta/test_directory.py",)),),
     ),
     Mutant(
         "meta outage: a restarted node confirms revoked keys", Promise.APART,
-        patch(MetaWatch, "greeting", _confirms_its_snapshot), (_RESTARTS,),
+        patch(MetaPublisher, "initial_messages", _confirms_its_snapshot), (_RESTARTS,),
     ),
     Mutant(
         "meta outage: rejected acquires fill the window", Promise.FULL_TIME,

@@ -9,17 +9,17 @@ from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.handlers.claims import Claims
 from holdfast_shard.machine.handlers.dispatch import Dispatcher
 from holdfast_shard.machine.handlers.moves import Moves
-from holdfast_shard.machine.handlers.responses import ASK_AGAIN
+from holdfast_shard.machine.handlers.responses import RETRY
 from holdfast_shard.machine.move_records import MovedCounter
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import CACHE, DelegatedHold
-from holdfast_shard.machine.table.work import Work
+from holdfast_shard.machine.table.work import WorkBudget
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _SIMULATED = Selection(("tests/simulation/test_slot_moves.py",))
-_REAL = {name: getattr(Moves, name) for name in ("_counters", "_marks", "_pack", "_pause")}
+_REAL = {name: getattr(Moves, name) for name in ("_export_counters", "_export_marks", "_build_import", "_pause")}
 _READ_ONE = LockMachine._read_one
 
 
@@ -28,7 +28,7 @@ def _nothing(*_):
 
 
 def _pins_unless(is_overlooked):
-    return patch(Moves, "_pins", lambda self, lock: not self._lock_table.is_free(lock) and not is_overlooked(lock))
+    return patch(Moves, "_pins_slot", lambda self, lock: not self._lock_table.is_free(lock) and not is_overlooked(lock))
 
 
 def _within(step, owner, name, replacement):
@@ -67,12 +67,12 @@ def _counts_first_tokens(self):
 
 def _marks_with_deadlines(self, slot):
     clock = self._lock_table.clock
-    marks = _REAL["_marks"](self, slot)
+    marks = _REAL["_export_marks"](self, slot)
     return [(order, replace(row, remaining_ms=row.remaining_ms and row.remaining_ms + clock)) for order, row in marks]
 
 
 def _marks_unordered(self, slot):
-    return [(0, row) for _, row in _REAL["_marks"](self, slot)]
+    return [(0, row) for _, row in _REAL["_export_marks"](self, slot)]
 
 
 def _refuses_history(self, tenant, client, batch, slot, at, budget):
@@ -100,33 +100,33 @@ MUTANTS = (
     ),
     _mutant("a lock delay does not pin its slot", Promise.FULL_TIME, _pins_unless(lambda lock: lock.held is None)),
     _mutant(
-        "a deferred grant does not pin its slot", Promise.ONE_HOLDER, patch(Work, "slots_with_tasks", lambda _: set()),
+        "a deferred grant does not pin its slot", Promise.ONE_HOLDER, patch(WorkBudget, "slots_with_tasks", lambda _: set()),
     ),
     _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
     _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
-    _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_foreign", lambda *_: ASK_AGAIN)),
+    _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_unowned_slot", lambda *_: RETRY)),
     _mutant("an export precedes serving claims", Promise.ONE_HOLDER, _within("_export", Backlog, "serve", _nothing)),
     _mutant("an export is not kept until the next", Promise.KEPT, patch(Moves, "_pause", _forgets_the_export)),
-    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Moves, "_counters", lambda _: [])),
+    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Moves, "_export_counters", lambda _: [])),
     _mutant(
         "an export's counters omit delegated ranges", Promise.TOKENS_RISE,
-        patch(Moves, "_counters", _counts_first_tokens),
+        patch(Moves, "_export_counters", _counts_first_tokens),
     ),
-    _mutant("an export has no stamp", Promise.TOKENS_RISE, patch(Moves, "_stamp", lambda _: 0)),
-    _mutant("marks do not move", Promise.GATE, patch(Moves, "_marks", lambda *_: []), _SIMULATED),
+    _mutant("an export has no stamp", Promise.TOKENS_RISE, patch(Moves, "_current_stamp", lambda _: 0)),
+    _mutant("marks do not move", Promise.GATE, patch(Moves, "_export_marks", lambda *_: []), _SIMULATED),
     _mutant(
-        "marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_marks", _marks_with_deadlines),
+        "marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_export_marks", _marks_with_deadlines),
         _SIMULATED,
     ),
-    _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_marks", _marks_unordered)),
-    _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_give_up", LockTable, "_unlist", _nothing)),
+    _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_export_marks", _marks_unordered)),
+    _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_drop_slot", LockTable, "_unindex_offer", _nothing)),
     _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),
-    _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_requests", lambda *_: [])),
+    _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_export_requests", lambda *_: [])),
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
     _mutant("an old share undoes an export", Promise.COUNTED, patch(moves, "version_after_move", lambda _: 0)),
     _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
     _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),
     _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_old_claims", _nothing)),
-    _mutant("a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns", lambda *_: True)),
+    _mutant("a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns_slots", lambda *_: True)),
     _mutant("the history of a moved name is refused", Promise.KEPT, patch(LockMachine, "_read_one", _refuses_history)),
 )  # fmt: skip

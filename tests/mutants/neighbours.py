@@ -18,10 +18,10 @@ MUTANTS = (
     ),
     Mutant(
         "neighbours: a router keeps a hold that it cannot renew", Promise.FULL_TIME,
-        patch(resumable, "renewal_patience_s", lambda *_: 1e6), _STREAMS,
+        patch(resumable, "renewal_timeout_s", lambda *_: 1e6), _STREAMS,
     ),
     Mutant(
         "neighbours: a router keeps a session that it cannot renew", Promise.FULL_TIME,
-        patch(sessions, "renewal_patience_s", lambda *_: 1e6), _STREAMS,
+        patch(sessions, "renewal_timeout_s", lambda *_: 1e6), _STREAMS,
     ),
 )  # fmt: skip

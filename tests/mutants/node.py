@@ -52,7 +52,7 @@ def _has_answered_already(self: GroupService, entry: Applied, now: float) -> Non
 
 def _reads_the_stopwatch_early(self: GroupService, now: float) -> None:
     """Read the clock when an entry's first operation arrives instead of when the entry is proposed."""
-    if self._pending and self not in _OPENED:
+    if self._writes and self not in _OPENED:
         _OPENED[self] = now
     _TURN(self, now)
 
@@ -63,9 +63,9 @@ def _closes_with_an_old_reading(self: GroupService, now: float) -> None:
 
 def _answers_reads_at_once(self: GroupService, frame: GroupRequest) -> None:
     if self._replica.ready:
-        self._readable.append(frame)
+        self._ready_reads.append(frame)
     else:
-        self._refuse(frame)
+        self._refuse_not_leader(frame)
 
 
 def _takes_reads_along(self: GroupService, frame: GroupRequest) -> None:
@@ -91,19 +91,19 @@ def _refuses_what_a_snapshot_covered(self: GroupService) -> None:
     for index in [index for index in self._in_flight if index <= self._replica.applied_index]:
         proposed = self._in_flight.pop(index)
         for frame in (*proposed.group_requests, *proposed.reads):
-            self._refuse(frame)
+            self._refuse_not_leader(frame)
 
 
 def _reads_without_leading(self: GroupService, entry: Applied, now: float) -> None:
     proposed = self._in_flight.get(entry.index)
     if proposed is not None:
-        self._readable += proposed.reads
+        self._ready_reads += proposed.reads
         proposed.reads.clear()
     _APPLIED(self, entry, now)
 
 
 def _gives_no_stamp(self: GroupService) -> Control | None:
-    level = max((level for level, _ in self._rising), default=0)
+    level = max((level for level, _ in self._level_requests), default=0)
     return Control(level) if level else None
 
 
@@ -112,12 +112,12 @@ def _calls_what_is_under_way_rejected(self: GroupService) -> None:
     _REFUSE_PENDING(self)
     for proposed in self._in_flight.values():
         for frame in (*proposed.group_requests, *proposed.reads):
-            self._reply(frame, Refusal(Code.NOT_LEADER, "this node leads no more"))
+            self._send_refusal(frame, Refusal(Code.NOT_LEADER, "this node leads no more"))
     self._in_flight.clear()
 
 
 _CLOSE, _APPLIED, _TURN, _READ = (
-    GroupService._close_entry, GroupService.applied, GroupService.turn, GroupService.read,
+    GroupService._propose_entry, GroupService.on_applied, GroupService.run_turn, GroupService.read,
 )  # fmt: skip
 _REFUSE_PENDING = GroupService._refuse_pending
 _OPENED: WeakKeyDictionary[GroupService, float] = WeakKeyDictionary()
@@ -129,21 +129,21 @@ _FRAME = Selection(("tests/shard/node/serving/test_group_request.py",))
 MUTANTS = (
     Mutant(
         "answers given to the sections before them, that were left out", Promise.REJECTED,
-        patch(GroupRequest, "complete", lambda self, answers: answers), (_FRAME, _SERVICE),
+        patch(GroupRequest, "pad_answers", lambda self, answers: answers), (_FRAME, _SERVICE),
     ),
     Mutant(
         "an answer before its entry is applied", Promise.KEPT,
         patches(
-            patch(GroupService, "_close_entry", _answers_when_proposed),
-            patch(GroupService, "applied", _has_answered_already),
+            patch(GroupService, "_propose_entry", _answers_when_proposed),
+            patch(GroupService, "on_applied", _has_answered_already),
         ),
         (_SERVICE, Simulation()),
     ),
     Mutant(
         "reading taken when the frame is opened", Promise.FULL_TIME,
         patches(
-            patch(GroupService, "turn", _reads_the_stopwatch_early),
-            patch(GroupService, "_close_entry", _closes_with_an_old_reading),
+            patch(GroupService, "run_turn", _reads_the_stopwatch_early),
+            patch(GroupService, "_propose_entry", _closes_with_an_old_reading),
         ),
         (_SERVICE, Simulation()),
     ),
@@ -157,15 +157,15 @@ MUTANTS = (
     ),
     Mutant(
         "a read answered by who leads no more", Promise.FRESH_READS,
-        patch(GroupService, "applied", _reads_without_leading), (_SERVICE, Simulation()),
+        patch(GroupService, "on_applied", _reads_without_leading), (_SERVICE, Simulation()),
     ),
     Mutant(
         "a lost index answered as if applied", Promise.KEPT,
-        patch(GroupService, "applied", _answers_whatever_was_applied), (_SERVICE, Simulation()),
+        patch(GroupService, "on_applied", _answers_whatever_was_applied), (_SERVICE, Simulation()),
     ),
     Mutant(
         "what a snapshot covered called rejected", Promise.REJECTED,
-        patch(GroupService, "_skip_covered", _refuses_what_a_snapshot_covered), (_SERVICE,),
+        patch(GroupService, "_abandon_skipped", _refuses_what_a_snapshot_covered), (_SERVICE,),
     ),
     Mutant(
         "what was proposed called rejected when a leader steps down", Promise.REJECTED,
@@ -173,7 +173,7 @@ MUTANTS = (
     ),
     Mutant(
         "a new leader that lifts no counters", Promise.TOKENS_RISE,
-        patch(GroupService, "_control", _gives_no_stamp), (_SERVICE,),
+        patch(GroupService, "_build_control", _gives_no_stamp), (_SERVICE,),
     ),
     Mutant(
         "time alone makes no entry", Promise.ANSWERED, patch(GroupService, "due_in_ms", lambda self, now: None),

@@ -15,7 +15,7 @@ def _mutant(name: str, method: str, replacement: object) -> Mutant:
 
 MUTANTS = (
     _mutant(
-        "a peer with a lower write number is accepted", "admit", lambda self, peer, identity, body: self.learn(body)
+        "a peer with a lower write number is accepted", "admit", lambda self, peer, identity, body: self.merge(body)
     ),
     _mutant("a restart forgets the write numbers", "_load", lambda self: {}),
 )

@@ -27,7 +27,7 @@ async def _always_allows_partial(self: sessions.SessionOperations, caller: Any, 
     return await _KEEP(self, caller, msgspec.structs.replace(asked, allow_partial=True))
 
 
-_KEEP = sessions.SessionOperations.keep
+_KEEP = sessions.SessionOperations.keep_alive
 _ASK, _COUNT, _ENDED = RateLimiter.ask, RateLimiter._count, RateLimiter.ended
 _ONE_LANE = patches(
     patch(RateLimiter, "ask", lambda self, tenant, count, lane=0, **more: _ASK(self, tenant, count, **more)),
@@ -40,11 +40,11 @@ _GROUP_DOWN = _scenario("test_dead_group_hurts_neither_callers_nor_sessions_of_a
 MUTANTS = (
     Mutant(
         "outages: a keepalive needs every group", Promise.APART,
-        patch(sessions, "_needed", lambda kept, survey, seen: list(kept.silent)), (_GROUP_DOWN,),
+        patch(sessions, "_needed_groups", lambda kept, survey, seen: list(kept.unreachable)), (_GROUP_DOWN,),
     ),
     Mutant(
         "outages: a partial keepalive passes for a whole one", Promise.ONE_HOLDER,
-        patch(sessions.SessionOperations, "keep", _always_allows_partial), (_GROUP_DOWN,),
+        patch(sessions.SessionOperations, "keep_alive", _always_allows_partial), (_GROUP_DOWN,),
     ),
     Mutant(
         "outages: all groups share the limit on operations in flight", Promise.APART, _ONE_LANE,

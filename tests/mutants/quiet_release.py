@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 from holdfast.agent.quiet import QuietGrants
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.agent_pool import Way
+from holdfast.core.agent_pool import GrantPath
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _RULES = Selection(("tests/agent/test_quiet_release.py",))
 
-_GRANTED = AgentHold._granted
+_GRANTED = AgentHold._on_granted
 
 
 def _settles_at_once(self: QuietGrants, then: Callable[[], None]) -> None:
@@ -20,10 +20,10 @@ def _settles_at_once(self: QuietGrants, then: Callable[[], None]) -> None:
     then()
 
 
-def _stays_quiet(self: AgentHold, number: int, asked_ms: float, answer: bytes, way: Way) -> None:
+def _stays_quiet(self: AgentHold, number: int, asked_ms: float, answer: bytes, way: GrantPath) -> None:
     _GRANTED(self, number, asked_ms, answer, way)
-    if self._quiet_ms > asked_ms:
-        self._quiet_ms = self.deadline_ms
+    if self._quiet_until_ms > asked_ms:
+        self._quiet_until_ms = self.deadline_ms
 
 
 MUTANTS = (
@@ -33,6 +33,6 @@ MUTANTS = (
     ),
     Mutant(
         "a quiet release of a lock that may have been broken", Promise.TOLD,
-        patch(AgentHold, "_granted", _stays_quiet), (_RULES,),
+        patch(AgentHold, "_on_granted", _stays_quiet), (_RULES,),
     ),
 )  # fmt: skip

@@ -16,8 +16,8 @@ from holdfast._client.recipes.once import Once
 from holdfast._steps import claims, gate, once
 from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.election import Leader
-from holdfast._steps.parallel import Attempt, Parallel, ask_each
-from holdfast.core.batch import NOBODY
+from holdfast._steps.parallel import Attempt, Parallel, request_each
+from holdfast.core.batch import NO_CALLER
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
 from holdfast.core.grant import HELD
@@ -27,7 +27,7 @@ from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Stat
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
 _MARK = Once._mark
-_LEAVE = Once.leave
+_LEAVE = Once.exit_block
 _WAIT_IN_ALL = Claim._wait_in_all
 _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
 
@@ -59,7 +59,7 @@ def _stays_in_one_window(self: Once) -> None:
 
 def _withdraws_without_a_token(self: Finish) -> None:
     if self._record.kind == MarkKind.OFFER:
-        self._core.group_of(self._name).writes.call(NOBODY, int(Kind.WITHDRAW), self._name)
+        self._core.group_of(self._name).writes.call(NO_CALLER, int(Kind.WITHDRAW), self._name)
     _SEND(self)
 
 
@@ -69,7 +69,7 @@ async def _waits_in_one_group(self: Claim, parallel: Parallel, routing: Any, lim
 
 
 async def _marks_expire(link: Any, kind: Kind, names: list[str], **more: Any) -> list[Answer]:
-    return await ask_each(link, kind, names, **more | {"ttl_ms": 250})
+    return await request_each(link, kind, names, **more | {"ttl_ms": 250})
 
 
 def _forgets_attempts(attempts: list[Attempt], kept: int) -> None:
@@ -82,7 +82,7 @@ def _hears_of_one_name(self: LockSet, reason: Reason, text: str) -> None:
 
 
 async def _campaigns_once(self: Leadership, limit: WaitLimit) -> None:
-    await self._take_by_name(limit)
+    await self._acquire_by_name(limit)
 
 
 async def _tells_of_new_terms_only(self: Observing) -> Leader | None:
@@ -97,7 +97,7 @@ async def _lists_the_latest_first(self: Election) -> list[bytes]:
 
 
 async def _takes_any_answer(*arguments: Any, **more: Any) -> list[Answer]:
-    return [(int(Status.OK), token, detail) for _, token, detail in await ask_each(*arguments, **more)]
+    return [(int(Status.OK), token, detail) for _, token, detail in await request_each(*arguments, **more)]
 
 
 def _shared_hold(self: RecipeLock, name: str, wait_ms: int) -> Hold:
@@ -127,16 +127,20 @@ _TESTS = {
 MUTANTS = (
     _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 134),
     _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250), 134),
-    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.give_up), 134),
-    _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "leave", _records_failures), 30),
+    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.release_or_raise), 134),
+    _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "exit_block", _records_failures), 30),
     _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window), 134),
     _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold), 134),
-    _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "abandon", _nothing), 134),
+    _mutant(
+        "once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "cancel_or_release", _nothing), 134
+    ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases), 61),
     _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token), 31),
-    _mutant("claim: offers expire", Promise.WORK, patch(claims, "ask_each", _marks_expire), 61),
+    _mutant("claim: offers expire", Promise.WORK, patch(claims, "request_each", _marks_expire), 61),
     _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group), 67),
-    _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_give_back_others", _nothing), 61),
+    _mutant(
+        "claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_cancel_or_release_others", _nothing), 61
+    ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),
     _mutant(
         "lock_all: a name is left out",
@@ -144,7 +148,12 @@ MUTANTS = (
         patch(factories, "sorted_names", lambda names: sorted(names)[:3]),
         41,
     ),
-    _mutant("lock_all: higher names are kept", Promise.ALL, patch(lock_set, "_give_back", _forgets_attempts), 41),
+    _mutant(
+        "lock_all: higher names are kept",
+        Promise.ALL,
+        patch(lock_set, "_cancel_or_release_from", _forgets_attempts),
+        41,
+    ),
     _mutant(
         "lock_all: held while its first name is",
         Promise.TOLD,
@@ -155,7 +164,9 @@ MUTANTS = (
         "lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSet, "_release_others", lambda _: []), 41
     ),
     _mutant("election: leaders share the lock", Promise.LEADER, patch(Leadership, "_new_hold", _shared_hold), 67),
-    _mutant("election: an outage ends a campaign", Promise.LEADER, patch(Leadership, "_obtain", _campaigns_once), 103),
+    _mutant(
+        "election: an outage ends a campaign", Promise.LEADER, patch(Leadership, "_run_steps", _campaigns_once), 103
+    ),
     _mutant("election: a new value is not sent", Promise.LEADER, patch(Leadership, "proclaim", _skipped), 67),
     _mutant(
         "election: observers miss values",
@@ -170,6 +181,6 @@ MUTANTS = (
         67,
     ),
     _mutant("tree: sent as an ordinary lock", Promise.TREE, patch(factories, "tree_options_of", _without_tree), 38),
-    _mutant("gate: a refusal is ignored", Promise.GATE, patch(gate, "ask_each", _takes_any_answer), 34),
-    _mutant("gate: forgets too soon", Promise.GATE, patch(gate, "ask_each", _marks_expire), 34),
+    _mutant("gate: a refusal is ignored", Promise.GATE, patch(gate, "request_each", _takes_any_answer), 34),
+    _mutant("gate: forgets too soon", Promise.GATE, patch(gate, "request_each", _marks_expire), 34),
 )

@@ -10,7 +10,7 @@ from holdfast_router.resp.session import Session
 from .mutant import Mutant, Promise, Selection, patch
 
 _CONNECTION = (Selection(("tests/router/resp/test_connection.py",)),)
-_outcome, _work = RespConnection._outcome, Session._work
+_outcome, _work = RespConnection._reply_from_task, Session._cluster_command
 
 
 async def _runs_at_once(self, earlier, work):
@@ -22,7 +22,7 @@ def _cancelled_is_nil(self, task, work):
 
 
 def _forgets_failed_watch(self, name, run, key=None):
-    self._is_spoiled = False
+    self._is_aborted = False
     return _work(self, name, run, key)
 
 
@@ -33,19 +33,19 @@ MUTANTS = (
     ),
     Mutant(
         "a cancelled Redis command is answered with nil", Promise.REJECTED,
-        patch(RespConnection, "_outcome", _cancelled_is_nil), _CONNECTION,
+        patch(RespConnection, "_reply_from_task", _cancelled_is_nil), _CONNECTION,
     ),
     Mutant(
         "a transaction runs although one of its commands was rejected", Promise.REJECTED,
-        patch(Session, "spoil_transaction", lambda self: None), _CONNECTION,
+        patch(Session, "abort_transaction", lambda self: None), _CONNECTION,
     ),
     Mutant(
         "a transaction runs although its WATCH has failed", Promise.ONE_HOLDER,
-        patch(Session, "_work", _forgets_failed_watch), _CONNECTION,
+        patch(Session, "_cluster_command", _forgets_failed_watch), _CONNECTION,
     ),
     Mutant(
         "a Redis connection outlives its API key", Promise.APART,
-        patch(RespServer, "key_gone", lambda self, gone: None), _CONNECTION,
+        patch(RespServer, "on_keys_invalid", lambda self, gone: None), _CONNECTION,
     ),
     Mutant(
         "the body of an HTTP request runs as Redis commands", Promise.APART,

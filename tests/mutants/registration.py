@@ -10,7 +10,7 @@ from holdfast_shard.machine.table.client_table import ClientTable
 from .mutant import Mutant, Promise, Selection, patch
 
 _TESTS = (Selection(("tests/shard/machine/handlers/test_registration.py",)),)
-_FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_chosen
+_FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_with_number
 
 
 def _forgets_without_a_trace(self: ClientTable, client: Any) -> None:
@@ -29,6 +29,6 @@ MUTANTS = (
     ),
     Mutant(
         "registration: two clients share a number", Promise.ONE_HOLDER,
-        patch(LockMachine, "_register_chosen", _ignores_the_nonce), _TESTS,
+        patch(LockMachine, "_register_with_number", _ignores_the_nonce), _TESTS,
     ),
 )  # fmt: skip

@@ -9,7 +9,7 @@ from holdfast_shard.raft.compaction import SnapshotTransfer
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_COMPLETE = SnapshotTransfer._complete
+_COMPLETE = SnapshotTransfer._finish_receiving
 
 _KEEPER = Selection(("tests/shard/node/test_keeper.py",))
 _SIMULATED = Selection(("tests/simulation/test_changes.py",))
@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "replicas: the log changes while a snapshot is loaded",
         Promise.ALIKE,
-        patch(SnapshotTransfer, "_complete", _forgets_that_it_loads),
+        patch(SnapshotTransfer, "_finish_receiving", _forgets_that_it_loads),
         (Selection(("tests/shard/raft/test_loading.py",)),),
     ),
     _of_joining(
@@ -44,10 +44,10 @@ MUTANTS = (
     ),
     _of_joining(
         "a running node is replaced",
-        patch(Node, "_down", lambda self: list(self.members.book.current)),
+        patch(Node, "_down_nodes", lambda self: list(self.members.book.current)),
         "test_newcomer_replaces_the_node_at_its_address_only_if_that_is_down",
     ),
     _mutant(
-        "an old layout deletes a replica", patch(keeper.ReplicaKeeper, "is_outdated", lambda *_: False), _SIMULATED
+        "an old layout deletes a replica", patch(keeper.ReplicaManager, "is_outdated", lambda *_: False), _SIMULATED
     ),
 )

@@ -20,8 +20,8 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _SIMULATED = Selection(("tests/simulation/test_restores.py",))
 _STATE = Selection(("tests/shard/backup/test_restore.py",))
-_guards = Restore._guards
-_enlisted = filtering._enlisted
+_guards = Restore._restore_guards
+_enlisted = filtering._renumber_rows
 _first_stamp = Restore._first_stamp
 
 
@@ -29,15 +29,15 @@ def _without(field: str) -> Apply:
     def guards(self: Restore, clock: int) -> Restored:
         return replace(_guards(self, clock), **{field: 0})
 
-    return patch(Restore, "_guards", guards)
+    return patch(Restore, "_restore_guards", guards)
 
 
 def _open_for(kind: int) -> Apply:
-    return patch(dispatch, "_WHEN_OPEN", dispatch._WHEN_OPEN - {kind})
+    return patch(dispatch, "_POSTPONED_WHILE_CLOSED", dispatch._POSTPONED_WHILE_CLOSED - {kind})
 
 
 def _stamp_of_the_backup(self: Restore) -> int:
-    return max(survey.stamp for survey in self._contents.surveys.values())
+    return max(survey.stamp for survey in self._contents.snapshots.values())
 
 
 def _stamp_of_the_clock(self: Restore) -> int:
@@ -94,6 +94,8 @@ MUTANTS = (
         patch(restore, "SlotTable", lambda version, groups: SlotTable(1, groups)),
         _STATE,
     ),
-    _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_enlisted", _keeps_all_tenants), _STATE),
+    _mutant(
+        "unknown tenants keep marks", Promise.APART, patch(filtering, "_renumber_rows", _keeps_all_tenants), _STATE
+    ),
     _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),
 )

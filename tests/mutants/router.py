@@ -50,7 +50,7 @@ def _believes_any_refusal(self: GroupDispatch, request: int, refusal: Refusal, n
     _REFUSED(self, request, Refusal(code, refusal.message, refusal.retry_after_ms, refusal.leader), now)
 
 
-_REQUEUE, _REFUSED = GroupDispatch._requeue, GroupDispatch.refused
+_REQUEUE, _REFUSED = GroupDispatch._requeue, GroupDispatch.on_refusal
 
 
 # Order and leaders.
@@ -89,9 +89,9 @@ def _of_nobody(body: bytes) -> list[Event]:
 def _learns_every_claim(
     self: Routes, group: int, batch: PendingBatch, caller: ClientConnection, answers: bytes
 ) -> None:
-    number = batch.client if batch.client >= 0 else listener._registered(decode_answers(answers))
+    number = batch.client if batch.client >= 0 else listener._registered_client(decode_answers(answers))
     if number:
-        self._route((group, 0, number), caller)
+        self._set_route((group, 0, number), caller)
 
 
 _SLOTS = RequestChecker._slots
@@ -112,7 +112,7 @@ MUTANTS = (
     ),
     Mutant(
         "an unknown outcome taken for a refusal", Promise.REJECTED,
-        patch(GroupDispatch, "refused", _believes_any_refusal), (_DISPATCH, Simulation()),
+        patch(GroupDispatch, "on_refusal", _believes_any_refusal), (_DISPATCH, Simulation()),
     ),
     Mutant(
         "batches called back leave in reverse order", Promise.IN_ORDER,
@@ -120,7 +120,7 @@ MUTANTS = (
     ),
     Mutant(
         "what a lost leader was sent is not sent to the next", Promise.ANSWERED,
-        patch(GroupDispatch, "disconnected", _forgets_what_was_in_flight), (_DISPATCH, Simulation()),
+        patch(GroupDispatch, "on_disconnect", _forgets_what_was_in_flight), (_DISPATCH, Simulation()),
     ),
     Mutant(
         "what was left out is rejected although an earlier copy may live", Promise.REJECTED,
@@ -136,7 +136,7 @@ MUTANTS = (
     ),
     Mutant(
         "events of another tenant", Promise.APART,
-        patches(patch(process, "decode_events", _of_nobody), patch(Routes, "learn", _learns_every_claim)),
+        patches(patch(process, "decode_events", _of_nobody), patch(Routes, "update", _learns_every_claim)),
         (_PROCESSES,),
     ),
 )  # fmt: skip

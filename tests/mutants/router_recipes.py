@@ -16,7 +16,7 @@ MUTANTS = (
     Mutant(
         "router recipe: the success of a job is not recorded",
         Promise.WINDOW,
-        patch(recipes._Start, "unrecorded", None),
+        patch(recipes._JobStart, "pending_record", None),
         _caught_by("test_job_with_retry_runs_again_until_its_success_is_recorded"),
     ),
     Mutant(

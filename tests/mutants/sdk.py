@@ -11,9 +11,9 @@ from holdfast._client.lock import Lock
 from holdfast._client.negative_cache import NegativeCache
 from holdfast._util import clock
 from holdfast.core import lease as leases
-from holdfast.core.batch import NOBODY, Batch
+from holdfast.core.batch import NO_CALLER, Batch
 from holdfast.core.call import Call
-from holdfast.core.channel import ReadChannel, WriteChannel
+from holdfast.core.channel import Channel, WriteChannel
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import State
 from holdfast.core.lease import GroupClient, Lease
@@ -38,14 +38,14 @@ _SIMULATION = Simulation()
 # Until when to believe.
 
 
-def _counts_from_the_reply(self: ReadChannel, request: int, body: bytes) -> None:
+def _counts_from_the_reply(self: Channel, request: int, body: bytes) -> None:
     batch = self._in_flight.get(request)
     if batch is not None:
         batch.sent_ms = self._runtime.clock()
     _ANSWERED(self, request, body)
 
 
-def _counts_from_the_last_sending(self: ReadChannel, batch: Batch, now_ms: float) -> None:
+def _counts_from_the_last_sending(self: Channel, batch: Batch, now_ms: float) -> None:
     batch.sent_ms = now_ms
     _SEND(self, batch, now_ms)
 
@@ -80,7 +80,7 @@ def _extends_by_any_answer(
 
 
 _ANSWERED, _SEND, _GRANTED, _HELD, _HOLD_ANSWERED = (
-    ReadChannel.answered, ReadChannel._send, Hold.granted, Hold._held, Hold.answered,
+    Channel.on_response, Channel._send, Hold.on_granted, Hold._held, Hold.on_response,
 )  # fmt: skip
 
 
@@ -100,7 +100,7 @@ def _notes_any_change(self: Lease, change: int) -> None:
 
 
 def _redeems_what_was_promised_since(self: Lease, status: int, detail: Any) -> None:
-    self._redeemable_ms = self._promise_ms
+    self._fetch_until_ms = self._offered_until_ms
     _FETCHED(self, status, detail)
 
 
@@ -118,10 +118,10 @@ def _hears_anybodys_events(self: GroupClient, event: Event) -> None:
 
 
 def _drops_what_came_early(self: GroupClient, event: Event, seq: int) -> bool:
-    return self.writes.is_open(seq) and not self.writes.is_pinned(seq)
+    return self.writes.may_get_response(seq) and not self.writes.is_pinned(seq)
 
 
-_LEASE_ANSWERED, _FETCHED, _EVENT = Lease.answered, Lease._fetched, GroupClient.event
+_LEASE_ANSWERED, _FETCHED, _EVENT = Lease.on_response, Lease._on_holds_fetched, GroupClient.on_event
 
 
 # Keeping alive.
@@ -142,7 +142,7 @@ _RENEWED: dict[int, Lease] = {}
 # Exactly once.
 
 
-def _numbers_every_copy_anew(self: ReadChannel, batch: Batch, now_ms: float) -> None:
+def _numbers_every_copy_anew(self: Channel, batch: Batch, now_ms: float) -> None:
     if isinstance(self, WriteChannel) and batch.attempts and batch.client == self.client:
         self._unanswered.pop(batch.seqs[0], None)
         sent_ms = batch.sent_ms
@@ -151,13 +151,13 @@ def _numbers_every_copy_anew(self: ReadChannel, batch: Batch, now_ms: float) -> 
     _SEND(self, batch, now_ms)
 
 
-def _forgets_releases(self: ReadChannel, batches: Iterable[Batch]) -> None:
+def _forgets_releases(self: Channel, batches: Iterable[Batch]) -> None:
     """Assume that an in-flight release has arrived."""
     for batch in list(batches):
         if set(batch.kinds) <= {int(Kind.RELEASE)}:
             self._forget(batch)
             for at, caller in enumerate(batch.callers):
-                caller.answered(Kind.RELEASE, Status.OK, 0, 0, None, batch.seqs[at], batch.sent_ms)
+                caller.on_response(Kind.RELEASE, Status.OK, 0, 0, None, batch.seqs[at], batch.sent_ms)
         else:
             _LOST(self, [batch])
 
@@ -172,12 +172,12 @@ def _goes_on_under_the_old_number(self: GroupClient) -> None:
     queue = list(self.writes.queue)
     for batch in queue:
         self.writes.queue.remove(batch)
-    self.writes._open = None
-    self.writes.registered(0)
+    self.writes._open_batch = None
+    self.writes.set_client(0)
     self.writes.queue.extend(queue)
 
 
-_LOST = ReadChannel._lost
+_LOST = Channel._resend_lost
 
 
 # Letting go.
@@ -186,7 +186,7 @@ _LOST = ReadChannel._lost
 def _takes_back_in_silence(self: Hold) -> None:
     batch, self._batch = self._batch, None
     if batch is not None:
-        batch.callers[self._at] = NOBODY
+        batch.callers[self._batch_index] = NO_CALLER
 
 
 def _leaves_its_ticket(self: Hold) -> None:
@@ -194,7 +194,7 @@ def _leaves_its_ticket(self: Hold) -> None:
         self._drop_ticket()
         self._waiter = None
         self.state = State.IDLE
-        self._leave()
+        self._detach()
     else:
         _GIVE_UP(self)
 
@@ -215,11 +215,11 @@ def _gives_no_ticket_back(self: Hold) -> None:
     self._fail(LockTimeout(self.name, self.wait_s))
 
 
-def _never_gives_up(self: ReadChannel, now_ms: float) -> None:
+def _never_gives_up(self: Channel, now_ms: float) -> None:
     """Wait for a response forever."""
 
 
-_GIVE_UP = Hold.give_up
+_GIVE_UP = Hold.cancel_or_release
 
 
 def _hears_nothing_of_a_release_by_token(self: Hold, waiter: Any) -> None:
@@ -227,17 +227,17 @@ def _hears_nothing_of_a_release_by_token(self: Hold, waiter: Any) -> None:
 
 
 def _says_that_nobody_believes(
-    self: ReadChannel, caller: Any, kind: int, name: str = "", lease: int = 0, token: int = 0, *more: Any, **named: Any
+    self: Channel, caller: Any, kind: int, name: str = "", lease: int = 0, token: int = 0, *more: Any, **named: Any
 ) -> Batch:
     return _CALL(self, caller, kind, name, lease, 0 if kind == Kind.ACQUIRE else token, *more, **named)
 
 
 def _confirms_within_a_block(self: Lock, reason: Reason, text: str) -> None:
     _HOLD_LOST(self, reason, text)
-    self.let_go()
+    self.release_if_lost()
 
 
-_CALL, _HOLD_LOST = ReadChannel.call, Lock.hold_lost
+_CALL, _HOLD_LOST = Channel.call, Lock.hold_lost
 
 
 def _believes_what_was_had_since_it_asked(self: SessionPart, view: HoldsView) -> None:
@@ -255,15 +255,15 @@ def _keeps_what_it_lost(self: Hold, reason: Reason, text: str = "") -> None:
 
 MUTANTS = (
     Mutant(
-        "lease measured from the reply", Promise.ONE_HOLDER, patch(ReadChannel, "answered", _counts_from_the_reply),
+        "lease measured from the reply", Promise.ONE_HOLDER, patch(Channel, "on_response", _counts_from_the_reply),
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
         "belief from the second sending", Promise.ONE_HOLDER,
-        patch(ReadChannel, "_send", _counts_from_the_last_sending), (_VALIDITY, _SIMULATION),
+        patch(Channel, "_send", _counts_from_the_last_sending), (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "belief from the grant's arrival", Promise.ONE_HOLDER, patch(Hold, "granted", _counts_from_the_grant),
+        "belief from the grant's arrival", Promise.ONE_HOLDER, patch(Hold, "on_granted", _counts_from_the_grant),
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
@@ -286,11 +286,11 @@ MUTANTS = (
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "a session extended by any answer", Promise.TOLD, patch(Hold, "answered", _extends_by_any_answer), (_VALIDITY,),
+        "a session extended by any answer", Promise.TOLD, patch(Hold, "on_response", _extends_by_any_answer), (_VALIDITY,),
     ),
     Mutant(
         "lost steal event", Promise.TOLD,
-        patch(Lease, "answered", _takes_changed_for_unchanged), (_VALIDITY, _SIMULATION),
+        patch(Lease, "on_response", _takes_changed_for_unchanged), (_VALIDITY, _SIMULATION),
     ),
     Mutant(
         "a gap between events not noticed", Promise.TOLD, patch(Lease, "note_change", _notes_any_change),
@@ -298,7 +298,7 @@ MUTANTS = (
     ),
     Mutant(
         "a promise redeemed by a look that came before it", Promise.TOLD,
-        patch(Lease, "_fetched", _redeems_what_was_promised_since), (_RACES,),
+        patch(Lease, "_on_holds_fetched", _redeems_what_was_promised_since), (_RACES,),
     ),
     Mutant(
         "a hold kept after its loss", Promise.TOLD, patch(Hold, "lose", _keeps_what_it_lost), (_VALIDITY, _SIMULATION),
@@ -307,21 +307,21 @@ MUTANTS = (
         "cached \"not held\" kept after loss", Promise.FRESH_READS,
         patches(
             patch(NegativeCache, "forget", lambda self, entry: None),
-            patch(NegativeCache, "knows", lambda self, name: name in self._entries),
+            patch(NegativeCache, "is_cached_free", lambda self, name: name in self._entries),
         ),
         (_NEGATIVE_CACHE,),
     ),
     Mutant(
-        "a cacher does not make way", Promise.ANSWERED, patch(GroupClient, "event", _hears_no_recall),
+        "a cacher does not make way", Promise.ANSWERED, patch(GroupClient, "on_event", _hears_no_recall),
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
         "events of another client heard", Promise.APART,
-        patch(GroupClient, "event", _hears_anybodys_events), (_EXCHANGE,),
+        patch(GroupClient, "on_event", _hears_anybodys_events), (_EXCHANGE,),
     ),
     Mutant(
         "an event that overtakes its answer dropped", Promise.ANSWERED,
-        patch(GroupClient, "_keep_early", _drops_what_came_early), (_EXCHANGE, _SIMULATION),
+        patch(GroupClient, "_buffer_early_event", _drops_what_came_early), (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
         "tickets not asked for after a reconnect", Promise.ANSWERED,
@@ -331,15 +331,15 @@ MUTANTS = (
     Mutant("keepalive stopped", Promise.FULL_TIME, patch(Lease, "renew", _renews_once), (_VALIDITY, _SIMULATION)),
     Mutant(
         "a waiter's lease not kept alive", Promise.IN_ORDER,
-        patch(PlainLease, "wanted", property(lambda self: self._hold.renews and self._hold.state == State.HELD)),
+        patch(PlainLease, "needs_renewal", property(lambda self: self._hold.renews and self._hold.state == State.HELD)),
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "a copy sent under new numbers", Promise.ONCE, patch(ReadChannel, "_send", _numbers_every_copy_anew),
+        "a copy sent under new numbers", Promise.ONCE, patch(Channel, "_send", _numbers_every_copy_anew),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "release forgotten after a reconnect", Promise.NOTHING_LEFT, patch(ReadChannel, "_lost", _forgets_releases),
+        "release forgotten after a reconnect", Promise.NOTHING_LEFT, patch(Channel, "_resend_lost", _forgets_releases),
         (_EXCHANGE, _SCHEDULES, _SIMULATION),
     ),
     Mutant(
@@ -358,7 +358,7 @@ MUTANTS = (
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "a ticket given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "give_up", _leaves_its_ticket),
+        "a ticket given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "cancel_or_release", _leaves_its_ticket),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
@@ -367,21 +367,21 @@ MUTANTS = (
     ),
     Mutant(
         "a release refused is not tried again", Promise.NOTHING_LEFT,
-        patch(Hold, "_release_failed", _forgets_a_release_without_an_answer), (_EXCHANGE, _SIMULATION),
+        patch(Hold, "_on_release_error", _forgets_a_release_without_an_answer), (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
         "a forgotten client believes what it had", Promise.ONE_HOLDER,
-        patch(GroupClient, "unregistered", _goes_on_under_the_old_number), (_EXCHANGE, _SCHEDULES, _SIMULATION),
+        patch(GroupClient, "on_unregistered", _goes_on_under_the_old_number), (_EXCHANGE, _SCHEDULES, _SIMULATION),
     ),
     Mutant(
         "a ticket whose time is over is not cancelled", Promise.NOTHING_LEFT,
-        patch(Hold, "wait_over", _gives_no_ticket_back), (_EXCHANGE, _SIMULATION),
+        patch(Hold, "on_wait_timer", _gives_no_ticket_back), (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "no patience ends", Promise.ANSWERED, patch(ReadChannel, "expire", _never_gives_up), (_EXCHANGE, _SIMULATION),
+        "no patience ends", Promise.ANSWERED, patch(Channel, "expire", _never_gives_up), (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "a silent router waited for", Promise.ANSWERED, patch(ClientCore, "_listen", lambda self, now_ms: None),
+        "a silent router waited for", Promise.ANSWERED, patch(ClientCore, "_check_liveness", lambda self, now_ms: None),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
@@ -389,7 +389,7 @@ MUTANTS = (
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "a new leader's tickets not asked for", Promise.ANSWERED, patch(GroupClient, "role", lambda self, role: None),
+        "a new leader's tickets not asked for", Promise.ANSWERED, patch(GroupClient, "on_role", lambda self, role: None),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
@@ -398,7 +398,7 @@ MUTANTS = (
     ),
     Mutant(
         "others may free what an object believes in", Promise.ONE_HOLDER,
-        patch(ReadChannel, "call", _says_that_nobody_believes), (_ELSEWHERE,),
+        patch(Channel, "call", _says_that_nobody_believes), (_ELSEWHERE,),
     ),
     Mutant(
         "what others released passes on in the middle of a block", Promise.TOLD,
@@ -406,7 +406,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lock broken now through its own client is believed", Promise.ONE_HOLDER,
-        patch(Hold, "valid_in", staticmethod(lambda core, name, token: [])), (_ELSEWHERE,),
+        patch(Hold, "find_valid", staticmethod(lambda core, name, token: [])), (_ELSEWHERE,),
     ),
     Mutant(
         "a session ended by its id through its own client is believed", Promise.ONE_HOLDER,

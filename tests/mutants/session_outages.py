@@ -6,56 +6,56 @@ from typing import Any
 
 from holdfast.protocol.session_notes import Note
 from holdfast_router.operations import session_parts, sessions
-from holdfast_router.operations.session_parts import Parts, Survey
+from holdfast_router.operations.session_parts import PartsSurvey, SessionParts
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _OUTAGES = (Selection(("tests/router/operations/test_session_outages.py",)),)
 
 
-async def _announces_nothing(self: Parts, group: object) -> dict[int, Note]:
+async def _announces_nothing(self: SessionParts, group: object) -> dict[int, Note]:
     return {}
 
 
-def _trusts_the_notes(self: Survey, group: int, known: dict[int, int] | None) -> bool:
+def _trusts_the_notes(self: PartsSurvey, group: int, known: dict[int, int] | None) -> bool:
     note = self.note(group)
     return note.holds or (known is not None and known.get(group, 0) != note.change)
 
 
-async def _opens_unchecked(self: Parts, groups: object) -> Survey:
+async def _opens_unchecked(self: SessionParts, groups: object) -> PartsSurvey:
     return await self.survey()
 
 
-async def _introduces_nothing(self: Parts, group: int, survey: Survey) -> None:
+async def _introduces_nothing(self: SessionParts, group: int, survey: PartsSurvey) -> None:
     pass
 
 
-async def _introduces_to_sealed_parts(self: Parts, group: int, survey: Survey) -> None:
-    await self.write({group: Note(is_excused=True)}, survey.parts)
+async def _introduces_to_sealed_parts(self: SessionParts, group: int, survey: PartsSurvey) -> None:
+    await self.write_notes({group: Note(is_excused=True)}, survey.parts)
 
 
-def _distrusts_any_two(self: Survey, group: int) -> bool:
+def _distrusts_any_two(self: PartsSurvey, group: int) -> bool:
     return group in self.missing and len(self.missing) > 1
 
 
-def _formed_like_the_table(self: Parts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
+def _formed_like_the_table(self: SessionParts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
     _INIT(self, core, key, leaders)
 
 
-_INIT = Parts.__init__
+_INIT = SessionParts.__init__
 
 MUTANTS = (
     Mutant(
         "a session uses a new group of which its other parts know nothing", Promise.ONE_HOLDER,
-        patch(Parts, "_introduce", _introduces_nothing), _OUTAGES,
+        patch(SessionParts, "_note_new_group", _introduces_nothing), _OUTAGES,
     ),
     Mutant(
         "a part that is not sealed yet does not learn of a new group", Promise.ONE_HOLDER,
-        patch(Parts, "_introduce", _introduces_to_sealed_parts), _OUTAGES,
+        patch(SessionParts, "_note_new_group", _introduces_to_sealed_parts), _OUTAGES,
     ),
     Mutant(
         "a session survives the loss of a lock's part and of the note about it", Promise.ONE_HOLDER,
-        patch(Survey, "_may_have_lost_note", lambda self, group: False), _OUTAGES,
+        patch(PartsSurvey, "_may_have_lost_note", lambda self, group: False), _OUTAGES,
     ),
     Mutant(
         "a retry takes a session's first groups for later ones", Promise.ONE_HOLDER,
@@ -63,50 +63,50 @@ MUTANTS = (
     ),
     Mutant(
         "a session ends when it enters two new groups at once", Promise.FULL_TIME,
-        patch(Survey, "_may_have_lost_note", _distrusts_any_two), _OUTAGES,
+        patch(PartsSurvey, "_may_have_lost_note", _distrusts_any_two), _OUTAGES,
     ),
     Mutant(
         "a lock in a new group is noted only in another new group", Promise.ONE_HOLDER,
-        patch(Parts, "_has_witness", lambda self, group, written: True), _OUTAGES,
+        patch(SessionParts, "_has_witness", lambda self, group, written: True), _OUTAGES,
     ),
     Mutant(
         "a keepalive takes the session's groups from the slot table", Promise.ONE_HOLDER,
-        patch(session_parts, "_noted_in_keepalive", lambda answer: 0), _OUTAGES,
+        patch(session_parts, "_highest_noted_in_keepalive", lambda answer: 0), _OUTAGES,
     ),
     Mutant(
         "a new group ends the sessions of earlier releases", Promise.FULL_TIME,
-        patch(Parts, "__init__", _formed_like_the_table), _OUTAGES,
+        patch(SessionParts, "__init__", _formed_like_the_table), _OUTAGES,
     ),
     Mutant(
         "a session of an earlier release gets no part in a new group", Promise.FULL_TIME,
-        patch(Parts, "is_noted", lambda self, group: self.key.has_notes), _OUTAGES,
+        patch(SessionParts, "is_noted", lambda self, group: self.key.has_notes), _OUTAGES,
     ),
     Mutant(
         "a session's lock is not noted in its other parts", Promise.ONE_HOLDER,
-        patch(Parts, "announce", _announces_nothing), _OUTAGES,
+        patch(SessionParts, "announce", _announces_nothing), _OUTAGES,
     ),
     Mutant(
         "a keepalive leaves out a group in which the session holds a lock", Promise.ONE_HOLDER,
-        patch(Survey, "may_hold", lambda self, group, known: False), _OUTAGES,
+        patch(PartsSurvey, "may_hold", lambda self, group, known: False), _OUTAGES,
     ),
     Mutant(
         "a keepalive leaves out a group whose losses are not acknowledged", Promise.TOLD,
-        patch(Survey, "may_hold", lambda self, group, known: self.note(group).holds), _OUTAGES,
+        patch(PartsSurvey, "may_hold", lambda self, group, known: self.note(group).holds), _OUTAGES,
     ),
     Mutant(
         "a keepalive needs a group in which the session holds nothing", Promise.FULL_TIME,
-        patch(Survey, "may_hold", lambda self, group, known: True), _OUTAGES,
+        patch(PartsSurvey, "may_hold", lambda self, group, known: True), _OUTAGES,
     ),
     Mutant(
         "an empty part vouches for the home part", Promise.ONE_HOLDER,
-        patch(Survey, "may_hold", _trusts_the_notes), _OUTAGES,
+        patch(PartsSurvey, "may_hold", _trusts_the_notes), _OUTAGES,
     ),
     Mutant(
         "a part that expired with its locks is opened again", Promise.TOLD,
-        patch(Parts, "_survey_for_opening", _opens_unchecked), _OUTAGES,
+        patch(SessionParts, "_survey_for_opening", _opens_unchecked), _OUTAGES,
     ),
     Mutant(
         "an ended session continues in the group that missed its end", Promise.TOLD,
-        patch(Survey, "check_alive", lambda self: None), _OUTAGES,
+        patch(PartsSurvey, "check_alive", lambda self: None), _OUTAGES,
     ),
 )  # fmt: skip

@@ -10,7 +10,7 @@ from .mutant import Mutant, Promise, Selection, Simulation, patch
 _SHARES = Selection(("tests/shard/machine/meta_state/test_quota_shares.py",))
 _PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
 
-_MOVE = quota_shares._move
+_MOVE = quota_shares._rebalance_resource
 
 
 def _gives_more_than_is_free(shares: list[Share], resource: int, total: int, *rules: bool) -> None:
@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "quota_shares: one more than the total is shared out",
         Promise.COUNTED,
-        patch(quota_shares, "_move", _gives_more_than_is_free),
+        patch(quota_shares, "_rebalance_resource", _gives_more_than_is_free),
         (_SHARES, _PROCESSES, Simulation()),
     ),
 )

@@ -28,12 +28,12 @@ from holdfast_shard.machine.handlers.marks import Marks
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import RequestIds
 from holdfast_shard.machine.table.rows import Mark
-from holdfast_shard.machine.table.work import UNLIMITED, Work
+from holdfast_shard.machine.table.work import UNLIMITED, WorkBudget
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
 _END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
-_FINISH, _SESSION, _BEGIN_ENTRY = Marks.finish, LockTable.session, Work.begin_entry
+_FINISH, _SESSION, _BEGIN_ENTRY = Marks.finish, LockTable.session, WorkBudget.begin_entry
 
 
 def _nothing(*_: object) -> None:
@@ -78,7 +78,7 @@ def _ignores_the_incarnation(self: LockTable, tenant: Any, session: bytes) -> An
     return _SESSION(self, tenant, session[:SESSION_ID_BYTES])
 
 
-def _without_budget(self: Work, steps_max: int) -> None:
+def _without_budget(self: WorkBudget, steps_max: int) -> None:
     _BEGIN_ENTRY(self, UNLIMITED)
 
 
@@ -126,7 +126,7 @@ MUTANTS = (
         "the refusal of a steal's copy is definite", Promise.REJECTED,
         patches(
             patch(Hold, "_fail", _fails_for_certain), patch(application, "takes_from_holder", _nothing),
-            patch(calls, "_may_have_robbed", _nothing),
+            patch(calls, "_may_have_preempted", _nothing),
         ),
         _LATE_COPY,
     ),
@@ -135,10 +135,10 @@ MUTANTS = (
         patch(LockTable, "session", _ignores_the_incarnation), "test_ended_session_is_rejected_after_its_id_is_reused",
     ),
     _mutant(
-        "Attach swallows a loss", Promise.TOLD, patch(sessions, "_names_all_lost", lambda view, known: True),
+        "Attach swallows a loss", Promise.TOLD, patch(sessions, "_lists_all_lost", lambda view, known: True),
         "test_attached_session_is_notified_of_every_broken_lock",
     ),
-    _mutant("entries have no budget", Promise.IN_TURN, patch(Work, "begin_entry", _without_budget), _FLOOD),
+    _mutant("entries have no budget", Promise.IN_TURN, patch(WorkBudget, "begin_entry", _without_budget), _FLOOD),
     _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),
     _mutant(
         "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE

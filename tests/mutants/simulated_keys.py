@@ -20,7 +20,7 @@ from holdfast_shard.machine.table.rows import Hold, Lock
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_REVOKE, _EXPORTED, _CHANGE, _UPDATE = LockTable.revoke, Keys.exported, Keys._change, Keys.update
+_REVOKE, _EXPORTED, _CHANGE, _UPDATE = LockTable.revoke, Keys.export_key, Keys._change, Keys.update
 
 
 def _frees_keys_at_once(self: LockTable, hold: Hold, reason: int, text: str, until: int = 0) -> None:
@@ -46,7 +46,7 @@ def _keeps_the_token(self: Keys, key: Hold, deadline: int, options: Any) -> Any:
 
 
 def _exported_with(**fields: object) -> Apply:
-    return patch(Keys, "exported", lambda self, key: replace(_EXPORTED(self, key), **fields))
+    return patch(Keys, "export_key", lambda self, key: replace(_EXPORTED(self, key), **fields))
 
 
 async def _reports_success_without_writing(self: Procedure, *_: object) -> Any:
@@ -90,7 +90,7 @@ MUTANTS = (
         patch(Context, "now_ms", lambda self: int(self.wall_clock() * 1000)),
         "test_members_of_a_sorted_set_outlast_a_jump_of_the_routers_wall_clock",
     ),
-    _mutant("a move drops keys", Promise.KEPT, patch(Moves, "_keys_in", lambda *_: []), _MOVE),
+    _mutant("a move drops keys", Promise.KEPT, patch(Moves, "_export_keys", lambda *_: []), _MOVE),
     _mutant("a move forgets the TTL", Promise.NOTHING_LEFT, _exported_with(remaining_ms=FOREVER), _MOVE),
     _mutant("a move forgets a revocation", Promise.TOLD, _exported_with(revocation=None), _MOVE),
     _mutant(

@@ -6,7 +6,7 @@ from holdfast_shard.machine import meta
 from holdfast_shard.machine.meta_state.slot_moves import MoveEnd
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control import slot_plan as slot_planning
-from holdfast_shard.node.keeper import ReplicaKeeper
+from holdfast_shard.node.keeper import ReplicaManager
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -42,7 +42,7 @@ def _step(name: str, breaks: Promise, replacement: object) -> Mutant:
 
 
 def _founder(name: str, replacement: object) -> Mutant:
-    return _mutant(name, Promise.ELECTED, patch(ReplicaKeeper, "origin_to_start_from", replacement), _KEEPER)
+    return _mutant(name, Promise.ELECTED, patch(ReplicaManager, "origin_to_start_from", replacement), _KEEPER)
 
 
 MUTANTS = (

@@ -52,14 +52,14 @@ def _keeps_any_tail(self: Journal, group: int, index: int, term: int) -> int:
     return number
 
 
-_SYNC, _FAILED = Journal.sync, Journal._failed
+_SYNC, _FAILED = Journal.sync, Journal._record_failure
 
 
 # Snapshot files.
 
 
 def _seals_without_sync(self: snapshots._Draft) -> None:
-    self._write_out()
+    self._flush()
     assert self._file is not None
     self._file.close()
 
@@ -126,7 +126,7 @@ MUTANTS = (
     ),
     Mutant(
         "a failed sync tried again", Promise.DURABLE,
-        patch(Journal, "_failed", _tries_again_after_a_failure), (_JOURNAL,),
+        patch(Journal, "_record_failure", _tries_again_after_a_failure), (_JOURNAL,),
     ),
     Mutant(
         "truncation not written", Promise.ALIKE, patch(Journal, "append_truncate", _truncates_in_memory_alone),
@@ -138,11 +138,11 @@ MUTANTS = (
     ),
     Mutant(
         "bytes of a payload taken for a record", Promise.DURABLE,
-        patch(segments, "is_whole", lambda *_: True), (_JOURNAL,),
+        patch(segments, "is_valid_record", lambda *_: True), (_JOURNAL,),
     ),
     Mutant(
         "nothing proves the last record", Promise.DURABLE,
-        patch(Journal, "mark", lambda self: self.appended), (_JOURNAL,),
+        patch(Journal, "append_sync_record", lambda self: self.appended), (_JOURNAL,),
     ),
     Mutant(
         "a snapshot renamed before it is synced", Promise.WHOLE_SNAPSHOTS,

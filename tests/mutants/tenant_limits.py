@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.core import call, read_channel
-from holdfast.core.read_channel import ReadChannel
+from holdfast.core.read_channel import Channel
 from holdfast_router.admission import priority
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -23,11 +23,11 @@ MUTANTS = (
     ),
     Mutant(
         "a cancelled write is sent again", Promise.KEPT,
-        patch(ReadChannel, "_drop_abandoned", lambda self: None), (_ORDER,),
+        patch(Channel, "_drop_abandoned", lambda self: None), (_ORDER,),
     ),
     Mutant("writes to one name overtake each other", Promise.LEADER, patch(call, "ORDERED", b""), (_ORDER,)),
     Mutant(
         "priority operations overtake an abandoned write", Promise.WORK,
-        patch(ReadChannel, "_must_park", lambda *_: False), (_ORDER,),
+        patch(Channel, "_must_park", lambda *_: False), (_ORDER,),
     ),
 )  # fmt: skip

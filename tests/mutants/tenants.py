@@ -18,7 +18,7 @@ from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk import requests
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.machine.meta_state import audit as audit_log
-from holdfast_shard.machine.meta_state.audit import Audit, Kept
+from holdfast_shard.machine.meta_state.audit import Audit, AuditEntry
 from holdfast_shard.machine.meta_state.tenancy import Tenancy
 from holdfast_shard.node.meta_group import AuditFile
 
@@ -49,7 +49,7 @@ def _keeps_those_of_the_suspended(self: Directory, tenant: Tenant, key: ApiKey) 
     return _WHY_GONE(self, tenant, key) if key.id not in self._keys else None
 
 
-def _shows_what_all_count(kept: Kept, tenant: int) -> AuditRecord:
+def _shows_what_all_count(kept: AuditEntry, tenant: int) -> AuditRecord:
     return msgspec.structs.replace(_SEEN(kept, tenant), seq=kept.record.seq)
 
 
@@ -76,8 +76,8 @@ def _one_key_for_all_tenants(data: bytes, **options: Any) -> Any:
     return blake2b(b"" if options["person"] == b"holdfast seal" else data, **options)
 
 
-_CHANGE, _WHY_GONE, _FOLLOW = Tenancy.change, Directory._why_gone, AuditFile.follow
-_SEEN, _TOUCHED, _CHECK_ROOM = audit_log._seen, Tenancy._touched, Tenancy._check_room
+_CHANGE, _WHY_GONE, _FOLLOW = Tenancy.change, Directory._invalid_key_error, AuditFile.append_new
+_SEEN, _TOUCHED, _CHECK_ROOM = audit_log._redact, Tenancy._with_new_version, Tenancy._check_key_limits
 
 MUTANTS = (
     Mutant(
@@ -85,18 +85,18 @@ MUTANTS = (
     ),
     Mutant(
         "a tenant's admin told of other tenants", Promise.APART,
-        patch(Tenancy, "_sees", lambda self, change, number: True), (_TENANCY,),
+        patch(Tenancy, "_may_see", lambda self, change, number: True), (_TENANCY,),
     ),
     Mutant(
         "a key gives prefixes beyond its own", Promise.APART,
         patch(Tenancy, "_check_prefix", lambda self, actor, prefix: None), (_TENANCY,),
     ),
     Mutant(
-        "audit records written again at each turn", Promise.ONCE, patch(AuditFile, "follow", _starts_anew),
+        "audit records written again at each turn", Promise.ONCE, patch(AuditFile, "append_new", _starts_anew),
         (_AUDIT_FILE,),
     ),
     Mutant(
-        "a router fresh that lacks a change", Promise.APART, patch(Directory, "beat", _believes_itself_fresh),
+        "a router fresh that lacks a change", Promise.APART, patch(Directory, "on_beat", _believes_itself_fresh),
         (_DIRECTORY,),
     ),
     Mutant(
@@ -105,26 +105,26 @@ MUTANTS = (
     ),
     Mutant(
         "others' keys keep a tenant from its first", Promise.APART,
-        patch(Tenancy, "_check_room", _counts_first_keys), (_BOUNDS,),
+        patch(Tenancy, "_check_key_limits", _counts_first_keys), (_BOUNDS,),
     ),
     Mutant(
         "one tenant's audit records displace another's", Promise.APART,
-        patch(Audit, "_actor_of", lambda self, record: 0), (_APART,),
+        patch(Audit, "_charged_tenant", lambda self, record: 0), (_APART,),
     ),
     Mutant(
         "one tenant's changes displace the answers to another's", Promise.APART,
-        patch(Tenancy, "_actor_of", lambda self, change: 0), (_APART,),
+        patch(Tenancy, "_charged_tenant", lambda self, change: 0), (_APART,),
     ),
     Mutant(
         "a tenant's audit records numbered with others'", Promise.APART,
-        patch(audit_log, "_seen", _shows_what_all_count), (_APART,),
+        patch(audit_log, "_redact", _shows_what_all_count), (_APART,),
     ),
     Mutant(
         "a tenant's version counts others' changes", Promise.APART,
-        patch(Tenancy, "_touched", _counts_all_changes), (_APART,),
+        patch(Tenancy, "_with_new_version", _counts_all_changes), (_APART,),
     ),
     Mutant(
-        "a LockID that somebody made up taken", Promise.APART, patch(lockid, "verified", _trusts_any_text), (_WIRE,),
+        "a LockID that somebody made up taken", Promise.APART, patch(lockid, "verify_signed", _trusts_any_text), (_WIRE,),
     ),
     Mutant(
         "a LockID of another tenant taken", Promise.APART, patch(signing, "blake2b", _one_key_for_all_tenants),
@@ -132,11 +132,11 @@ MUTANTS = (
     ),
     Mutant(
         "connections of a suspended tenant kept", Promise.APART,
-        patch(Directory, "_why_gone", _keeps_those_of_the_suspended), (_DIRECTORY, _FRONT),
+        patch(Directory, "_invalid_key_error", _keeps_those_of_the_suspended), (_DIRECTORY, _FRONT),
     ),
     Mutant(
         "connections of an ended key kept", Promise.APART,
-        patch(ClientListener, "_close_gone", lambda self, gone: None), (_FRONT,),
+        patch(ClientListener, "_on_keys_invalid", lambda self, gone: None), (_FRONT,),
     ),
     Mutant(
         "roles and prefixes not looked at", Promise.APART,

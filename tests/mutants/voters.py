@@ -24,9 +24,9 @@ _SIMULATED = Selection(("tests/simulation/test_changes.py",))
 def _counts_a_learner(self: Replication, peer: int, index: int, now: float) -> None:
     """Count a learner's acknowledgement as that of a voter."""
     _ACKNOWLEDGED(self, peer, index, now)
-    if peer in self.progress and not self.progress[peer].votes and self._replica.peers:
-        self.count(self._replica.peers[0], self.progress[peer], now)
-        self._replica.count_soon()
+    if peer in self.progress and not self.progress[peer].is_voter and self._replica.peers:
+        self.report_match(self._replica.peers[0], self.progress[peer], now)
+        self._replica.request_tick()
 
 
 def _forgets_term_and_vote(self: Journal, group: int) -> RecoveredGroup:
@@ -88,7 +88,7 @@ MUTANTS = (
     ),
     _mutant(
         "a replica without state votes", Promise.KEPT,
-        patch(Member, "may_vote", property(lambda self: not self._fresh)), _DELETIONS,
+        patch(Member, "may_vote", property(lambda self: not self._replaces_lost_disk)), _DELETIONS,
     ),
     _mutant(
         "a deleted one accepts an older snapshot", Promise.KEPT, _always(SnapshotTransfer, "is_admitted", True),

@@ -7,7 +7,7 @@ from holdfast.protocol.messages import GroupRole
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.sdk.listener import Routes
-from holdfast_shard.node.listener import Caller, Listener
+from holdfast_shard.node.listener import InboundConnection, Listener
 from holdfast_shard.node.serving.service import Sender
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -29,12 +29,12 @@ def _misses_nothing(self: Routes, caller: ClientConnection, group: int) -> None:
     """Forget the events that a client did not receive."""
 
 
-def _knows_one_way(self: Listener, group: int, caller: Caller, senders: list[Sender]) -> None:
+def _knows_one_way(self: Listener, group: int, caller: InboundConnection, senders: list[Sender]) -> None:
     _LEARN(self, group, caller, senders)
-    self._former[group].clear()
+    self._previous_routes[group].clear()
 
 
-_ROLES_AGAIN, _LEARN = Groups.roles_again, Listener._learn
+_ROLES_AGAIN, _LEARN = Groups.reannounce_roles, Listener._update_routes
 
 MUTANTS = (
     Mutant(
@@ -43,18 +43,18 @@ MUTANTS = (
     ),
     Mutant(
         "a leader that is heard again looks as before to old clients", Promise.ANSWERED,
-        patch(Groups, "roles_again", _tells_the_same_again), (_WAITERS,),
+        patch(Groups, "reannounce_roles", _tells_the_same_again), (_WAITERS,),
     ),
     Mutant(
         "a node that had no room for events is not heeded", Promise.ANSWERED,
-        patch(Groups, "repeated", lambda self, node, roles: []), (_WAITERS,),
+        patch(Groups, "groups_with_lost_events", lambda self, node, roles: []), (_WAITERS,),
     ),
     Mutant(
         "a client that reads again is not told that it missed events", Promise.ANSWERED,
-        patch(Routes, "_miss", _misses_nothing), (_WAITERS,),
+        patch(Routes, "_record_missed", _misses_nothing), (_WAITERS,),
     ),
     Mutant(
         "events follow a late copy to the router that a client has left", Promise.ANSWERED,
-        patch(Listener, "_learn", _knows_one_way), (_WAITERS,),
+        patch(Listener, "_update_routes", _knows_one_way), (_WAITERS,),
     ),
 )  # fmt: skip

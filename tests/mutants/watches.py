@@ -22,7 +22,7 @@ def _tells_all_tenants(self: node.Watches, tenant: int, name: str) -> Iterator[n
         yield from _WATCHING(self, number, name)
 
 
-_WATCHING = node.Watches._watching
+_WATCHING = node.Watches._matching_watches
 
 
 # The SDK.
@@ -30,7 +30,7 @@ _WATCHING = node.Watches._watching
 
 MUTANTS = (
     Mutant(
-        "a watcher hears of other tenants' locks", Promise.APART, patch(node.Watches, "_watching", _tells_all_tenants),
+        "a watcher hears of other tenants' locks", Promise.APART, patch(node.Watches, "_matching_watches", _tells_all_tenants),
         (_NODE,),
     ),
 )  # fmt: skip

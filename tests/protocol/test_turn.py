@@ -33,14 +33,14 @@ async def test_deferred_work_runs_before_all_flushes_including_those_it_schedule
         flush(end, lambda: done.append("of the work"))
 
     flush(end, lambda: done.append("first"))
-    end.put_off(work)
+    end.defer(work)
     await next_turn()
     assert done == ["work", "first", "of the work"]
 
 
 async def test_work_deferred_by_other_deferred_work_runs_in_the_next_loop_iteration() -> None:
     end, done = turn_end(), list[str]()
-    end.put_off(lambda: end.put_off(lambda: done.append("next")))
+    end.defer(lambda: end.defer(lambda: done.append("next")))
     flush(end, lambda: done.append("flushed"))
     await next_turn()
     assert done == ["flushed"]
@@ -50,7 +50,7 @@ async def test_work_deferred_by_other_deferred_work_runs_in_the_next_loop_iterat
 
 async def test_work_deferred_during_flush_runs_once() -> None:
     end, done = turn_end(), list[str]()
-    flush(end, lambda: end.put_off(lambda: done.append("later")))
+    flush(end, lambda: end.defer(lambda: done.append("later")))
     await next_turn()
     await next_turn()
     await next_turn()
@@ -66,8 +66,8 @@ async def test_failing_callback_does_not_block_others() -> None:
     def fail() -> None:
         raise error
 
-    end.put_off(fail)
-    end.put_off(lambda: done.append("work"))
+    end.defer(fail)
+    end.defer(lambda: done.append("work"))
     flush(end, fail)
     flush(end, lambda: done.append("messages"))
     await next_turn()
@@ -83,8 +83,8 @@ def test_keyboard_interrupt_loses_only_interrupted_callback() -> None:
 
     async def begin() -> TurnEnd:
         end = turn_end()
-        end.put_off(interrupt)
-        end.put_off(lambda: done.append("work"))
+        end.defer(interrupt)
+        end.defer(lambda: done.append("work"))
         flush(end, lambda: done.append("messages"))
         kept.append(end)
         await next_turn()
@@ -92,7 +92,7 @@ def test_keyboard_interrupt_loses_only_interrupted_callback() -> None:
 
     async def go_on() -> None:
         await next_turn()
-        kept[0].put_off(lambda: done.append("more"))
+        kept[0].defer(lambda: done.append("more"))
         await next_turn()
 
     kept: list[TurnEnd] = []
@@ -110,7 +110,7 @@ def test_each_event_loop_has_its_own_queue_of_deferred_work() -> None:
     async def mine() -> int:
         assert turn_end() is turn_end()
         done = asyncio.Event()
-        turn_end().put_off(done.set)
+        turn_end().defer(done.set)
         await asyncio.wait_for(done.wait(), 1)
         return 1
 

@@ -15,10 +15,10 @@ from holdfast.protocol.errors import (
     InvalidName,
     OutcomeUnknown,
     Overloaded,
-    error_of,
+    error_from_code,
 )
 from holdfast.protocol.frames import (
-    UNREADABLE,
+    DECODE_ERRORS,
     Answers,
     Event,
     OperationBatch,
@@ -32,7 +32,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.limits import NAME_BYTES_MAX, SLOTS, TOKEN_MAX
 from holdfast.protocol.names import check_name, slot_of, tag_of
 from holdfast.protocol.security.lockid import LockID, parse_lock_id
-from holdfast.protocol.security.signing import signed, signing_key
+from holdfast.protocol.security.signing import sign, signing_key
 
 KEY = signing_key("secret", 1)
 
@@ -132,7 +132,7 @@ def test_foreign_forged_and_damaged_lock_ids_give_same_error() -> None:
         "another tenant's number, signed by ours": LockID(2, "a", 7).text(KEY),
         "ours, signed by another": LockID(1, "a", 7).text(key_of_2),
         "sealed without a key": LockID(1, "a", 7).text(b""),
-        "of another purpose": "hf1_" + signed(KEY, b"page", msgspec.msgpack.encode([1, "a", 7])),
+        "of another purpose": "hf1_" + sign(KEY, b"page", msgspec.msgpack.encode([1, "a", 7])),
         "an impossible token": LockID(1, "a", 0).text(KEY),
         "damaged": LockID(1, "a", 7).text(KEY)[:-4],
     }
@@ -151,7 +151,7 @@ def test_signing_keys_differ_by_tenant_and_cluster() -> None:
 def test_deeply_nested_lock_id_is_rejected() -> None:
     """Skipping unknown fields is recursive, so it could overflow the stack of a caller that is already deep."""
     body = b"\x94\x01\xa1a\x07" + b"\x91" * 700 + b"\xc0"
-    text = signed(KEY, b"lock id", body)
+    text = sign(KEY, b"lock id", body)
 
     def far_down(frames: int) -> None:
         if frames:
@@ -168,11 +168,11 @@ def test_deeply_nested_lock_id_is_rejected() -> None:
 
 def test_every_error_code_maps_to_an_exception_and_unknown_codes_map_to_outcome_unknown() -> None:
     for code in Code:
-        error = error_of(code, "why")
+        error = error_from_code(code, "why")
         assert error.code == code
         assert messages.refusal_of(error).code == code
-    assert type(error_of(9999, "why")) is OutcomeUnknown
-    overloaded = error_of(Code.OVERLOADED, "why", 70)
+    assert type(error_from_code(9999, "why")) is OutcomeUnknown
+    overloaded = error_from_code(Code.OVERLOADED, "why", 70)
     assert isinstance(overloaded, Overloaded)
     assert overloaded.retry_after_ms == 70
     assert isinstance(overloaded, HoldfastError)
@@ -220,18 +220,18 @@ def test_decoders_raise_only_decode_errors(data: bytes) -> None:
     for decode in DECODERS:
         try:
             decode(data)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             pass
 
 
 def test_invalid_utf8_and_deep_nesting_are_decode_errors() -> None:
     section = OperationBatch(1, 1, b"\x03", [1], ["x"], [0], [0], [0], [0], {})
-    with pytest.raises(UNREADABLE):
+    with pytest.raises(DECODE_ERRORS):
         decode_batch(encode(section).replace(b"\xa1x", b"\xa1\xff"))
     shape = encode(section)[:-1]
     deeper = b"\x9b" + shape[1:] + b"\x80" + b"\x91" * 100_000 + b"\xc0"
     for decode in (decode_batch,):
-        with pytest.raises(UNREADABLE):
+        with pytest.raises(DECODE_ERRORS):
             decode(deeper)
 
 

@@ -49,7 +49,7 @@ class Node:
         """Start another router for this node and wait until it is ready. The caller must close it."""
         router = Router(read_formation(self.root / "formation.json"), **options)
         async with asyncio.timeout(20):
-            while not router.is_whole:
+            while not router.is_fully_ready:
                 await asyncio.sleep(0.01)
         return router
 

@@ -65,8 +65,8 @@ async def calls_per_iteration(monkeypatch):
 
 
 async def test_http_batch_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
-    stages = [calls_per_iteration(locks, "lock_state"), calls_per_iteration(endpoints, "_answer")]
-    answer = await endpoints.answer_batch(router.operations, node.caller(router), Batch(operations=GETS))
+    stages = [calls_per_iteration(locks, "lock_state"), calls_per_iteration(endpoints, "_batch_result")]
+    answer = await endpoints.run_batch(router.operations, node.caller(router), Batch(operations=GETS))
     found = [(each.result["name"], len(each.result["holders"])) for each in answer.results]
     assert found == [(name, HOLDERS) for name in NAMES]
     assert [list(calls.values()) for calls in stages] == [[1, 1, 1], [1, 1, 1]]
@@ -89,7 +89,7 @@ async def test_listing_converts_one_lock_at_a_time(node: Node, router: Router, c
 
 
 async def test_admin_listing_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
-    stages = [calls_per_iteration(admin_locks, "_lock"), calls_per_iteration(admin_translation, "lock_of")]
+    stages = [calls_per_iteration(admin_locks, "_lock_detail"), calls_per_iteration(admin_translation, "lock_of")]
     request = admin_pb2.ListTenantLocksRequest(prefix="doc/")
     response = await AdminService(router.operations).list_locks(node.caller(router), request)
     assert sorted((lock.name, len(lock.holders)) for lock in response.locks) == [(name, HOLDERS) for name in NAMES]
@@ -149,7 +149,9 @@ async def test_conversion_does_not_wait_for_those_of_another_tenant() -> None:
     conversions, order = Conversions(), []
     lock = SimpleNamespace(holders=range(HOLDERS))
     tenants = [1] * 10 + [2]
-    await asyncio.gather(*(conversions.one(each, lambda _, each=each: order.append(each), lock) for each in tenants))
+    await asyncio.gather(
+        *(conversions.convert(each, lambda _, each=each: order.append(each), lock) for each in tenants)
+    )
     assert order.index(2) == 1
 
 
@@ -172,7 +174,7 @@ async def test_cancelling_the_conversion_of_a_batch_undoes_its_grants(node: Node
     operations, caller = router.operations, node.caller(router)
     results = await operations.batch(caller, Batch(operations=[AcquireOne(name="mine", ttl_ms=60_000), *GETS]))
     assert (await operations.get(node.caller(router), Get(name="mine"))).held
-    converting = asyncio.create_task(operations.converted(caller, repr, results))
+    converting = asyncio.create_task(operations.convert_results(caller, repr, results))
     await asyncio.sleep(0)
     converting.cancel()
     with pytest.raises(asyncio.CancelledError):

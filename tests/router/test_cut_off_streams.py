@@ -24,26 +24,26 @@ async def never(*_, **__):
 @pytest.fixture(params=[never, Unavailable("no leader")], ids=["silent", "rejecting"])
 def failing(request, router, monkeypatch):
     monkeypatch.setattr(router.peers, "others", lambda: [RouterRecord("other", "host")])
-    monkeypatch.setattr(holdings, "RESUME_PART", 1.0)
-    monkeypatch.setattr(holdings, "RENEWAL_PATIENCE_MS_MIN", 20)
+    monkeypatch.setattr(holdings, "RESUME_TTL_FRACTION", 1.0)
+    monkeypatch.setattr(holdings, "RENEWAL_TIMEOUT_MS_MIN", 20)
     return AsyncMock(side_effect=request.param)
 
 
 def test_holder_with_a_ttl_of_ten_seconds_has_four_to_move():
-    assert holdings.renewal_patience_s(6500, 10_000) == 2.5
+    assert holdings.renewal_timeout_s(6500, 10_000) == 2.5
 
 
 async def test_hold_that_cannot_be_renewed_is_left_and_can_be_resumed(node, router, failing, monkeypatch, request):
     caller = node.caller(router)
     holding = await router.operations.hold(caller, HoldLock(name=request.node.name, ttl_ms=60_000, resumable=True))
-    grant = holding.tell()
+    grant = holding.first_event()
     with monkeypatch.context() as patch:
         patch.setattr(resumable, "ask", failing)
-        holding.doubt()
-        assert (await holding.news()).reason == "left"
+        holding.renew_now()
+        assert (await holding.next_event()).reason == "left"
     holding.end(hung_up=False)
     resumed = await router.operations.resume(caller, Resume(lock_id=grant.lock_id, secret=grant.secret, ttl_ms=60_000))
-    assert isinstance(resumed.tell(), Renewed)
+    assert isinstance(resumed.first_event(), Renewed)
     resumed.end(hung_up=False)
 
 
@@ -72,8 +72,8 @@ async def test_attach_outlasts_an_outage_if_no_other_router_can_do_better(node, 
         await asyncio.sleep(0.05)
         raise Unavailable("no leader")
 
-    monkeypatch.setattr(holdings, "RESUME_PART", 1.0)
-    monkeypatch.setattr(holdings, "RENEWAL_PATIENCE_MS_MIN", 0)
+    monkeypatch.setattr(holdings, "RESUME_TTL_FRACTION", 1.0)
+    monkeypatch.setattr(holdings, "RENEWAL_TIMEOUT_MS_MIN", 0)
     monkeypatch.setattr(router.operations, "has_alternative", lambda: False)
     responses = SessionService(router.operations).attach(node.caller(router), messages())
     await anext(responses)

@@ -75,7 +75,7 @@ def test_upgrade_raises_the_meta_group_last_and_before_the_client_times_out():
 
     async def upgrade():
         groups = Groups(lambda *_: None)
-        groups.heard(1, [GroupRole(group, 3, 1, True) for group in range(GROUPS + 1)])
+        groups.on_roles(1, [GroupRole(group, 3, 1, True) for group in range(GROUPS + 1)])
         await Upgrade(DistantNodes({}), groups).run()
 
     run(upgrade())

@@ -31,9 +31,9 @@ async def test_table_with_a_new_group_is_followed_by_its_role(router, monkeypatc
 
 async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, router, monkeypatch):
     operations, lock_admin = router.operations, router.administration._lock_admin
-    group, slot = router.directory.place(1, "moving")
+    group, slot = router.directory.locate(1, "moving")
     places = itertools.chain([(3 - group, slot)] * 3, itertools.repeat((group, slot)))
-    monkeypatch.setattr(lock_admin, "_place", lambda tenant, name: next(places))
+    monkeypatch.setattr(lock_admin, "_locate", lambda tenant, name: next(places))
     caller, request = node.caller(router, request=os.urandom(16)), BreakLock("moving", now=True)
     await operations.acquire(node.caller(router), Acquire(name="moving"))
     await operations.administer(caller, request)

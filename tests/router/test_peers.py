@@ -93,12 +93,12 @@ async def test_failed_router_does_not_reappear_when_its_replacement_is_shut_down
     def listed():
         return [each.state for each in observer.peers.others() if each.address == "127.0.0.1:1"]
 
-    failing.peers.listening("127.0.0.1:1")
+    failing.peers.announce_address("127.0.0.1:1")
     await until(lambda: listed() == [RouterState.UP])
     failing.peers.close = lambda: None
     await routers.pop(1).close()
     await until(lambda: listed() == [RouterState.DOWN])
-    replacement.peers.listening("127.0.0.1:1")
+    replacement.peers.announce_address("127.0.0.1:1")
     await until(lambda: listed() == [RouterState.UP])
     await routers.pop().close()
     await until(lambda: RouterState.UP not in listed())

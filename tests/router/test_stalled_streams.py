@@ -19,15 +19,17 @@ from holdfast_router.operations.requests import Get, Renew
 
 
 async def test_calls_for_stalled_group_are_limited_for_each_connection():
-    dispatch = Mock(group=1, is_stalled=True, is_down=False, turn_away=lambda _: Refusal(Code.UNAVAILABLE, "stalled"))
+    dispatch = Mock(
+        group=1, is_stalled=True, is_down=False, refuse_stalled=lambda _: Refusal(Code.UNAVAILABLE, "stalled")
+    )
     table = Mock(groups=b"\x01\x00" * SLOTS)
-    admission = Mock(unpaid=lambda tenant, asked, carry_out, lane: carry_out())
+    admission = Mock(run_then_charge=lambda tenant, request, execute, lane: execute())
     bulkheads = Bulkheads(Mock(of_locks={1: dispatch}), lambda: table, Mock(), admission, Mock())
     recovered = asyncio.Event()
 
     def call(connection, kind=Get):
         caller = Caller(Principal(1, "key", KeyRole.LOCKS, ""), 0.0, connection=connection)
-        return asyncio.ensure_future(bulkheads.admitted(caller, kind(name="a"), recovered.wait))
+        return asyncio.ensure_future(bulkheads.admit_and_run(caller, kind(name="a"), recovered.wait))
 
     assert STALLED_STREAMS_MAX < STREAMS_PER_CONNECTION_MAX
     waiting = [*(call("first") for _ in range(STALLED_STREAMS_MAX)), call("second"), call("first", Renew)]

@@ -8,9 +8,9 @@ from tests.support.polling import until
 
 async def test_addresses_are_outdated_unless_one_resolves_to_a_present_node():
     with closing(StartAddresses(["127.0.0.1:7001", "localhost:7003"])) as addresses:
-        addresses.follow(["127.0.0.1:7001", "127.0.0.1:7002"])
+        addresses.update_nodes(["127.0.0.1:7001", "127.0.0.1:7002"])
         assert not addresses.are_outdated
-        addresses.follow(["127.0.0.1:7002"])
+        addresses.update_nodes(["127.0.0.1:7002"])
         assert addresses.are_outdated
-        addresses.follow(["127.0.0.1:7003"])
+        addresses.update_nodes(["127.0.0.1:7003"])
         await until(lambda: not addresses.are_outdated)

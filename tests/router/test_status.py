@@ -38,7 +38,7 @@ async def status(node):
 
 
 async def query_seen_by(status):
-    return (await status.whole())["nodes"][0]["query"]
+    return (await status.full_status())["nodes"][0]["query"]
 
 
 async def test_consecutive_requests_get_new_collections_at_a_limited_rate(status):

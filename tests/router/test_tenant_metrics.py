@@ -116,10 +116,10 @@ async def test_every_operation_of_a_throttled_batch_is_counted(shop):
 async def test_outage_suspension_and_full_interface_are_counted(shop, monkeypatch):
     router = shop.routers[1]
     with monkeypatch.context() as patched:
-        patched.setattr(router.operations._bulkheads, "admitted", lambda *_: raises(Unavailable("no leader")))
+        patched.setattr(router.operations._bulkheads, "admit_and_run", lambda *_: raises(Unavailable("no leader")))
         assert (await shop.request("v1/get", 1, name="a")).status_code == 503
     with monkeypatch.context() as patched:
-        patched.setattr(router.http._application._call_limit._open, "enter", lambda tenant: False)
+        patched.setattr(router.http._application._call_limit._general_pool, "enter", lambda tenant: False)
         assert (await shop.request("v1/get", 1, name="a")).json()["code"] == "overloaded"
     await shop.operator.suspend_tenant(shop.id)
     assert (await shop.request("v1/get", name="a")).status_code == 403
@@ -134,12 +134,12 @@ async def raises(error):
 @pytest.mark.long
 async def test_sums_are_omitted_and_marked_partial_while_a_group_does_not_respond(shop, monkeypatch):
     internal = shop.routers[0]._auditor._internal
-    ask_each = internal.ask_each
+    ask_each = internal.request_each
 
     def without_group_1(group, *more, **named):
         return raises(Unavailable("no leader")) if group == 1 else ask_each(group, *more, **named)
 
-    monkeypatch.setattr(internal, "ask_each", without_group_1)
+    monkeypatch.setattr(internal, "request_each", without_group_1)
     page = await shop.scrape()
     assert page["tenant_metrics_partial{missing=groups}"] == total(page, "tenant_metrics_partial") == 1
     assert "tenant_grants_total" not in page

@@ -136,7 +136,7 @@ async def test_group_records_key_and_address_of_caller(router, node, http):
 
 def begun(contexts, tracer=None, tenant=1):
     batch = PendingBatch(None, 1, Msg.OPS, BATCH, 0.0, tenant=tenant)
-    found = (tracer or tracing.Tracer()).begin_batch(1, batch, encode(contexts), own=False)
+    found = (tracer or tracing.Tracer()).start_batch(1, batch, encode(contexts), own=False)
     return [each.trace for each in found.operations] if found else []
 
 
@@ -197,6 +197,6 @@ def test_oldest_traces_are_evicted_when_tenants_exceed_capacity():
 
 def test_long_error_message_is_truncated_in_trace():
     tracer, batch = tracing.Tracer(), PendingBatch(None, 1, Msg.OPS, BATCH, 0.0, tenant=1)
-    batch.trace = tracer.begin_batch(1, batch, encode([[0, SAMPLED]]), own=False)
+    batch.trace = tracer.start_batch(1, batch, encode([[0, SAMPLED]]), own=False)
     tracer.end_batch(batch, None, Refusal(Code.FORBIDDEN, "x" * BATCH_BYTES_MAX))
     assert len(tracer.recent.latest(1)[0].root.error) == tracing.ERROR_CHARS_MAX

@@ -76,14 +76,14 @@ class Leader:
         self._office_ms = self.clock_ms()
         self.machine.apply(self.machine.applied_index + 1, self.term, None)
         for (connection, request), asked in self.asked.items():
-            self.watches.ask(connection, request, asked, self.term)
+            self.watches.on_request(connection, request, asked, self.term)
 
     def watch(self, connection: Connection, request: int, asked: WatchRequest) -> None:
         """Start or stop a watch. Like a router, :meth:`elect` registers it again after every election."""
         self.asked.pop((connection, request), None)
         if asked.on:
             self.asked[connection, request] = asked
-        self.watches.ask(connection, request, asked, self.term)
+        self.watches.on_request(connection, request, asked, self.term)
 
     def forget(self, connection: Connection) -> None:
         self.asked = {key: asked for key, asked in self.asked.items() if key[0] is not connection}
@@ -111,7 +111,7 @@ class Leader:
         due = self.machine.due_ms()
         if self.machine.backlog:
             return 0.0
-        return None if due is None else max(due - self.machine.reading_ms(self.elapsed_ms), 0) / 1000
+        return None if due is None else max(due - self.machine.clock_at(self.elapsed_ms), 0) / 1000
 
 
 class Service:
@@ -313,7 +313,7 @@ class Service:
             self._timers[leader.group] = loop.call_later(max(due_s, 0.002), self.run, leader)
 
     def _tell_watchers(self, leader: Leader) -> None:
-        for notice in leader.watches.take(leader.term, lambda caller: not self.mute):
+        for notice in leader.watches.take_notices(leader.term, lambda caller: not self.mute):
             assert isinstance(notice.caller, Connection)
             self._send(notice.caller, Msg.WATCHED, leader.group, notice.request, encode(notice.watched))
 

@@ -50,9 +50,9 @@ class Routers(Service):
 
 @pytest.fixture
 async def routers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Routers]:
-    monkeypatch.setattr(_stalls, "RESULT_MS", 100.0)
+    monkeypatch.setattr(_stalls, "RESULT_TIMEOUT_MS", 100.0)
     monkeypatch.setattr(_stalls, "PONG_MS", 50.0)
-    monkeypatch.setattr(dialer, "RETURN_S", 0.1)
+    monkeypatch.setattr(dialer, "FAILBACK_S", 0.1)
     service = Routers()
     await service.start(3)
     yield service
@@ -126,7 +126,7 @@ def test_group_stalls_unless_the_router_is_only_busy(kind: Msg, body: object, is
     peer.lock("a").acquire()
     peer.core.advance()
     _, group, request, _ = peer.up.pop()
-    world.now_ms += _stalls.RESULT_MS
+    world.now_ms += _stalls.RESULT_TIMEOUT_MS
     peer.core.advance()
     peer.core.message(kind, group, request, encode(body))
     assert bool(stalls.stalled(world.now_ms + _stalls.PONG_MS)) == is_stalled
@@ -135,30 +135,30 @@ def test_group_stalls_unless_the_router_is_only_busy(kind: Msg, body: object, is
 def test_dial_limit_doubles_after_each_timeout_up_to_its_maximum() -> None:
     plan, limits = dialing.DialPlan(parse_url("holdfast://a"), Random(0)), []
     for _ in range(4):
-        attempt = plan.begin(0.0)
-        plan.failed(attempt, attempt.deadline_s, 0.0)
+        attempt = plan.start_attempt(0.0)
+        plan.on_failed(attempt, attempt.deadline_s, 0.0)
         limits.append(attempt.limit_s)
     assert limits == [5, 10, 20, 20]
 
 
 def test_silent_host_is_dialed_again_although_another_host_fails_at_once() -> None:
     plan = dialing.DialPlan(parse_url("holdfast://balancer,dead?order=fixed"), Random(0))
-    silent = plan.begin(0.0)
-    while (attempt := plan.begin(plan.dial_due_s())).host != silent.host:
-        plan.failed(attempt, attempt.begun_s, 0.0)
-        assert attempt.begun_s < silent.deadline_s
+    silent = plan.start_attempt(0.0)
+    while (attempt := plan.start_attempt(plan.dial_due_s())).host != silent.host:
+        plan.on_failed(attempt, attempt.started_s, 0.0)
+        assert attempt.started_s < silent.deadline_s
 
 
 def test_attempt_beyond_the_limit_replaces_the_oldest() -> None:
     plan = dialing.DialPlan(parse_url("holdfast://a"), Random(0))
-    attempts = [plan.begin(0.0) for _ in range(dialing.ATTEMPTS_MAX + 1)]
+    attempts = [plan.start_attempt(0.0) for _ in range(dialing.ATTEMPTS_MAX + 1)]
     assert plan.attempts == attempts[1:]
 
 
 @pytest.mark.parametrize(("query", "first"), [("", "abc"), ("?order=random", "abc"), ("/?order=fixed", "a")])
 def test_routers_are_shuffled_unless_the_order_is_fixed(query: str, first: str) -> None:
     address = parse_url(f"holdfast://a,b,c{query}")
-    assert {dialing.DialPlan(address, Random(seed)).begin(0.0).host[0] for seed in range(20)} == set(first)
+    assert {dialing.DialPlan(address, Random(seed)).start_attempt(0.0).host[0] for seed in range(20)} == set(first)
 
 
 @pytest.mark.parametrize("rest", ["a?order=fix", "a?order=fixed,b", "a?"])

@@ -9,7 +9,7 @@ import pytest
 
 import holdfast
 from holdfast._client.connecting import Connecting
-from holdfast._transport.aio import Link
+from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import Address
 from tests.sdk.service import KEY, Service
 from tests.support.polling import until
@@ -64,7 +64,7 @@ async def test_client_tries_every_address_of_a_host_name(service: Service) -> No
     with Relay(service, "127.0.0.2") as deaf, Relay(service, port=deaf.port):
         deaf.drop_everything()
         address = Address((("routers.test", deaf.port),), tls=False)
-        async with Connecting(Link(address, KEY, 10.0, None, lookup=lookup)) as client, client.lock("a"):
+        async with Connecting(AsyncTransport(address, KEY, 10.0, None, lookup=lookup)) as client, client.lock("a"):
             await until(lambda: deaf.connections)
 
 

@@ -26,7 +26,7 @@ from holdfast.errors import (
 )
 from holdfast.fencing import TokenTooOld
 from holdfast.fencing.files import GuardTimeout
-from holdfast.protocol.errors import Code, error_of
+from holdfast.protocol.errors import Code, error_from_code
 from holdfast.protocol.frames import Reason, Status
 
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
@@ -60,7 +60,7 @@ def as_made() -> list[HoldfastError]:
         holdfast.QuotaExceeded("held", None),
         TokenTooOld("orders/7", 5, 6),
         GuardTimeout("orders/7", 1.5),
-        *(error_of(code, "why", 250, "rate", 100) for code in Code),
+        *(error_from_code(code, "why", 250, "rate", 100) for code in Code),
     ]
     known = {type(error) for error in made}
     return made + [kind("why") for kind in sorted(set(kinds()), key=repr) if kind not in known]

@@ -27,8 +27,8 @@ from holdfast._transport import blocking
 
 # No timer makes up for a missed wake-up.
 blocking.DOZE_S = 1000.0
-blocking.BlockingLink.wake = lambda link, due_ms: None
-holdfast._sync.process.ProcessClient.farewell = lambda process: None  # It needs a timer.
+blocking.BlockingTransport.wake = lambda link, due_ms: None
+holdfast._sync.process.ProcessClient.release_at_exit = lambda process: None  # It needs a timer.
 client, operator = holdfast.sync.connect(), holdfast.sync.connect()
 
 def loss_is_reported_after(action):
@@ -61,8 +61,8 @@ def skip_unless_available(system: str) -> None:
 async def test_keeper_takes_no_turns_while_one_thread_makes_calls(service: Service) -> None:
     program = f"""{WITHOUT_TIMERS}
 cycles()
-turns, stand_in = [], blocking.BlockingLink._stand_in
-blocking.BlockingLink._stand_in = lambda link: (turns.append(link), stand_in(link))
+turns, stand_in = [], blocking.BlockingTransport._take_over_listening
+blocking.BlockingTransport._take_over_listening = lambda link: (turns.append(link), stand_in(link))
 cycles(count=50)
 print(len(turns))
 """
@@ -83,8 +83,8 @@ print(sum(isinstance(each, blocking.BlockingCall) for each in gc.get_objects()) 
 async def test_timer_of_a_lazy_release_is_cleared_before_the_release_is_written(service: Service) -> None:
     program = f"""{WITHOUT_TIMERS}
 cycles()
-timers, flush = set(), blocking.BlockingLink._flush
-blocking.BlockingLink._flush = lambda link, *rest: (timers.add(link._release_timer.due_ms), flush(link, *rest))
+timers, flush = set(), blocking.BlockingTransport._flush
+blocking.BlockingTransport._flush = lambda link, *rest: (timers.add(link._release_timer.due_ms), flush(link, *rest))
 for _ in range(5):
     client.lock("a", release="lazy").acquire().release()
 print(*timers)

@@ -83,7 +83,7 @@ import asyncio, sys
 import holdfast
 
 def limit(frame, event, argument):
-    if event == "call" and frame.f_code.co_name == "leave":
+    if event == "call" and frame.f_code.co_name == "exit_block":
         raise TimeoutError
 
 async def main():

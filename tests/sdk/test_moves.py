@@ -106,7 +106,7 @@ async def test_waiting_claim_gets_an_offer_in_a_new_group_and_keeps_its_other_pl
 
 
 async def test_waiting_claim_with_a_tag_follows_its_slot(service, client, other):
-    source = client._link.core.group_of("{queue}/").number
+    source = client._transport.core.group_of("{queue}/").number
     claiming = await waiting(service, client.claim_any(prefix="{queue}/"), source)
     service.move("{queue}/", NEW)
     await until(lambda: (waiters_in(service, source), waiters_in(service, NEW)) == (0, 1))
@@ -123,13 +123,13 @@ async def test_claim_sent_with_an_outdated_table_starts_over(service, client, ot
     await until(lambda: service.count(1, Kind.CLAIM))
     service.announce_table()
     assert (await soon(claiming)).name == A
-    assert not client._link.core.on_table
+    assert not client._transport.core.on_table
 
 
 async def test_try_any_that_stays_postponed_names_the_cause(service, client):
     service.hand_over(A, NEW)
     trying = asyncio.ensure_future(client.try_any([A]))
-    core = client._link.core
+    core = client._transport.core
     await until(lambda: service.count(1, Kind.CLAIM) and not core.busy)
     clock = core.clock
     core.clock = lambda: clock() + core.timeout_ms
@@ -139,10 +139,10 @@ async def test_try_any_that_stays_postponed_names_the_cause(service, client):
 
 async def test_claim_that_the_group_cancels_is_sent_again(service, client):
     claiming = await waiting(service, client.claim_any(prefix="jobs/"), 1, 2)
-    group = client._link.core.group(1)
+    group = client._transport.core.group(1)
     await until(lambda: group.tickets)
     [seq], sent = group.tickets, service.count(1, Kind.CLAIM)
-    group.tickets[seq].ticket_ended(Reason.CANCELLED)
+    group.tickets[seq].on_ticket_ended(Reason.CANCELLED)
     await until(lambda: service.count(1, Kind.CLAIM) > sent or claiming.done())
     assert not claiming.done()
     claiming.cancel()

@@ -139,17 +139,17 @@ import time
 import holdfast.sync
 from holdfast import blocking
 
-def expect_late(call, _expect=blocking.BlockingCall.expect_ring):
+def expect_late(call, _expect=blocking.BlockingCall.prepare_sleep):
     until = time.monotonic() + 5
-    while not call.is_over and time.monotonic() < until:
+    while not call.is_done and time.monotonic() < until:
         time.sleep(0.001)
     _expect(call)
 
 alone = iter([True])
 blocking.signals_can_be_blocked = lambda now_ms: next(alone, False)
-blocking.BlockingCall.expect_ring = expect_late
+blocking.BlockingCall.prepare_sleep = expect_late
 client = holdfast.sync.connect()
-blocking.BlockingCall.expect_ring = expect_late.__defaults__[0]
+blocking.BlockingCall.prepare_sleep = expect_late.__defaults__[0]
 with client:
     print(client.connected)
 """
@@ -309,8 +309,8 @@ with holdfast.sync.connect() as client:
         thread = threading.Thread(target=work)
         try:
             with lock if leave == "block" else lock.acquire() and client.lock("b"):
-                link = lock._link
-                link._break(TimeoutError("a time limit"))
+                link = lock._transport
+                link._abort(TimeoutError("a time limit"))
                 thread.start()
                 begun.wait(15)
                 if leave == "release":

@@ -76,7 +76,7 @@ async def test_number_of_watched_locks_is_limited_and_closing_a_watch_makes_room
     assert (await anext(third)).name == "jobs/1"
     for each in (watch, single, third):
         await each.aclose()
-    assert client._link.core.watched_names == 0
+    assert client._transport.core.watched_names == 0
 
 
 async def test_watch_ignores_renewals_and_slow_reader_gets_latest_state(
@@ -115,7 +115,7 @@ async def test_watch_yields_changes_missed_during_disconnect_or_election(
     assert (await anext(all_of_them)).held
     service.mute = True
     leader = service.leaders[1]
-    leader.watches.led_in(None)
+    leader.watches.set_leader_term(None)
     release = asyncio.create_task(lock.release())
     await until(lambda: not leader.machine.counts()["held"])
     service.mute = False
@@ -134,9 +134,9 @@ async def test_breaking_out_of_the_loop_ends_the_watch_in_the_service(
 ) -> None:
     leader = service.leaders[1]
     async for _ in client.watch(name_in(1)):
-        assert leader.watches.busy
+        assert leader.watches.is_active
         break
-    await until(lambda: not leader.watches.busy)
+    await until(lambda: not leader.watches.is_active)
 
 
 async def test_no_change_is_lost_when_waiting_for_the_next_one_times_out(
@@ -180,7 +180,7 @@ async def test_watch_retries_temporary_rejection_and_ends_on_permanent_one(
     service: Service, client: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refusals = [Refusal(Code.OVERLOADED, "later", 10), Refusal(Code.FORBIDDEN, "not yours")]
-    connection = client._link._connection
+    connection = client._transport._connection
     assert connection is not None
     message = connection._on_message
 
@@ -222,7 +222,7 @@ async def test_blocking_prefix_watch_is_incomplete_until_it_has_yielded_the_lock
             watching = client.watch(prefix="")
             assert next(watching).name == names[0]
             assert not watching.is_complete
-            client._process.link.soon(lambda: [monkeypatch.undo(), *map(read, set(held_back))])
+            client._process.transport.call_soon(lambda: [monkeypatch.undo(), *map(read, set(held_back))])
             assert next(watching).name == names[1]
             assert watching.is_complete
             assert repr(watching) == "<holdfast.sync.Watching prefix='' open>"

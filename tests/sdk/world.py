@@ -173,7 +173,7 @@ class Lock:
 
     def give_up(self) -> None:
         self.promise.drop()
-        self.hold.give_up()
+        self.hold.cancel_or_release()
 
     @property
     def believed(self) -> bool:

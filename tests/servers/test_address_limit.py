@@ -32,7 +32,7 @@ def test_per_address_and_total_limits_are_enforced() -> None:
     assert not there.enter("10.0.0.1")
     for address in ("10.0.0.1", "10.0.0.2", "10.0.0.3"):
         there.leave(address)
-    assert there.__dict__["_of"] == {}
+    assert there.__dict__["_by_origin"] == {}
 
 
 class Clock:
@@ -47,7 +47,7 @@ def test_failed_logins_are_throttled_after_burst() -> None:
     failures = FailedLogins(clock)
     for _ in range(FAILED_LOGINS_BURST):
         assert failures.wait_s("10.0.0.1") == 0
-        failures.failed("10.0.0.1")
+        failures.record_failure("10.0.0.1")
     wait_s = failures.wait_s("10.0.0.1")
     assert wait_s == FAILED_LOGINS_EVERY_S
     assert failures.wait_s("10.0.0.2") == 0
@@ -55,12 +55,12 @@ def test_failed_logins_are_throttled_after_burst() -> None:
     assert failures.wait_s("10.0.0.1") > 0
     clock.now += 0.001
     assert failures.wait_s("10.0.0.1") == 0
-    failures.failed("10.0.0.1")
+    failures.record_failure("10.0.0.1")
     assert failures.wait_s("10.0.0.1") == pytest.approx(FAILED_LOGINS_EVERY_S)
     clock.now += FAILED_LOGINS_BURST * FAILED_LOGINS_EVERY_S
     for _ in range(FAILED_LOGINS_BURST):
         assert failures.wait_s("10.0.0.1") == 0
-        failures.failed("10.0.0.1")
+        failures.record_failure("10.0.0.1")
 
 
 def test_oldest_address_is_evicted_when_login_table_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,5 +68,5 @@ def test_oldest_address_is_evicted_when_login_table_is_full(monkeypatch: pytest.
     failures = FailedLogins(Clock())
     for address in ("10.0.0.1", "10.0.0.2", "10.0.0.1", "10.0.0.3"):
         for _ in range(FAILED_LOGINS_BURST):
-            failures.failed(address)
+            failures.record_failure(address)
     assert [failures.wait_s(f"10.0.0.{last}") > 0 for last in (1, 2, 3)] == [True, False, True]

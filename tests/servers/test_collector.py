@@ -8,7 +8,7 @@ import sys
 PROGRAM = """
 import asyncio
 import gc
-from holdfast.servers.process import GROWTH_BLOCKS, THRESHOLDS, freezing_new_objects, settle_collector
+from holdfast.servers.process import GROWTH_BLOCKS, THRESHOLDS, freezing_new_objects, tune_collector
 
 
 def held(count):
@@ -39,7 +39,7 @@ async def main():
         loaded = held(GROWTH_BLOCKS)
     assert gc.get_stats() == runs and gc.isenabled(), "the state is not scanned"
     assert not any(each is loaded for each in gc.get_objects()), "the state is frozen"
-    settle_collector()
+    tune_collector()
     assert gc.get_threshold() == THRESHOLDS
     before = gc.get_freeze_count()
     few = held(GROWTH_BLOCKS // 10)
@@ -78,7 +78,7 @@ from holdfast.servers import process
 async def main():
     rows = [[number] for number in range(2 * process.UNFROZEN_MAX)]
     process.TURNOVER_CHECK_S = 0.01
-    process.settle_collector(has_large_state=True)
+    process.tune_collector(has_large_state=True)
     for _ in range(2):
         runs = gc.get_stats()
         for number in range(len(rows)):

@@ -15,13 +15,13 @@ from holdfast.servers.connections import Acceptor
 @pytest.fixture
 def few_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reserve every file that the process may open, so that each connection is refused."""
-    monkeypatch.setattr(connections, "FILES_KEPT", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+    monkeypatch.setattr(connections, "RESERVED_FILES", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
 async def test_first_rejected_connection_is_logged_immediately_and_later_ones_in_batches(
     few_files: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(connections, "TOLD_EVERY_S", 0.5)
+    monkeypatch.setattr(connections, "LOG_INTERVAL_S", 0.5)
     acceptor = Acceptor(asyncio.Protocol, tls=None, on_failed=lambda *_: None)
     address = await acceptor.listen("127.0.0.1", 0)
 

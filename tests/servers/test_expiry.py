@@ -37,7 +37,7 @@ async def test_certificate_expiring_within_30_days_is_logged(tmp_path: Path, cap
 def test_cryptography_is_not_imported_without_certificates() -> None:
     """The import blocks a server for about a third of a second."""
     program = (
-        "import sys; from holdfast.servers.expiry import certificate_ends; certificate_ends([]); "
+        "import sys; from holdfast.servers.expiry import certificate_expiries; certificate_expiries([]); "
         "sys.exit('cryptography' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from holdfast.servers.process import prepare
+from holdfast.servers.process import prepare_process
 
 
 def test_file_limit_is_raised_although_the_hard_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,5 +22,5 @@ def test_file_limit_is_raised_although_the_hard_limit_is_refused(monkeypatch: py
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
     monkeypatch.setattr(resource, "setrlimit", set_like_macos)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
-    prepare(logging.getLogger(__name__), 3)
+    prepare_process(logging.getLogger(__name__), 3)
     assert limits == [10_240, resource.RLIM_INFINITY]

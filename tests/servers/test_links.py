@@ -17,7 +17,7 @@ import pytest
 from holdfast.protocol import stream
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
-from holdfast.protocol.limits import LINK_RETRY_S_MIN, LINK_SILENT_LOOKS, PROTOCOL_VERSION
+from holdfast.protocol.limits import LINK_RETRY_S_MIN, LINK_SILENT_CHECKS, PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, Welcome
 from holdfast.protocol.stream import Connection, pack
 from holdfast.servers import links
@@ -30,7 +30,7 @@ WELCOME = encode(Welcome(PROTOCOL_VERSION, "c"))
 
 @pytest.fixture(autouse=True)
 def short_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream, "LINK_LOOK_S", LOOK_S)
+    monkeypatch.setattr(stream, "LINK_CHECK_S", LOOK_S)
 
 
 class Link:
@@ -55,7 +55,7 @@ class Link:
             on_welcome=lambda connection, welcome: self.welcomed.append(connection),
             on_message=lambda connection, kind, group, request, body: self.messages.append(kind),
             on_closed=self._on_closed,
-            on_trouble=self.troubles.append,
+            on_error=self.troubles.append,
         )
         task = asyncio.create_task(dialer.run())
         try:
@@ -117,7 +117,7 @@ async def test_pong_or_any_other_message_keeps_link_open() -> None:
             link = Link(address)
             async with link.kept():
                 await until(lambda: link.welcomed)
-                for _ in range(40 * LINK_SILENT_LOOKS):
+                for _ in range(40 * LINK_SILENT_CHECKS):
                     await asyncio.sleep(LOOK_S / 10)
                     if say:
                         accepted[0].send(Msg.EVENTS, 1, 0, b"")
@@ -131,7 +131,7 @@ async def test_server_closes_silent_client_and_keeps_responsive_one() -> None:
     def welcome_and_watch(connection: Connection, kind: int, request: int) -> None:
         if kind == Msg.HELLO:
             connection.send(Msg.WELCOME, 0, 0, WELCOME)
-            connection.watch()
+            connection.start_pinging()
 
     async with server(welcome_and_watch) as (address, accepted):
         link = Link(address)
@@ -173,7 +173,7 @@ async def test_blocked_event_loop_is_not_mistaken_for_silent_peer() -> None:
         async with link.kept():
             await until(lambda: link.welcomed)
             for _ in range(4):
-                time.sleep(2 * LINK_SILENT_LOOKS * LOOK_S)  # noqa: ASYNC251 - blocks the loop on purpose
+                time.sleep(2 * LINK_SILENT_CHECKS * LOOK_S)  # noqa: ASYNC251 - blocks the loop on purpose
                 await asyncio.sleep(LOOK_S)
             assert (len(link.welcomed), link.closed) == (1, 0)
 

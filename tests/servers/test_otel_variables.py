@@ -13,10 +13,10 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as service
 from opentelemetry.sdk import environment_variables
 from opentelemetry.sdk.resources import Resource
 
-from holdfast.servers.telemetry import exporting, variables
+from holdfast.servers.telemetry import create_exporter, variables
 from holdfast.servers.telemetry.deltas import Deltas
 from holdfast.servers.telemetry.histogram import Durations
-from holdfast.servers.telemetry.metrics import Instruments, single
+from holdfast.servers.telemetry.metrics import Instruments, observe_value
 from holdfast.servers.telemetry.tracing import Span
 
 SPAN = Span(1, 2, 0, "router acquire", 1, 2, {"a": "long value", "b": "long value"})
@@ -53,7 +53,7 @@ async def test_odd_values_in_all_variables_stop_neither_metrics_nor_export(colle
     instruments = Instruments("test", 10, list)
     assert b"python_info" in instruments.exposition()
     instruments.close()
-    otlp = exporting("agent", url, "1")
+    otlp = create_exporter("agent", url, "1")
     otlp.tracer().start_span("agent acquire").end()
     otlp.flush_spans()
     await otlp.close()
@@ -65,7 +65,7 @@ async def test_limits_apply_and_rejected_spans_are_logged(collector, monkeypatch
     given = {"ATTRIBUTE_COUNT_LIMIT": "1", "ATTRIBUTE_VALUE_LENGTH_LIMIT": "4", "BSP_MAX_QUEUE_SIZE": "16"}
     for name, value in (given | {"EXPORTER_OTLP_ENDPOINT": url, "TRACES_EXPORTER": "OTLP"}).items():
         monkeypatch.setenv(f"OTEL_{name}", value)
-    otlp = exporting("router", None, "1")
+    otlp = create_exporter("router", None, "1")
     otlp.send_spans([SPAN])
     otlp.flush_spans()
     await otlp.close()
@@ -80,9 +80,9 @@ async def test_limits_apply_and_rejected_spans_are_logged(collector, monkeypatch
 async def test_timeout_in_milliseconds_ends_an_export_to_a_silent_collector(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "soon")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "100")
-    assert variables.timeout_s(1, *variables.of_exporter("traces", "TIMEOUT")) == 0.1
+    assert variables.timeout_s(1, *variables.exporter_names("traces", "TIMEOUT")) == 0.1
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        otlp = exporting("router", f"http://127.0.0.1:{silent.getsockname()[1]}", "1")
+        otlp = create_exporter("router", f"http://127.0.0.1:{silent.getsockname()[1]}", "1")
         otlp.send_spans([SPAN])
         otlp.flush_spans()
         await otlp.close()
@@ -97,12 +97,12 @@ async def test_disabled_sdk_keeps_the_metrics_page(monkeypatch):
 
 async def test_deltas_report_the_change_since_the_last_collection():
     instruments, deltas, durations, total = Instruments("test", 10, list), Deltas(counters=True), Durations(), 0
-    instruments.counter("total", single(lambda: total), "")
+    instruments.counter("total", observe_value(lambda: total), "")
     instruments.histogram("seconds", lambda: [({}, durations)], "")
     for added in (5, 2):
         total += added
         durations.add(1.0)
-        (source,) = deltas.of(instruments.collect(Resource.get_empty())).resource_metrics
+        (source,) = deltas.convert(instruments.collect(Resource.get_empty())).resource_metrics
         points = {each.name: each.data.data_points[0] for each in source.scope_metrics[0].metrics}
         assert (points["holdfast.total"].value, points["holdfast.seconds"].count) == (added, 1)
     instruments.close()

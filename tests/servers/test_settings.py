@@ -88,7 +88,7 @@ def test_tilde_is_expanded_in_config_file_and_in_options(file: Path, monkeypatch
     found = configure("agent", {"config": str(file)}, {}).values
     assert (found["ca"], found["key_file"]) == (Path("/home/me/ca.pem"), ("1:/home/me/key",))
     assert found["listen"] == file.parent / "~nobody-here/a.sock"
-    found = configure("agent", {"ca": "~/ca.pem", "key_file": ["1:~nobody-here"]}, {}).shown()
+    found = configure("agent", {"ca": "~/ca.pem", "key_file": ["1:~nobody-here"]}, {}).for_log()
     assert (found["ca"], found["key-file"]) == ("/home/me/ca.pem", [f"1:{file.parent}/~nobody-here"])
 
 

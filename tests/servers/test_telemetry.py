@@ -7,7 +7,7 @@ import pytest
 
 from holdfast.protocol.limits import TRACE_BURST_S
 from holdfast.servers.settings import SettingError, configure
-from holdfast.servers.telemetry import BUSY_TENANTS, TraceBudget, exporting, standard_ratio
+from holdfast.servers.telemetry import BUSY_TENANTS, TraceBudget, create_exporter, standard_ratio
 
 
 def test_busy_tenants_share_one_limit_that_leaves_room_for_a_quiet_tenant():
@@ -31,7 +31,7 @@ def test_busy_tenants_share_one_limit_that_leaves_room_for_a_quiet_tenant():
 def test_otel_variables_disable_export(monkeypatch, said):
     for name, value in {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector.invalid", **said}.items():
         monkeypatch.setenv(name, value)
-    assert exporting("router", None, "1") is None
+    assert create_exporter("router", None, "1") is None
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_malformed_otlp_header_is_not_logged(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
     program = (
         "from holdfast.servers import logs, telemetry; logs.configure_logs('debug')\n"
-        "telemetry.exporting('router', 'http://collector.invalid', '1')"
+        "telemetry.create_exporter('router', 'http://collector.invalid', '1')"
     )
     logged = subprocess.run([sys.executable, "-c", program], check=True, timeout=60, capture_output=True).stderr
     assert b"OTEL_EXPORTER_OTLP_HEADERS" in logged

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast._transport.url import parse_url
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.text.values import typed_path
+from holdfast.protocol.text.values import parse_path
 from holdfast.servers import formation as routers_reader
 from holdfast.servers.settings import SettingError, configure, reachable_address, settings_of
 from holdfast_shard.formation import new_formation, read_formation, write_formation
@@ -19,7 +19,7 @@ KEY = "hf_abcdefghijkl_" + "Sec-ret_9" * 4 + "abcdefg"
 
 def value_from(source: str, server: str, name: str, text: str, folder: Path) -> object:
     setting = next(each for each in settings_of(server) if each.name == name)
-    given = [text] if setting.several else text
+    given = [text] if setting.repeatable else text
     file = folder / "holdfast.toml"
     file.write_text(f"[{server}]\n{name} = {json.dumps(given)}")
     options = {"option": {setting.attribute: given}, "file": {"config": str(file)}}.get(source, {})
@@ -77,7 +77,7 @@ def test_url_is_rejected_as_node_address() -> None:
 @pytest.mark.parametrize("name", ["data ", "'data'", "~/only-here-and-not-at-home"])
 def test_existing_path_with_odd_name_keeps_its_meaning(name: str, tmp_path: Path) -> None:
     (tmp_path / name).mkdir(parents=True)
-    assert typed_path(name, tmp_path) == tmp_path / name
+    assert parse_path(name, tmp_path) == tmp_path / name
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

@@ -211,7 +211,7 @@ class SimulatedLink:
     def _ended(self):
         process = self._machine.agent.processes.get(self._identity)
         if process is not None:
-            process.ended()
+            process.on_exit()
         for socket in self._sockets:
             socket.reset()
 
@@ -270,7 +270,7 @@ class SimulatedLink:
     def is_there(self):
         return self._machine.is_listening
 
-    def cannot_listen(self, error, *, is_final):
+    def on_listen_error(self, error, *, is_final):
         assert not is_final, error
 
     # Calls of lock objects.
@@ -284,10 +284,10 @@ class SimulatedLink:
     def advance(self):
         self.core.check_clocks()
 
-    def soon(self, callback):
+    def call_soon(self, callback):
         self.loop.call_soon(callback)
 
-    def tell(self, callback, what):
+    def notify(self, callback, what):
         self.loop.call_soon(callback, what)
 
     def log(self, level, text, *arguments):

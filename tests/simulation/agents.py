@@ -17,8 +17,8 @@ from holdfast._transport.url import Address
 from holdfast.agent.core import SWEEP_MS, Agent
 from holdfast.agent.locks import OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
-from holdfast.agent.upstream import TIMEOUT_S, KeyLink
-from holdfast.core.agent_hold import LOOK_LIMIT_MS
+from holdfast.agent.upstream import TIMEOUT_S, KeyTransport
+from holdfast.core.agent_hold import QUERY_TIMEOUT_MS
 from holdfast.core.lease import _BackgroundOperation
 from holdfast.errors import (
     AlreadyHeld,
@@ -30,7 +30,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.agent import (
     AgentMsg,
-    decode_seen,
+    decode_lock_view,
 )
 from holdfast.protocol.frames import EventKind, Mode, Options, Reason, decode_events, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
@@ -81,7 +81,7 @@ class Machine:
         self.delays = self.watch.world.stream(f"sockets of {process.name}")
         self.is_up = asyncio.Event()
         self.agent: Agent
-        self.link: KeyLink
+        self.link: KeyTransport
         process.loop.call_later(SWEEP_MS / 1000, self._sweep)
 
     def _sweep(self) -> None:
@@ -102,20 +102,20 @@ class Machine:
         self.is_up.set()
         self._handle_inbox()
 
-    def _make_link(self) -> KeyLink:
+    def _make_link(self) -> KeyTransport:
         self.runs += 1
         machine, process = self.application.machine, self.process
         address = Address(tuple((router.host, ROUTER_PORT) for router in machine.routers), tls=False)
-        link = KeyLink(
+        link = KeyTransport(
             address, machine.key, None, clock_ms=process.boottime_ms, wall=process.wall_ms,
             rng=self.watch.world.stream(f"agent {self.runs} of {process.name}"), lookup=known_by_name,
         )  # fmt: skip
         self._lose_recalls(link)
         return link
 
-    def _lose_recalls(self, link: KeyLink) -> None:
+    def _lose_recalls(self, link: KeyTransport) -> None:
         """Drop some RECALL events while the connection stays open."""
-        heard, chance = link._message, self.watch.world.stream(f"recalls {self.runs} of {self.process.name}")
+        heard, chance = link._on_message, self.watch.world.stream(f"recalls {self.runs} of {self.process.name}")
 
         def message(connection: object, kind: int, group: int, request: int, body: bytes) -> None:
             recalls = kind == Msg.EVENTS and all(event.kind == EventKind.RECALL for event in decode_events(body))
@@ -124,7 +124,7 @@ class Machine:
             else:
                 heard(connection, kind, group, request, body)
 
-        link._message = message  # not of its core, which may be compiled
+        link._on_message = message  # not of its core, which may be compiled
 
     def _new_agent(self, instance: str) -> Agent:
         agent = Agent(instance)
@@ -158,7 +158,9 @@ class Machine:
         """Exempt the acquires that the agent was still cancelling, which it leaves behind like any client that dies."""
         core = self.link.core
         sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
-        paused = [call.args[0].__self__ for _, _, call in core._later if getattr(call, "func", None) == core._repeat]
+        paused = [
+            call.args[0].__self__ for _, _, call in core._timers if getattr(call, "func", None) == core._run_retry
+        ]
         names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _BackgroundOperation)}
         for (name, who), ask in self.watch.asked.items():
             if name in names and ask.process is self.process:
@@ -167,7 +169,7 @@ class Machine:
     def _excuse_requests(self) -> None:
         """Exempt the agent's holds and waiters, which no client can release before their leases expire."""
         for process in self.agent.processes.values():
-            for lock in (*process.asked.values(), *process.held.values()):
+            for lock in (*process.acquiring.values(), *process.held.values()):
                 if isinstance(lock, OwnLock):
                     key = lock.name, lock.hold.options.metadata.decode()
                     self.watch.asked[key].runs_out = True
@@ -314,7 +316,7 @@ class Program:
         self._watch.world.count("state: granted by an agent")
         if self._listens:
             self._link.core.watch()
-            self._asks[-1].expect_report(lock, after_pause_s=LOOK_LIMIT_MS / 1000)
+            self._asks[-1].expect_report(lock, after_pause_s=QUERY_TIMEOUT_MS / 1000)
             lock.on_lost(self._lost)
         return lock
 
@@ -344,7 +346,7 @@ class Program:
 
     async def _read(self, name: str) -> None:
         for _ in range(3):
-            if self._machine.link.upstream.knows_free(name):
+            if self._machine.link.upstream.is_cached_free(name):
                 self._watch.world.count("state: known absent by an agent")
             await judged_get(self._watch, name, self._get(name))
             await asyncio.sleep(0 if self._application.hurry else 0.05)
@@ -354,7 +356,7 @@ class Program:
         answer = await core.request(AgentMsg.GET, encode(name), core.clock(), core.timeout_ms)
         if isinstance(answer, holdfast.HoldfastError):
             raise answer
-        return lock_info(decode_seen(answer))
+        return lock_info(decode_lock_view(answer))
 
     # Steps.
 
@@ -364,7 +366,7 @@ class Program:
         await self._hold(step)
 
     async def hang(self, step: Step) -> None:
-        lock = await self._acquire(self._ask(step)._limited_to(step.hold))
+        lock = await self._acquire(self._ask(step)._with_max_duration(step.hold))
         if not await outlast(self._watch, lock, step):
             await self._release(lock)
 

@@ -98,7 +98,7 @@ class Changes:
 
     def _staying(self, choice: int) -> list[NodeMachine]:
         """Return the nodes that are not leaving, beginning with the one that ``choice`` selects."""
-        nodes = [each for each in self._nodes if each.number in self._membership.layout.staying]
+        nodes = [each for each in self._nodes if each.number in self._membership.layout.remaining_nodes]
         return nodes[choice % len(nodes) :] + nodes[: choice % len(nodes)]
 
     # Commands that keep all disks.
@@ -171,7 +171,7 @@ class Changes:
         """Return whether the cluster survives the loss of a node, even if the controller does not notice it at once."""
         layout = self._membership.layout
         is_shrinking = layout.replicas < 3 or any(each.outgoing for each in layout.groups)
-        return not is_shrinking and machine.number in layout.staying and self._survives(machine)
+        return not is_shrinking and machine.number in layout.remaining_nodes and self._survives(machine)
 
     async def lose_and_remove(self, change: Change) -> None:
         await self._until(lambda: not self._operator.upgrades)  # An upgrade needs every node.
@@ -192,7 +192,7 @@ class Changes:
         self._nemesis.retire(lost, power=power)
         newcomer = self._start_newcomer(lost.host, lost.zone, lost)
         await self._until(lambda: newcomer.number)
-        if lost.number not in self._membership.layout.staying:
+        if lost.number not in self._membership.layout.remaining_nodes:
             self._world.count("state: node replaced by its address")
         elif NODE_PORT == lost.port == newcomer.port:
             self._world.violate(Violation(RULE, f"node {newcomer.number} has not replaced node {lost.number}"))

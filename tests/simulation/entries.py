@@ -149,7 +149,7 @@ class Entries:
 
     def _check_freed(self, machine: LockMachine, done: Operation) -> None:
         lock = row_of(machine, done.name)
-        if lock is not None and lock.hold_of(done.token) is not None:
+        if lock is not None and lock.find_hold(done.token) is not None:
             text = f"{done.name} is still held with token {done.token} after {Kind(done.kind).name}"
             self._watch.violate("what was released stays released", text)
 

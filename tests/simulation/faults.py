@@ -111,7 +111,7 @@ class Nemesis:
             replacement = Replacement(node.number, list(survivors), f"replacement-{self._replacements}")
             node.disk = SimDisk(seed=self._world.seed, sector_bytes=SECTOR_BYTES)
             replacement.fill(node.disk)
-            replacement.renew_survivors()
+            replacement.update_survivors()
             survivors.append(node.disk)
             self._world.count("state: disk replaced")
 

@@ -58,7 +58,7 @@ class Idle:
         for hold in self._logs.holds():
             if isinstance(hold, DelegatedHold):
                 # Who uses it nobody but its client knows, which was asked, and is gone.
-                if hold.answer_until and self._watch.surely_held(hold.lock.name) is None:
+                if hold.recall_deadline and self._watch.surely_held(hold.lock.name) is None:
                     place = hold.lock.name, hold.last_token
                     self._left[place] = left.get(place, 0.0) + LOOK_S
                 continue
@@ -87,7 +87,7 @@ class Idle:
         """Return why the hold is unused, or None if it is in use or no running client can release it."""
         if not ask.process.alive or ask.process.paused_until > self._watch.world.now:
             return None
-        if hold.kept is not None and hold.revocation is not None and hold.revocation.reason == Reason.RELEASED:
+        if hold.renewer is not None and hold.revocation is not None and hold.revocation.reason == Reason.RELEASED:
             return None  # its program has let go of it, and may wait for it again; the agent that had it may be dead
         if ask.open:
             return f"{ask.who} has not been told"

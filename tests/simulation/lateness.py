@@ -42,7 +42,7 @@ class Lateness:
         if process is None or node is None or not process.alive or process.paused_until > self._watch.world.now:
             return False
         replica = node.engine.host.replicas.get(self._group)
-        return replica is not None and replica.proposes and not node.engine.host.halted
+        return replica is not None and replica.accepts_proposals and not node.engine.host.halted
 
     def check(self, machine: LockMachine, index: int) -> None:
         self._uncounted_s = max(self._uncounted_s - (machine.clock_ms - self._clock_ms) / 1000, 0.0)

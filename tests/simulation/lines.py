@@ -13,7 +13,7 @@ import msgspec
 from holdfast.servers.connections import Acceptor
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.grpc.statuses import duration_of
-from holdfast_router.grpc.translation import MODES_BACK
+from holdfast_router.grpc.translation import MODES_TO_PROTO
 from holdfast_router.http.connection import Exchange
 from tests.simulation.connection import Half
 from tests.simulation.rpcs import GRPC_PORT, framed, take_frame
@@ -176,7 +176,7 @@ class Grpc:
         }
         others = {name: value for name, value in fields.items() if not name.endswith("_ms")}
         if what == "acquire":
-            mode = MODES_BACK[others.pop("mode", "exclusive")]
+            mode = MODES_TO_PROTO[others.pop("mode", "exclusive")]
             message = pb.AcquireRequest(request_id=once, mode=mode, **times, **others)
         elif what == "renew":
             message = pb.RenewRequest(grant=others, **times)
@@ -216,11 +216,11 @@ def take_response(came: bytearray) -> bytes | None:
 
 def is_cut(exchange: Exchange) -> bool:
     """Return whether the router knows that the caller has disconnected. This replaces a check of the socket."""
-    return exchange.gone or exchange._connection.transport.is_closing()
+    return exchange.disconnected or exchange._connection.transport.is_closing()
 
 
 async def listen(acceptor: Acceptor, host: str, port: int) -> tuple[str, int]:
     """Listen on the simulated network instead of a real socket."""
-    server = await asyncio.get_running_loop().create_server(acceptor._connection, host, port)
+    server = await asyncio.get_running_loop().create_server(acceptor._protocol_factory, host, port)
     acceptor.close = server.close  # type: ignore[method-assign]
     return host, port

@@ -25,7 +25,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
-from holdfast_shard.machine.table.rows import OF_HELD, STOLEN, DelegatedHold
+from holdfast_shard.machine.table.rows import RESOURCE_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
@@ -80,9 +80,9 @@ class _Owner:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._replica, name)
 
-    def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
+    def send_vote_request(self, peer: int, term: int, last_index: int, last_term: int) -> None:
         self._membership.asks_for_votes(self._replica)
-        self._replica.vote_requests(peer, term, last_index, last_term)
+        self._replica.send_vote_request(peer, term, last_index, last_term)
 
     def vote_given(self, peer: int, term: int) -> None:
         self._membership.votes(self._replica)
@@ -186,7 +186,7 @@ class Logs:
     def _watch_replica(self, engine: EngineLoop, replica: Replica) -> None:
         service, state = engine.services[replica.group], engine.machines[replica.group]
         service._propose = partial(self._propose, service._propose)
-        replica.engine._owner = replica.engine._transport._owner = _Owner(replica, self.membership)
+        replica.engine._callbacks = replica.engine._transport._callbacks = _Owner(replica, self.membership)
         replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
         watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
         replica.applier._machine = replica.compaction._machine = watched
@@ -316,7 +316,7 @@ class Logs:
             return
         tenant = machine._lock_table.tenant(TENANT)
         self._held[group] = tenant.held
-        if tenant.refused[OF_HELD]:
+        if tenant.refused[RESOURCE_HELD]:
             self._world.count("state: share used up")
         if tenant.version > 1:
             self._world.count("state: share moved")
@@ -328,13 +328,15 @@ class Logs:
         """Check that this tenant's ended holds are freed in turn, however many of the other tenant's are pending."""
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
-        before, log.neighbours = log.neighbours, neighbour.account.holding if neighbour is not None else 0
+        before, log.neighbours = log.neighbours, neighbour.account.active_holds if neighbour is not None else 0
         rows = [row for name in self._tokens if (row := row_of(machine, name)) is not None] if before else []
-        holds = {(row.name, hold.token) for row in rows for hold in row.holders if lock_table.is_over(hold)}
-        waiters = {(row.name, at) for row in rows for at, one in (row.queue or {}).items() if lock_table.is_void(one)}
+        holds = {(row.name, hold.token) for row in rows for hold in row.holders if lock_table.has_ended(hold)}
+        waiters = {
+            (row.name, at) for row in rows for at, one in (row.queue or {}).items() if lock_table.has_wait_ended(one)
+        }
         over = frozenset(holds | waiters)
         has_had_turn = not log.over <= over
-        if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.served == TENANT):
+        if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.last_freed_tenant == TENANT):
             self._world.count("state: tenants wait for each other")
         if has_had_turn or not holds:
             log.passed_over = 0
@@ -399,7 +401,9 @@ class Logs:
                 self._world.count("state: settled")
                 continue
             self._places[name] = (group, place)
-            has_no_turn = place in steals or hold.why == STOLEN or (name, hold.token) in self._watch.keys.successors
+            has_no_turn = (
+                place in steals or hold.grant_kind == STOLEN or (name, hold.token) in self._watch.keys.successors
+            )
             if hold.mode != Mode.CACHE and not has_no_turn:
                 # Whoever came first and still waits was not passed by.
                 first = before[: before.index(place)] if place in before else before
@@ -417,7 +421,7 @@ class Logs:
         for ask in self._watch.believers(group):
             name, token = ask.lock.name, ask.lock.token
             lock = row_of(machine, name)
-            if lock is None or lock.hold_of(token) is None:
+            if lock is None or lock.find_hold(token) is None:
                 self._watch.unless_excused(
                     name,
                     token,

@@ -295,9 +295,9 @@ class Membership:
             if not after.issuperset(self.voters(group)):
                 self._violate(NEEDED, f"a voter of group {group} is removed: {layout.nodes}")
         self._announce("node joined", META_GROUP, after - before)
-        self._announce("node leaving", META_GROUP, {*earlier.staying} - {*layout.staying})
+        self._announce("node leaving", META_GROUP, {*earlier.remaining_nodes} - {*layout.remaining_nodes})
         self._announce("node removed", META_GROUP, before - after)
-        if before.intersection(layout.staying).difference(earlier.staying):
+        if before.intersection(layout.remaining_nodes).difference(earlier.remaining_nodes):
             self._world.count("state: removal cancelled")
         if before != after and min(after) > self._formed:
             self._world.count("state: all first nodes gone")

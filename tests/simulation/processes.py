@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 
 import holdfast
 from holdfast._client.connecting import Connecting
-from holdfast._transport.aio import Link
+from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import Address
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.servers.formation import FormationError, FormationFile
@@ -193,11 +193,11 @@ class NodeMachine(Machine):
             if self._hints:
                 settings = JoinSettings(self._hints, lambda: self._token, self.address, self.zone)
                 await join(self.disk, settings, None, self.world.stream(f"identity of {process.name}").randbytes)
-            self.node = Node(environment, self.address, config=CONFIG, hints=self._hints, zone=self.zone)
+            self.node = Node(environment, self.address, config=CONFIG, seeds=self._hints, zone=self.zone)
             self.number = self.node.record.node
             self._on_start(self)
             await self.node.run()
-            self.node.heed_signals()
+            self.node.install_signal_handlers()
             await self.node.serve()
         except (*DAMAGE, *DISK_TROUBLE) as error:
             self.failure = error
@@ -232,13 +232,15 @@ class RouterMachine(Machine):
         process.spawn(self._main(process), "main")
 
     async def _main(self, process: Process) -> None:
-        router = Router(self._formation, draw=self.world.stream(f"draws of {process.name}").randbytes, join=self._join)
+        router = Router(
+            self._formation, random_bytes=self.world.stream(f"draws of {process.name}").randbytes, join=self._join
+        )
         self.router = router
         await router.listen(self.host, ROUTER_PORT, None)
         await router.listen_http(self.host, HTTP_PORT, None)
         await router.listen_resp(self.host, RESP_PORT, None)
         await serve_rpcs(router, self.host)
-        router.heed_signals()
+        router.install_signal_handlers()
         await router.serve()
         if process.alive:
             process.die()
@@ -252,7 +254,7 @@ class ClientMachine(Machine):
         super().__init__(world, host)
         self.routers = routers
         self.key = key
-        self._link: Link | None = None
+        self._link: AsyncTransport | None = None
 
     @property
     def address(self) -> Address:
@@ -260,11 +262,11 @@ class ClientMachine(Machine):
 
     def connect(self, process: Process) -> Connecting:
         rng = self.world.stream(f"sdk of {process.name}")
-        self._link = Link(
+        self._link = AsyncTransport(
             self.address, self.key, TIMEOUT_S, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
             lookup=known_by_name,
         )  # fmt: skip
-        self._link.says_farewell = False  # at the end of the real process, over the real network
+        self._link.releases_at_exit = False  # at the end of the real process, over the real network
         return Connecting(self._link)
 
     def end(self) -> None:
@@ -281,9 +283,9 @@ class ClientMachine(Machine):
 
         process.call(end)
 
-    async def _farewell(self, link: Link) -> None:
+    async def _farewell(self, link: AsyncTransport) -> None:
         if not link.core.closing:  # else it had not connected yet, and its cancelled task closes it
-            await link.farewell_after()
+            await link.reconnect_and_release()
             self.world.count("state: said goodbye")
         self.kill()
 

@@ -16,7 +16,7 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
 from holdfast.servers.connections import Acceptor, AddressLimit
-from holdfast_router.grpc.calls import Calls
+from holdfast_router.grpc.calls import CallRunner
 from holdfast_router.grpc.locks import LockService
 from holdfast_router.grpc.server import CALLS_MAX
 from holdfast_router.grpc.sessions import SessionService
@@ -141,7 +141,7 @@ def _why(refusal: bytes) -> tuple[str, bool]:
 
 
 async def serve_rpcs(router: Router, host: str) -> None:
-    calls = Calls(router.operations, router.directory, AddressLimit(CALLS_MAX, CALLS_MAX), CallLimit(CALLS_MAX))
+    calls = CallRunner(router.operations, router.directory, AddressLimit(CALLS_MAX, CALLS_MAX), CallLimit(CALLS_MAX))
     handlers = {}
     for service in (LockService(router.operations), SessionService(router.operations)):
         table = calls.handlers(service.DESCRIPTOR, service.methods)

@@ -258,7 +258,7 @@ class Run:
         )
         metrics = mock.patch("holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent": ()})
         patches = contextlib.ExitStack()
-        patches.enter_context(mock.patch.object(Exchange, "is_cut", property(is_cut)))
+        patches.enter_context(mock.patch.object(Exchange, "is_peer_closed", property(is_cut)))
         patches.enter_context(mock.patch.object(Acceptor, "listen", listen))
         patches.enter_context(mock.patch.object(logging.Logger, "_log", self._logged))
         patches.enter_context(mock.patch("holdfast.agent.tunnel.addresses_of", known_by_name))
@@ -295,9 +295,9 @@ class Run:
                 logs.submitted(batch)
                 super().submit(batch, looked=looked)
 
-            def refused(self, request: int, refusal: Any, now: float) -> None:
+            def on_refusal(self, request_id: int, refusal: Any, now: float) -> None:
                 logs.node_refused(refusal)
-                super().refused(request, refusal, now)
+                super().on_refusal(request_id, refusal, now)
 
             def _finish(self, batch: PendingBatch, answers: bytes | None, refusal: Any = None) -> None:
                 if not batch.done:

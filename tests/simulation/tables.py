@@ -57,6 +57,6 @@ class NarrowTables:
 
         with (
             mock.patch.object(Layout, "wanted_slots", wanted_slots),
-            mock.patch("holdfast_shard.node.control.slot_plan._suggestions", table),
+            mock.patch("holdfast_shard.node.control.slot_plan._ring_owners", table),
         ):
             yield

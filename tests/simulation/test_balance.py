@@ -160,7 +160,7 @@ def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
         replica = next(each for each in scene.replicas() if each.group == group and each.ready)
         machine = scene.nodes[replica.me - 1]
         elapsed_ms = replica.elapsed_ms(machine.process.clock_s())
-        readings.append(scene.world.now - machine.node.engine.machines[group].reading_ms(elapsed_ms) / 1000)
+        readings.append(scene.world.now - machine.node.engine.machines[group].clock_at(elapsed_ms) / 1000)
         transfer = Transfer(group, replica.term, replica.me, replica.peers[0], "balance")
         machine.process.call(machine.node.executor.execute, Steps((transfer,)))
     assert readings[-1] - readings[0] < 0.25

@@ -95,7 +95,7 @@ def test_holder_keeps_its_lock_when_its_only_router_loses_the_leader(cut: str) -
         scene.wait(15)
         assert lock.held
         assert scene.leader() == leader
-        assert scene.routers[0].is_whole
+        assert scene.routers[0].is_fully_ready
 
 
 def test_grants_and_watches_arrive_through_a_tunnel_without_delay() -> None:
@@ -137,7 +137,7 @@ def test_router_that_starts_behind_a_cut_link_serves_all_groups() -> None:
         scene.cut("router1", scene.leader(0), scene.leader(1))
         scene.run.routers[0].start()
         scene.wait(1.5)
-        assert scene.routers[-1].is_whole
+        assert scene.routers[-1].is_fully_ready
 
 
 def test_router_in_a_zone_that_is_cut_off_is_not_ready() -> None:

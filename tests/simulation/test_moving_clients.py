@@ -12,7 +12,7 @@ import pytest
 
 import holdfast
 from holdfast._client.connecting import Connecting
-from holdfast._transport.aio import Link
+from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import parse_url
 from holdfast.cli.job.lease_watch import RECOVERY_S, margin_s, renew_early
 from tests.simulation.geography import Geography
@@ -66,8 +66,8 @@ class Scene:
             return {"routers": list(ROUTERS), "balancer": [ROUTERS[turn]]}.get(host, [host])
 
         clocks: dict[str, Any] = {"clock_ms": self.process.boottime_ms, "wall": self.process.wall_ms}
-        link = Link(parse_url(f"holdfast://{hosts}"), KEY, 5.0, None, rng=self._rng, lookup=lookup, **clocks)
-        link.says_farewell = False
+        link = AsyncTransport(parse_url(f"holdfast://{hosts}"), KEY, 5.0, None, rng=self._rng, lookup=lookup, **clocks)
+        link.releases_at_exit = False
         client = self.call(Connecting(link))
         client.on_connection(self.states.append)
         return client

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
-from holdfast.protocol.messages import owners_of
+from holdfast.protocol.messages import slot_owners
 from tests.simulation.plan import Plan
 from tests.simulation.restores import DAY_S, Circumstances, Disaster
 from tests.simulation.run import KEY, Run
@@ -88,7 +88,7 @@ def test_backup_from_the_middle_of_a_move_is_restored_and_the_change_goes_on(gro
         nodes = Disaster(run.logs, run.nodes, run.routers, KEY, Circumstances()).check(begin_the_change)
 
         def has_even_slots() -> bool:
-            counts = Counter(owners_of(_newest(nodes, 0).table))
+            counts = Counter(slot_owners(_newest(nodes, 0).table))
             return len(counts) == groups and max(counts.values()) - min(counts.values()) <= 1
 
         assert any(world.run(world.now + 1) or has_even_slots() for _ in range(90))

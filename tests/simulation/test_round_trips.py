@@ -112,6 +112,6 @@ def test_session_is_created_and_kept_in_two_steps(scene: Scene) -> None:
 def test_keepalive_leaves_out_a_silent_group_in_time_for_a_distant_caller(scene: Scene) -> None:
     scene.separate("router", "replicas")
     _, session = scene.operate("create_session", CreateSession(ttl_ms=30_000))
-    scene.router.router._groups.of_locks[2].turn = lambda now: None
+    scene.router.router._groups.of_locks[2].send_queued = lambda now: None
     kept, _ = scene.operate("keep_session", KeepSession(session=session.session, seen=session.seen))
     assert (kept + 3) * ROUND_TRIP_S < 2, "the caller needs three round trips for TCP, TLS and its request"

@@ -7,7 +7,7 @@ import contextlib
 import pytest
 
 import holdfast
-from holdfast_router.process import ALONE_S
+from holdfast_router.process import ISOLATED_S
 from tests.simulation.plan import Plan
 from tests.simulation.processes import ClientMachine
 from tests.simulation.run import KEY, Run
@@ -63,7 +63,7 @@ def test_clients_leave_a_router_that_cannot_reach_any_node(seed: int) -> None:
         began = scene.world.now
         scene.world.run(began + 1.0)
         scene.process.spawn(scene.take(), "take")
-        scene.world.run(began + NOTICED_S + ALONE_S + SERVED_S, lambda: bool(scene.revocation))
+        scene.world.run(began + NOTICED_S + ISOLATED_S + SERVED_S, lambda: bool(scene.revocation))
         assert scene.revocation, "the client stayed with a router that could do nothing for it"
         assert scene.routers_of_client() != [router]
     scene.world.dispose()

@@ -120,7 +120,7 @@ def test_waiter_with_the_oldest_sdk_version_gets_the_lock_after_a_connection_res
         if before not in ((0, 0), known[self]):
             self.query_tickets()
 
-    monkeypatch.setattr(GroupClient, "role", role)
+    monkeypatch.setattr(GroupClient, "on_role", role)
     router = scene.run.routers[1].host
     for _ in range(2):
         scene.network.reset(scene.leader, router)
@@ -159,7 +159,7 @@ def test_waiter_asks_for_its_status_at_most_once_a_second_when_the_router_keeps_
     names = [f"b{number}" for number in range(10)]
     locks: list[holdfast.Lock] = []
     asked: list[float] = []
-    role = GroupClient.role
+    role = GroupClient.on_role
 
     def count(self: GroupClient, heard: GroupRole) -> None:
         asked.append(scene.world.now)
@@ -170,7 +170,7 @@ def test_waiter_asks_for_its_status_at_most_once_a_second_when_the_router_keeps_
 
     scene.processes[1].spawn(hold(), "hold")
     assert scene.world.run(scene.world.now + 10, lambda: len(locks) == len(names))
-    monkeypatch.setattr(GroupClient, "role", count)
+    monkeypatch.setattr(GroupClient, "on_role", count)
     began = scene.world.now
     for name in names:
         with scene.not_read(scene.leader, scene.run.routers[1].host):

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from holdfast._transport.url import Address
-from holdfast.agent.tunnel import End, Routers
+from holdfast.agent.tunnel import Routers, TunnelEnd
 from holdfast.errors import Unavailable
 from tests.simulation.processes import ClientMachine
 
@@ -23,7 +23,7 @@ class TunnelMachine(ClientMachine):
     def boot(self) -> Process:
         process = super().boot()
         self._routers = Routers(super().address, None)
-        self._ends: dict[End, None] = {}
+        self._ends: dict[TunnelEnd, None] = {}
         self._down_until = 0.0
         self.world.network.listen(process, self._accept, self.host, AGENT_PORT)
         return process
@@ -41,16 +41,16 @@ class TunnelMachine(ClientMachine):
             for end in self._ends:
                 self.process.call(end.transport.abort)
 
-    def _accept(self) -> End:
+    def _accept(self) -> TunnelEnd:
         near = _NearEnd(lambda: self._ends.pop(near, None))
-        near.other = End(lambda: None)
+        near.other = TunnelEnd(lambda: None)
         near.other.other = near
         self._ends[near] = None
         assert self.process is not None
         self.process.spawn(self._connect(near), "tunnel")
         return near
 
-    async def _connect(self, near: End) -> None:
+    async def _connect(self, near: TunnelEnd) -> None:
         try:
             if self.world.now >= self._down_until:
                 await self._routers.connect(near.other)
@@ -65,7 +65,7 @@ class TunnelMachine(ClientMachine):
                 near.transport.resume_reading()
 
 
-class _NearEnd(End):
+class _NearEnd(TunnelEnd):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Read nothing until a router has accepted the other end."""
         super().connection_made(transport)

@@ -7,7 +7,7 @@ from typing import Any
 
 from holdfast._client import lock
 from holdfast._client.base_lock import BaseLock
-from holdfast._transport.agent.aio import AgentTasks, LinkWithAgent, TaskHold
+from holdfast._transport.agent.aio import AsyncAgentTransport, TaskHold, TransportWithAgent
 from holdfast._util.clock import boottime_ms
 from holdfast.core.grant import IDLE, RELEASING
 from holdfast.core.lock import Hold
@@ -21,46 +21,46 @@ class Lock(lock.Lock):
 
     __slots__ = ()
 
-    def take(self, wait_ms: int | None = None) -> Coroutine[Any, Any, None]:
+    def run_acquire(self, wait_ms: int | None = None) -> Coroutine[Any, Any, None]:
         """Choose the back end, and return the step that acquires the lock there.
 
         :meta private:
         """
-        hold, link = self._hold, self._link
+        hold, transport = self._hold, self._transport
         if hold.state is not IDLE:
             hold.check_clock()
-            self.let_go()
+            self.release_if_lost()
             if hold.state not in (IDLE, RELEASING):
-                return BaseLock.take(self, wait_ms)  # This raises AlreadyHeld.
+                return BaseLock.run_acquire(self, wait_ms)  # This raises AlreadyHeld.
         if (
-            isinstance(link, LinkWithAgent)
+            isinstance(transport, TransportWithAgent)
             and hold.renews
             and hold.session is None
             and (hold.options is None or hold.options.mode < Mode.TREE)
-            and link.agent.takes_acquire()
+            and transport.agent.admit_acquire()
         ):
-            self._move_to(link.agent)
-            if link.agent.has_routers:
-                return self._take_or_fall_back(link.agent, wait_ms)
+            self._move_to(transport.agent)
+            if transport.agent.has_routers:
+                return self._acquire_or_fall_back(transport.agent, wait_ms)
         elif type(hold) is TaskHold:
             self._move_to(None)
-        return BaseLock.take(self, wait_ms)
+        return BaseLock.run_acquire(self, wait_ms)
 
-    def _move_to(self, agent: AgentTasks | None) -> None:
+    def _move_to(self, agent: AsyncAgentTransport | None) -> None:
         """Provide an idle hold in the agent, or in the client itself."""
         old = self._hold
         if agent is not None and old.core is agent.core and old.state is IDLE:
             return
         if agent is None:
-            self._hold = Hold(self._link.core, old.name, old.ttl_ms, old.wait_ms, old.options, None, True)
+            self._hold = Hold(self._transport.core, old.name, old.ttl_ms, old.wait_ms, old.options, None, True)
         else:
             self._hold = TaskHold(agent.core, old.name, old.ttl_ms, old.wait_ms, old.options, None, True)
 
-    async def _take_or_fall_back(self, agent: AgentTasks, wait_ms: int | None) -> None:
+    async def _acquire_or_fall_back(self, agent: AsyncAgentTransport, wait_ms: int | None) -> None:
         """Acquire through the agent. If it exits meanwhile, wait for the rest of the time through a router."""
-        began_ms = boottime_ms()
+        started_ms = boottime_ms()
         try:
-            await BaseLock.take(self, wait_ms)
+            await BaseLock.run_acquire(self, wait_ms)
             return
         except Unavailable as error:
             options = self._hold.options
@@ -69,10 +69,10 @@ class Lock(lock.Lock):
             is_definite = error.definite
         left_ms = self._hold.wait_ms
         if 0 < left_ms < WAIT_MS_MAX:
-            left_ms = max(int(began_ms + left_ms - boottime_ms()), 1)
+            left_ms = max(int(started_ms + left_ms - boottime_ms()), 1)
         self._move_to(None)
         try:
-            await BaseLock.take(self, left_ms)
+            await BaseLock.run_acquire(self, left_ms)
         except HoldfastError as error:
             if not is_definite:
                 error.definite = False

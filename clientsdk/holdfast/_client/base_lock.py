@@ -27,7 +27,7 @@ from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout,
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
 from holdfast.protocol.security.lockid import LockID
 
-from .sharing import Owner, Shared
+from .sharing import Owner, SharedLockObject
 
 if TYPE_CHECKING:
     from holdfast.core.backend import Backend, BackendHold
@@ -42,8 +42,8 @@ T = TypeVar("T")
 LostCallback = Callable[[Reason], object]
 
 
-class LockLink(Protocol):
-    """The transport to a router or an agent, as a lock uses it. See :class:`holdfast._transport.base.Connector`."""
+class LockTransport(Protocol):
+    """The transport to a router or an agent, as a lock uses it. See :class:`holdfast._transport.base.Transport`."""
 
     @property
     def core(self) -> Backend: ...
@@ -63,33 +63,33 @@ class LockLink(Protocol):
     async def ready(self, limit_s: float, /) -> None: ...
     def shielded(self, waiter: Any, /) -> Awaitable[None]: ...
     def advance(self) -> None: ...
-    def soon(self, callback: Callable[[], object], /) -> None: ...
-    def tell(self, callback: Callable[[T], object], what: T, /) -> None: ...
-    def log(self, level: int, text: str, /, *what: object) -> None: ...
+    def call_soon(self, callback: Callable[[], object], /) -> None: ...
+    def notify(self, callback: Callable[[T], object], value: T, /) -> None: ...
+    def log(self, level: int, text: str, /, *args: object) -> None: ...
 
 
-class BaseLock(Shared[Owner]):
+class BaseLock(SharedLockObject[Owner]):
     """The base class of all lock objects.
 
     When tasks or threads share a lock object, each acquires through its own copy, called its *place* (see
-    :meth:`_mine`). Public properties describe the caller's place. The step coroutines act on the object itself and
+    :meth:`_for_caller`). Public properties describe the caller's place. The step coroutines act on the object itself and
     never check the current task or thread, because another thread may run them.
     """
 
     __slots__ = (
         "__weakref__",
-        "_asks",
+        "_call_path",
         "_callbacks",
         "_granted_ms",
         "_hold",
+        "_is_acquiring",
+        "_is_id_exposed",
         "_is_lazy",
-        "_is_named",
         "_is_new",
-        "_link",
         "_lost",
         "_max_duration_ms",
-        "_path",
         "_released_by_id",
+        "_transport",
         "_wait_ms",
     )  # fmt: skip
 
@@ -98,7 +98,7 @@ class BaseLock(Shared[Owner]):
 
     def __init__(
         self,
-        link: LockLink,
+        transport: LockTransport,
         name: str,
         ttl_ms: int,
         wait_ms: int,
@@ -106,28 +106,28 @@ class BaseLock(Shared[Owner]):
         session: SessionOfLocks | None,
         renew: bool,
     ) -> None:
-        self._owner = self._others = self._unreleased = self._is_release_counted = self._waits_behind = None
-        self._path: CallPath | None = None
+        self._owner = self._other_handles = self._unreleased = self._is_release_counted = self._waits_behind = None
+        self._call_path: CallPath | None = None
         """The call that has acquired through this object. It is None once a block has the grant."""
         self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
-        self._asks = False
+        self._is_acquiring = False
         """Whether a task or thread is inside an acquire of this object.
 
         The hold of a failed acquire is idle before its caller has resumed and cleaned up.
         """
         self._is_new = True
         """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
-        self._link = link
+        self._transport = transport
         self._wait_ms = wait_ms
         self._max_duration_ms = 0
-        self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
+        self._hold = transport.hold(transport.core, name, ttl_ms, wait_ms, options, session, bool(renew))
         self._lost: Any = None
         """The ``lost`` signal or event of the subclass, created on first use."""
         self._callbacks: list[LostCallback] | None = None
         self._released_by_id: Waiter | None = None
         """The waiter for a release by LockID that went through this client. It is kept until this object is released
         too."""
-        self._is_named = False
+        self._is_id_exposed = False
         """Whether the program has read the LockID, in which case another process may release the lock."""
         self._granted_ms: float | None = None
         """The time at which the lock was granted, if telemetry is measuring how long it is held."""
@@ -141,8 +141,8 @@ class BaseLock(Shared[Owner]):
             return
         hold.listen(self)  # keeps this object alive for its callbacks
         if not hold.renews:
-            self._expire_unseen()
-        elif not self._is_named:
+            self._schedule_expiry_check()
+        elif not self._is_id_exposed:
             self._release_when_orphaned()
 
     # Provided by the subclasses for asyncio and threads.
@@ -152,11 +152,11 @@ class BaseLock(Shared[Owner]):
         it."""
         raise NotImplementedError
 
-    def _expire_unseen(self) -> None:
+    def _schedule_expiry_check(self) -> None:
         """Make the client notice when the lease expires. The program has dropped the lock object and cannot check
         it."""
 
-    def _mine(self) -> Self:
+    def _for_caller(self) -> Self:
         """Return the lock object (the place) through which the calling task or thread has acquired."""
         raise NotImplementedError
 
@@ -167,7 +167,7 @@ class BaseLock(Shared[Owner]):
     def _notify_release(self) -> None:
         """React to the holder's own release. Called only if ``_lost`` exists."""
 
-    def _rearm(self) -> None:
+    def _reset_lost_signal(self) -> None:
         """Prepare ``_lost`` for the next grant. Called only if it exists."""
 
     def _stop_block(self) -> None:
@@ -178,17 +178,19 @@ class BaseLock(Shared[Owner]):
     def _copy(self) -> Self:
         """Return an unused lock object with the same arguments."""
         hold = self._hold
-        other = type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, hold.options, hold.session, hold.renews)
+        other = type(self)(
+            self._transport, hold.name, hold.ttl_ms, self._wait_ms, hold.options, hold.session, hold.renews
+        )
         other._is_lazy = self._is_lazy
         return other
 
-    def _another(self) -> Self:
+    def _clone(self) -> Self:
         if self._callbacks is None:
             self._callbacks = []
         other = self._copy()
         other._callbacks = self._callbacks
         if self._max_duration_ms:
-            other._limited_to(self._max_duration_ms / 1000)
+            other._with_max_duration(self._max_duration_ms / 1000)
         return other
 
     def _add_callback(self, callback: LostCallback) -> None:
@@ -196,31 +198,37 @@ class BaseLock(Shared[Owner]):
             self._callbacks = []
         self._callbacks.append(callback)
 
-    def _hand_over(self, place: Self) -> Self:
-        """Detach the grant in ``place`` from this object and from its owner, and return an object that has only it."""
-        if not place._is_valid:
-            raise place._not_held()
-        if place.in_block:
-            raise InvalidArgument(f"lock {place.name!r} is released when its block ends: use acquire() to hand it over")
-        if place is not self:
-            self._others = {key: other for key, other in (self._others or {}).items() if other is not place}
+    def _hand_over(self, handle: Self) -> Self:
+        """Detach the grant in ``handle`` from this object and from its owner, and return an object that has only it."""
+        if not handle._is_valid:
+            raise handle._not_held_error()
+        if handle.in_block:
+            raise InvalidArgument(
+                f"lock {handle.name!r} is released when its block ends: use acquire() to hand it over"
+            )
+        if handle is not self:
+            self._other_handles = {
+                key: other for key, other in (self._other_handles or {}).items() if other is not handle
+            }
         elif not self._admits_first_block:
-            place = self._another()
-            place._hold, self._hold = self._hold, place._hold
-            place._lost, self._lost = self._lost, None
-            place._granted_ms, place._is_named, place._is_new = self._granted_ms, self._is_named, False
-            place._hold.listen(weakref.proxy(place))
-        place._forget_owner()
-        place._path, place.handed_out = None, True
-        return place
+            handle = self._clone()
+            handle._hold, self._hold = self._hold, handle._hold
+            handle._lost, self._lost = self._lost, None
+            handle._granted_ms, handle._is_id_exposed, handle._is_new = self._granted_ms, self._is_id_exposed, False
+            handle._hold.listen(weakref.proxy(handle))
+        handle._forget_owner()
+        handle._call_path, handle.handed_out = None, True
+        return handle
 
     def _check_unambiguous(self) -> None:
-        """Raise if :meth:`_mine` returned this object only because it could not tell which grant the caller means."""
+        """Raise if :meth:`_for_caller` returned this object only because it could not tell which grant the caller means."""
 
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
-        self._owner = self._others = self._lost = self._released_by_id = self._path = self._unreleased = None
-        self.handed_out = self.in_block = self._is_named = self._awaits_release = self._asks = False
+        self._owner = self._other_handles = self._lost = self._released_by_id = self._call_path = self._unreleased = (
+            None
+        )
+        self.handed_out = self.in_block = self._is_id_exposed = self._awaits_release = self._is_acquiring = False
 
     @property
     def _is_active(self) -> bool:
@@ -233,7 +241,7 @@ class BaseLock(Shared[Owner]):
 
         :meta private:
         """
-        return not (self._asks or self._is_active)
+        return not (self._is_acquiring or self._is_active)
 
     @property
     def _is_granted(self) -> bool:
@@ -251,12 +259,12 @@ class BaseLock(Shared[Owner]):
         return self._hold.name
 
     @property
-    def link(self) -> LockLink:
+    def transport(self) -> LockTransport:
         """The transport through which the lock is held.
 
         :meta private:
         """
-        return self._link
+        return self._transport
 
     @property
     def renews(self) -> bool:
@@ -278,11 +286,11 @@ class BaseLock(Shared[Owner]):
         """
         self._hold.limit_silence(max_hold_ms)
 
-    def _limited_to(self, max_duration: Seconds | None) -> Self:
+    def _with_max_duration(self, max_duration: Seconds | None) -> Self:
         """Set the ``max_duration`` of a new lock object, and return the object."""
         if max_duration is not None:
             self._max_duration_ms = max_duration_ms_of(max_duration)
-            self._is_new = False  # Only ``take`` starts the limit.
+            self._is_new = False  # Only ``run_acquire`` starts the limit.
         return self
 
     # The caller's grant.
@@ -291,7 +299,7 @@ class BaseLock(Shared[Owner]):
     def held(self) -> bool:
         """Whether the lock is held and its lease is valid at this moment. This uses the local clock, not the
         service."""
-        return self._mine()._remaining() > 0.0
+        return self._for_caller()._remaining() > 0.0
 
     def remaining(self) -> float:
         """Return how long the lease stays valid without a renewal.
@@ -299,7 +307,7 @@ class BaseLock(Shared[Owner]):
         Returns:
             The remaining time in seconds, or 0 if the lock is not held.
         """
-        return self._mine()._remaining()
+        return self._for_caller()._remaining()
 
     def _remaining(self) -> float:
         hold = self._hold
@@ -308,7 +316,7 @@ class BaseLock(Shared[Owner]):
             return 0.0
         if hold.in_doubt:
             if hold.core.has_jumped:
-                self._link.soon(self._link.advance)  # this renews the lease
+                self._transport.call_soon(self._transport.advance)  # this renews the lease
             return 0.0
         return max((until_ms - hold.core.clock()) / 1000, 0.0)
 
@@ -320,11 +328,11 @@ class BaseLock(Shared[Owner]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        mine = self._mine()
-        hold = mine._hold
+        handle = self._for_caller()
+        hold = handle._hold
         if hold.until_ms > hold.core.clock():
             return hold.token
-        raise mine._not_held()
+        raise handle._not_held_error()
 
     @property
     def id(self) -> str:
@@ -334,15 +342,15 @@ class BaseLock(Shared[Owner]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        mine = self._mine()
-        mine._is_named = True
-        hold, token = mine._hold, mine.token
+        handle = self._for_caller()
+        handle._is_id_exposed = True
+        hold, token = handle._hold, handle.token
         return LockID(hold.core.tenant, hold.name, token).text(hold.core.signing_key)
 
     @property
     def loss(self) -> Reason:
         """The reason why the lock was lost, or ``Reason.NONE`` if it was not lost or has been acquired again."""
-        return self._mine()._hold.reason
+        return self._for_caller()._hold.reason
 
     @property
     def held_by(self) -> Literal["client", "agent"]:
@@ -351,9 +359,9 @@ class BaseLock(Shared[Owner]):
         If this process is killed, an ``"agent"`` releases a renewed lock after its lock delay. A lock that the
         ``"client"`` holds stays held until its lease expires.
         """
-        return "client" if isinstance(self._mine()._hold, Hold) else "agent"
+        return "client" if isinstance(self._for_caller()._hold, Hold) else "agent"
 
-    def _not_held(self) -> LockLost | NotHeld:
+    def _not_held_error(self) -> LockLost | NotHeld:
         """Return the error that explains why this object does not hold the lock."""
         hold = self._hold
         if hold.core.closed and hold.state is HELD:
@@ -368,11 +376,11 @@ class BaseLock(Shared[Owner]):
 
     # Steps: acquiring.
 
-    async def _ready(self, wait_ms: int | None = None) -> None:
+    async def _wait_ready(self, wait_ms: int | None = None) -> None:
         """Wait until the link can send an acquire."""
-        await self._link.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
+        await self._transport.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
 
-    async def take(self, wait_ms: int | None = None) -> None:
+    async def run_acquire(self, wait_ms: int | None = None) -> None:
         """Acquire the lock through this object itself. If ``wait_ms`` is given, it replaces the lock's own time limit.
 
         :meta private:
@@ -382,27 +390,27 @@ class BaseLock(Shared[Owner]):
         hold = self._hold
         core = hold.core
         if not core.ready:
-            await self._ready(wait_ms)
+            await self._wait_ready(wait_ms)
         hold.wait_ms = self._wait_ms if wait_ms is None else wait_ms
         core.check_acquire(hold.name, hold.options)
         if hold.state is not IDLE:
             hold.check_clock()
             if hold.state is LOST:
-                self.let_go()
+                self.release_if_lost()
             elif hold.state is RELEASING:
                 # The caller has stopped waiting for its release, which continues in the old hold.
                 hold = self._hold = self._unused_hold()
             elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"the lock object for {hold.name!r} is in use: create another with client.lock()")
         if self._lost is not None:
-            self._rearm()
+            self._reset_lost_signal()
         self._released_by_id = None
         self.handed_out = self._awaits_release = self._is_release_counted = False
         if self._max_duration_ms:  # A blocked holder cannot release, so its agent must stop renewing by itself.
             hold.limit_silence(self._max_duration_ms)
-        waiter = self._link.waiter()
+        waiter = self._transport.waiter()
         listener = weakref.proxy(self)  # so that __del__ notices an object that the program has dropped
-        reporter = self._link.reporter
+        reporter = self._transport.reporter
         try:
             if reporter is None:
                 hold.acquire(waiter, listener)
@@ -412,10 +420,10 @@ class BaseLock(Shared[Owner]):
                 self._granted_ms = await reporter.sampler.acquire(hold, waiter, listener)
                 reporter.acquired.count += 1
         except BaseException as error:
-            self._withdraw(hold, error)
+            self._on_acquire_failed(hold, error)
             raise
         if hold.until_ms <= core.clock():
-            raise self._lost_at_once()
+            raise self._discard_lost_grant()
         if self._max_duration_ms:
             self._limit_duration(DurationLimit(core.clock(), self._max_duration_ms))
 
@@ -432,7 +440,7 @@ class BaseLock(Shared[Owner]):
                 ttl_ms = hold.ttl_ms or int(self._remaining() * 1000)
                 self._limit_duration(DurationLimit(hold.core.clock(), ttl_ms, text))
 
-        self._link.soon(limit)
+        self._transport.call_soon(limit)
 
     def _explain_wait(self) -> str | None:
         """Return advice if this object's block waits for a grant that the program may have meant it to enter."""
@@ -444,31 +452,31 @@ class BaseLock(Shared[Owner]):
             "object: if the block should continue under that grant, give it the result of hand_over()"
         )
 
-    def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
+    def _on_acquire_failed(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         self._awaits_release = False  # The lock may have been granted and lost before the caller resumed.
-        hold.give_up()
+        hold.cancel_or_release()
         self._note_own_hold(error, hold)
-        if self._link.reporter is not None:
-            self._link.reporter.not_acquired(error)
+        if self._transport.reporter is not None:
+            self._transport.reporter.not_acquired(error)
 
     def _note_own_hold(self, error: BaseException, hold: BackendHold) -> None:
         """Say so in a timeout of ``hold`` if the calling task or thread holds the lock itself."""
         if isinstance(error, LockTimeout) and (advice := self._explain_wait()):
             error.add_note(advice)
-        note_own_hold = self._link.note_own_hold
+        note_own_hold = self._transport.note_own_hold
         if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._owner is not None:
             note_own_hold(error, self._owner, hold.core.signing_key)
 
-    def _lost_at_once(self) -> LockLost | NotHeld:
+    def _discard_lost_grant(self) -> LockLost | NotHeld:
         """Release a lock that was granted and lost again before the caller ran, and return the error to raise."""
-        lost = self._not_held()
-        self.abandon()
-        return lost
+        loss_error = self._not_held_error()
+        self.cancel_or_release()
+        return loss_error
 
     def _unused_hold(self) -> BackendHold:
         old = self._hold
-        return self._link.hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
+        return self._transport.hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
 
     def end_steal(self) -> None:
         """Turn a lock that was just stolen into an ordinary held lock, whose later acquires wait for their turn.
@@ -480,13 +488,13 @@ class BaseLock(Shared[Owner]):
         hold.options = msgspec.structs.replace(hold.options, steal=False, now=False, reason="")
         self.handed_out = True
 
-    def abandon(self) -> None:
+    def cancel_or_release(self) -> None:
         """Cancel the acquire or release the lock without waiting, because the caller was interrupted or has ended.
 
         :meta private:
         """
         self._awaits_release = False
-        self._hold.give_up()
+        self._hold.cancel_or_release()
 
     # Steps: holding.
 
@@ -495,15 +503,15 @@ class BaseLock(Shared[Owner]):
         hold.check_clock()
         lease = hold.lease
         if lease is None or hold.state is not HELD:
-            raise self._not_held()
-        waiter = self._link.waiter()
-        if self._link.reporter is None:
+            raise self._not_held_error()
+        waiter = self._transport.waiter()
+        if self._transport.reporter is None:
             lease.renew(waiter)
         else:
-            waiter = self._link.reporter.call("renew", hold.name, waiter, partial(lease.renew, waiter))
+            waiter = self._transport.reporter.call("renew", hold.name, waiter, partial(lease.renew, waiter))
         await waiter
         if hold.state is not HELD:
-            raise self._not_held()
+            raise self._not_held_error()
 
     async def _extend(self, seconds: Seconds) -> None:
         hold = self._hold
@@ -515,32 +523,32 @@ class BaseLock(Shared[Owner]):
         await self._renew()
 
     async def _locked(self) -> bool:
-        status, _, detail = await self._link.ask(Kind.GET, self._hold.name)
+        status, _, detail = await self._transport.ask(Kind.GET, self._hold.name)
         return status == Status.OK and bool(msgspec.convert(detail, LockView).holders)
 
     async def _owned(self) -> bool:
         token = self._hold.token if self._remaining() else 0
-        return bool(token) and (await self._link.ask(Kind.CHECK, self._hold.name, token))[0] == Status.OK
+        return bool(token) and (await self._transport.ask(Kind.CHECK, self._hold.name, token))[0] == Status.OK
 
     # Steps: releasing.
 
-    def _release(self) -> Any:
+    def _start_release(self) -> Any:
         """Send the release of the held lock, and return what to await for the response."""
-        waiter = self._link.waiter()
-        if self._is_lazy and self._link.releases_lazily and isinstance(self._hold, Hold):
+        waiter = self._transport.waiter()
+        if self._is_lazy and self._transport.releases_lazily and isinstance(self._hold, Hold):
             self._hold.release_lazily(LAZY_MS)
             waiter.set_result(None)
-            if self._link.reporter is not None:
-                self._link.reporter.lost(Reason.RELEASED, self._granted_ms)
-        elif self._link.reporter is None:
+            if self._transport.reporter is not None:
+                self._transport.reporter.lost(Reason.RELEASED, self._granted_ms)
+        elif self._transport.reporter is None:
             self._hold.release(waiter)
         else:
-            waiter = self._link.reporter.sampler.release(self._hold, waiter, self._granted_ms)
+            waiter = self._transport.reporter.sampler.release(self._hold, waiter, self._granted_ms)
         if self._lost is not None:
             self._notify_release()
         return waiter
 
-    async def give_up(self) -> None:
+    async def release_or_raise(self) -> None:
         """Release the grant of this object itself. Raise ``LockLost`` or ``NotHeld`` if it has none.
 
         :meta private:
@@ -551,25 +559,25 @@ class BaseLock(Shared[Owner]):
         self._awaits_release = False
         if self._released_by_id is not None:
             released, self._released_by_id = self._released_by_id, None
-            await self._link.shielded(released)
+            await self._transport.shielded(released)
         elif hold.state is HELD:
             try:
-                await self._release()
+                await self._start_release()
             except LockLost as loss:
                 self._note_late_loss(loss)
                 raise
         else:
-            lost = self._not_held()
-            self.let_go()
-            raise lost
+            loss_error = self._not_held_error()
+            self.release_if_lost()
+            raise loss_error
 
     def _note_late_loss(self, loss: LockLost) -> None:
         """Report a loss that the holder learned of only from the response to its release."""
         if not self._awaits_release:  # else another thread has just reported it
-            self._link.log(logging.WARNING, "lost lock %r before its release: %s", loss.name, loss.reason.name)
+            self._transport.log(logging.WARNING, "lost lock %r before its release: %s", loss.name, loss.reason.name)
             self._notify_loss(loss.reason)
 
-    def let_go(self) -> None:
+    def release_if_lost(self) -> None:
         """Release a lost lock, so that the next holder need not wait until this holder's lease expires.
 
         :meta private:
@@ -577,11 +585,11 @@ class BaseLock(Shared[Owner]):
         if self._hold.state is LOST:
             self._hold.release(None)
 
-    def _block_ends(self, error: type[BaseException] | None) -> None:
+    def _on_block_end(self, error: type[BaseException] | None) -> None:
         """Record which exception, if any, has ended the block. Recipes override this. It is called before
-        :meth:`leave`."""
+        :meth:`exit_block`."""
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         """Release the lock at the end of a block. Return the error to raise if the lock was lost, and otherwise None.
 
         With ``lost_for_certain``, an error is returned even if the lost lock has been released since. A release that
@@ -595,7 +603,7 @@ class BaseLock(Shared[Owner]):
         self._awaits_release = False
         if hold.state is HELD:
             try:
-                await self._release()
+                await self._start_release()
             except LockLost as loss:
                 self._note_late_loss(loss)
                 return loss
@@ -605,11 +613,11 @@ class BaseLock(Shared[Owner]):
         if hold.state is not LOST and not lost_for_certain:
             if self._released_by_id is not None:
                 with contextlib.suppress(OutcomeUnknown, Rejected):
-                    await self._link.shielded(self._released_by_id)
+                    await self._transport.shielded(self._released_by_id)
             return None
-        lost = self._not_held()
-        self.let_go()
-        return lost
+        loss_error = self._not_held_error()
+        self.release_if_lost()
+        return loss_error
 
     # Callbacks from the hold.
 
@@ -620,21 +628,21 @@ class BaseLock(Shared[Owner]):
         """
         hold = self._hold
         self._awaits_release = True
-        if self._link.reporter is not None:
+        if self._transport.reporter is not None:
             # The locks of a session that its owner ends are released, not lost.
-            self._link.reporter.lost(reason if hold.state is LOST else Reason.RELEASED, self._granted_ms)
+            self._transport.reporter.lost(reason if hold.state is LOST else Reason.RELEASED, self._granted_ms)
         if reason != Reason.RELEASED:
-            why = f"{reason.name}{f' ({text})' if text else ''}"
-            self._link.log(logging.WARNING, "lost lock %r: %s", hold.name, why)
+            description = f"{reason.name}{f' ({text})' if text else ''}"
+            self._transport.log(logging.WARNING, "lost lock %r: %s", hold.name, description)
         if hold.state is RELEASING:
             # It was released by its LockID through this client. A block ends as if it had released the lock itself.
-            self._released_by_id = hold.releasing
+            self._released_by_id = hold.release_waiter
             self._notify_loss(reason)
             return
         self._notify_loss(reason)
         if reason == Reason.RELEASED and not self.in_block and not hold.core.closing:
             # Confirm the release at once: another client is waiting for that, and no block runs under the lock.
-            self.let_go()
+            self.release_if_lost()
         self._stop_block()
 
     def hold_released(self) -> None:
@@ -646,8 +654,8 @@ class BaseLock(Shared[Owner]):
             self._notify_release()
 
     def __repr__(self) -> str:
-        place = next((place for place in self._places if place._is_granted), self)
-        return f"<{self._public_module}.{type(self).__name__} {place._describe()} {place._hold.state.name.lower()}>"
+        handle = next((handle for handle in self._handles if handle._is_granted), self)
+        return f"<{self._public_module}.{type(self).__name__} {handle._describe()} {handle._hold.state.name.lower()}>"
 
     def _describe(self) -> str:
         """Return the part of the ``repr`` that identifies the lock."""

@@ -20,21 +20,23 @@ class CallNamer:
     def __init__(self, name: Callable[..., Any], work: Callable[..., Any]) -> None:
         self._name = name
         self.signature = _signature_of(work)
-        wanted = _signature_of(name)
-        self._parameters = list(wanted.parameters.values())
+        name_signature = _signature_of(name)
+        self._parameters = list(name_signature.parameters.values())
         self._positional = _positional_names(self.signature)
-        self._sources = {each: each for each in wanted.parameters}
+        self._sources = {each: each for each in name_signature.parameters}
         """For each parameter of ``name``, the argument of the call that it receives."""
         if any(each.kind is Parameter.VAR_KEYWORD for each in self.signature.parameters.values()):
             return  # Only a call shows which keywords there are.
         unknown = [
             each.name for each in self._parameters if _is_required(each) and each.name not in self.signature.parameters
         ]
-        own = _positional_names(wanted)
+        name_positional = _positional_names(name_signature)
         # Matching only some parameters by position could take a method's ``self`` for its first argument.
-        if len(own) == len(self._positional):
-            pairs = zip(own, self._positional, strict=True)
-            self._sources |= {each: source for each, source in pairs if each in unknown and source not in own}
+        if len(name_positional) == len(self._positional):
+            pairs = zip(name_positional, self._positional, strict=True)
+            self._sources |= {
+                each: source for each, source in pairs if each in unknown and source not in name_positional
+            }
         for each in unknown:
             if self._sources[each] == each:
                 raise InvalidArgument(

@@ -25,9 +25,9 @@ from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
 from holdfast._steps import claims
-from holdfast._steps.gate import GATE_KEPT, pass_gate
-from holdfast._transport.agent.aio import LinkWithAgent
-from holdfast._transport.base import Connector
+from holdfast._steps.gate import DEFAULT_GATE_KEEP, pass_gate
+from holdfast._transport.agent.aio import TransportWithAgent
+from holdfast._transport.base import Transport
 from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of
 from holdfast.core.agent import AgentCore
 from holdfast.core.refusals import refusal
@@ -47,20 +47,20 @@ class Client:
     request can raise ``Forbidden`` (the API key does not allow it), ``Throttled``, ``Overloaded`` or ``ClientClosed``.
     """
 
-    def __init__(self, link: Connector) -> None:
-        self._link = link
+    def __init__(self, link: Transport) -> None:
+        self._transport = link
         self._core = link.core
-        self._lock_class = agent_lock.Lock if isinstance(link, LinkWithAgent) else Lock
-        self._semaphore_class = agent_lock.Semaphore if isinstance(link, LinkWithAgent) else Semaphore
+        self._lock_class = agent_lock.Lock if isinstance(link, TransportWithAgent) else Lock
+        self._semaphore_class = agent_lock.Semaphore if isinstance(link, TransportWithAgent) else Semaphore
         self._negative_cache = NegativeCache(link.core)
-        self._claimed = claims.History()
+        self._claim_history = claims.History()
         self._terms: Terms = {}
         self._contended: Contended = {}
 
     def __repr__(self) -> str:
-        origin = self._link.origin
+        origin = self._transport.origin
         state = "closed" if self.closed else "connected" if self.connected else "disconnected"
-        return client_repr("holdfast.Client", origin.way[0] if origin else None, state)
+        return client_repr("holdfast.Client", origin.settings[0] if origin else None, state)
 
     # Life cycle.
 
@@ -78,9 +78,9 @@ class Client:
         If the service cannot be reached within a second, the locks stay held until their leases expire.
         """
         try:
-            await step_down(self._link, self._terms)
+            await step_down(self._transport, self._terms)
         finally:
-            await self._link.close()
+            await self._transport.close()
 
     @property
     def connected(self) -> bool:
@@ -94,7 +94,7 @@ class Client:
         Args:
             callback: The function. It runs in the event loop and receives the new value of :attr:`connected`.
         """
-        self._link.listen(callback)
+        self._transport.listen(callback)
 
     @property
     def closed(self) -> bool:
@@ -173,7 +173,7 @@ class Client:
             )  # fmt: skip
         lock = new_lock(
             self._lock_class,
-            self._link,
+            self._transport,
             name,
             ttl,
             wait,
@@ -187,7 +187,7 @@ class Client:
             release,
         )
         if max_duration is not None:
-            lock._limited_to(max_duration)
+            lock._with_max_duration(max_duration)
         return ReentrantLock.wrap(lock, self) if reentrant else lock
 
     async def try_lock(
@@ -309,7 +309,7 @@ class Client:
             )  # fmt: skip
         lock = new_semaphore(
             self._semaphore_class,
-            self._link,
+            self._transport,
             name,
             capacity,
             permits,
@@ -321,7 +321,7 @@ class Client:
             renew,
             release,
         )
-        return lock if max_duration is None else lock._limited_to(max_duration)
+        return lock if max_duration is None else lock._with_max_duration(max_duration)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
         """Create a session, which holds any number of locks under one lease.
@@ -338,7 +338,7 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid.
         """
-        return Session(self._link, ttl_ms_of(ttl), metadata_of(metadata))
+        return Session(self._transport, ttl_ms_of(ttl), metadata_of(metadata))
 
     async def steal(
         self,
@@ -382,11 +382,11 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         core = session.core if session is not None else None
-        lock = new_steal(self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew)
-        await lock._limited_to(max_duration).acquire()
+        lock = new_steal(self._lock_class, self._transport, name, ttl, wait, metadata, core, reason, now, renew)
+        await lock._with_max_duration(max_duration).acquire()
         lock.end_steal()
         if now and self._agent is not None:
-            await revoking.notify_of_steal(self._link, name, lock._hold.token, reason, self._agent)
+            await revoking.notify_of_steal(self._transport, name, lock._hold.token, reason, self._agent)
         return lock
 
     async def release(self, lock_id: str) -> None:
@@ -405,7 +405,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await revoking.release(self._link, lock_id)
+        await revoking.release(self._transport, lock_id)
 
     async def force_release(self, name: str, *, token: int = 0, reason: str = "", now: bool = False) -> None:
         """Take a lock from its holders, so that the next waiter gets it.
@@ -426,11 +426,11 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await revoking.force_release(self._link, name, token, reason, now, self._agent)
+        await revoking.force_release(self._transport, name, token, reason, now, self._agent)
 
     @property
     def _agent(self) -> AgentCore | None:
-        return self._link.agent.core if isinstance(self._link, LinkWithAgent) else None
+        return self._transport.agent.core if isinstance(self._transport, TransportWithAgent) else None
 
     async def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
         """End a session of any process of the tenant, in every shard group.
@@ -451,7 +451,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await revoking.end_session(self._link, session_id, reason, now)
+        await revoking.end_session(self._transport, session_id, reason, now)
 
     # Recipes (docs/guide/recipes.md).
 
@@ -519,8 +519,8 @@ class Client:
                 wait=wait, metadata=metadata, max_duration=max_duration,
             )  # fmt: skip
             return OnceDecorator(name, create)
-        once = new_once(Once, self._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
-        return once._limited_to(max_duration)
+        once = new_once(Once, self._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        return once._with_max_duration(max_duration)
 
     def claim_any(
         self,
@@ -552,8 +552,8 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        claim = new_claim(Claim, self._link, names, prefix, ttl, wait, metadata, lock_delay, self._claimed)
-        return claim._limited_to(max_duration)
+        claim = new_claim(Claim, self._transport, names, prefix, ttl, wait, metadata, lock_delay, self._claim_history)
+        return claim._with_max_duration(max_duration)
 
     async def try_any(
         self,
@@ -611,7 +611,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        return await claims.offer(self._link, names)
+        return await claims.offer(self._transport, names)
 
     async def withdraw(self, *names: str) -> int:
         """Withdraw the offers of these names. A worker that has claimed one of them keeps its lock.
@@ -627,7 +627,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        return await claims.withdraw(self._link, names)
+        return await claims.withdraw(self._transport, names)
 
     @overload
     def lock_all(
@@ -679,8 +679,8 @@ class Client:
                 max_duration=max_duration,
             )  # fmt: skip
             return LockDecorator(names, create, example=["name"])
-        locks = new_lock_set(LockSet, self._link, names, ttl, wait, shared, metadata, lock_delay, self._contended)
-        return locks._limited_to(max_duration)
+        locks = new_lock_set(LockSet, self._transport, names, ttl, wait, shared, metadata, lock_delay, self._contended)
+        return locks._with_max_duration(max_duration)
 
     def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
@@ -697,9 +697,9 @@ class Client:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         check_name(name)
-        return Election(self._link, name, ttl_ms_of(ttl), self._terms, max_duration)
+        return Election(self._transport, name, ttl_ms_of(ttl), self._terms, max_duration)
 
-    async def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
+    async def gate(self, resource: str, token: int, *, keep: Seconds | None = DEFAULT_GATE_KEEP) -> None:
         """Check that no higher fencing token has been used for a resource, and record this one.
 
         A gate is meant for resources that cannot store a token themselves. It cannot stop a caller that is paused after
@@ -717,7 +717,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await pass_gate(self._link, resource, token, keep)
+        await pass_gate(self._transport, resource, token, keep)
 
     # Inspection.
 
@@ -739,19 +739,19 @@ class Client:
         check_name(name)
         if cache and await self._is_cached(name):
             return LockInfo(name, 0, 0, (), 0.0, 0)
-        status, _, detail = await self._link.ask(Kind.GET, name)
+        status, _, detail = await self._transport.ask(Kind.GET, name)
         if status != Status.OK:
             raise refusal(status, detail, name, None)
         return lock_info(msgspec.convert(detail, LockView))
 
     async def _is_cached(self, name: str) -> bool:
-        await inspection.until_ready(self._link)
+        await inspection.until_ready(self._transport)
         self._core.check_permission(Kind.ACQUIRE, name, None)
-        if not self._negative_cache.knows(name):
-            waiter = self._link.waiter()
-            self._negative_cache.learn(name, waiter)
+        if not self._negative_cache.is_cached_free(name):
+            waiter = self._transport.waiter()
+            self._negative_cache.request_entry(name, waiter)
             await waiter
-        return self._negative_cache.knows(name)
+        return self._negative_cache.is_cached_free(name)
 
     async def check(self, lock: str, token: int | None = None) -> bool:
         """Ask the service whether a grant still holds its lock.
@@ -767,7 +767,7 @@ class Client:
             InvalidArgument: If the name, the token or the LockID is invalid.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await inspection.check(self._link, lock, token)
+        return await inspection.check(self._transport, lock, token)
 
     async def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> AsyncIterator[LockInfo]:
         """Iterate over all names that are held, awaited, closed by a lock delay, or marked.
@@ -786,8 +786,8 @@ class Client:
             InvalidArgument: If an argument is invalid.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        async for _, found in inspection.pages(self._link, Kind.LIST, prefix, page, LockPage):
-            for view in found.locks:
+        async for _, listing in inspection.pages(self._transport, Kind.LIST, prefix, page, LockPage):
+            for view in listing.locks:
                 yield lock_info(view)
 
     def watch(self, name: str = "", *, prefix: str | None = None) -> Watching:
@@ -814,7 +814,7 @@ class Client:
         elif name:
             raise InvalidArgument("watch() takes either a name or a prefix, got both")
         self._core.check_open()
-        return Watching(self._link, name if prefix is None else prefix_of(prefix), prefix=prefix is not None)
+        return Watching(self._transport, name if prefix is None else prefix_of(prefix), prefix=prefix is not None)
 
     async def sessions(self, *, page: int = LIST_PAGE_MAX) -> AsyncIterator[SessionInfo]:
         """Iterate over the sessions of the tenant.
@@ -829,8 +829,8 @@ class Client:
             InvalidArgument: If ``page`` is out of range.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        async for group, found in inspection.pages(self._link, Kind.SESSIONS, "", page, SessionPage):
-            for view in found.sessions:
+        async for group, listing in inspection.pages(self._transport, Kind.SESSIONS, "", page, SessionPage):
+            for view in listing.sessions:
                 yield session_info(group, view)
 
     async def status(self) -> dict[str, Any]:
@@ -842,4 +842,4 @@ class Client:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await inspection.cluster_status(self._link)
+        return await inspection.cluster_status(self._transport)

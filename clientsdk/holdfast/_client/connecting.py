@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, cast
 
 from holdfast._client.client import Client
 from holdfast._client.deadlocks import check_on_deadlock, watch_deadlocks
-from holdfast._transport.agent.aio import LinkWithAgent
-from holdfast._transport.aio import Link
-from holdfast._transport.origins import Origin, Way
+from holdfast._transport.agent.aio import TransportWithAgent
+from holdfast._transport.aio import AsyncTransport
+from holdfast._transport.origins import ConnectionSettings, Origin
 from holdfast._transport.reporting import add_reporter, check_telemetry
 from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
 from holdfast._util.arguments import Seconds, timeout_s_of
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.process_info import ProcessInfo
-from holdfast.protocol.security.tls import Trust
+from holdfast.protocol.security.tls import TrustStore
 
 # isort: split
 # This module is also ``holdfast.client``, from which released programs can import these names.
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 class Connecting:
     """The result of :func:`holdfast.connect`. Await it, or use it in ``async with``, to get the connected client."""
 
-    def __init__(self, link: Link, *, lazy: bool = False) -> None:
-        self._link = link
+    def __init__(self, link: AsyncTransport, *, lazy: bool = False) -> None:
+        self._transport = link
         self._lazy = lazy
         self._client = Client(link)
         link.end_with(self._client)
@@ -50,13 +50,13 @@ class Connecting:
             )
 
     async def _open(self) -> Client:
-        link = cast(Link, self._link.latest())
-        if link.origin is not None and link.origin.is_deferred:
+        transport = cast(AsyncTransport, self._transport.latest())
+        if transport.origin is not None and transport.origin.is_deferred:
             return self._client
         if self._lazy:
-            link.start()
+            transport.start()
         else:
-            await link.open()
+            await transport.open()
         return self._client
 
     def __await__(self) -> Generator[Any, None, Client]:
@@ -122,22 +122,28 @@ def connect(
     check_telemetry(telemetry)
     wants_agent = is_held_by_agent(held_by)
     check_on_deadlock(on_deadlock)
-    origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry, process)
-    link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
-    link.describe(origin.process())
-    add_reporter(link, telemetry)
+    origin = Origin(partial(resolve_endpoint, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry, process)
+    transport = (
+        TransportWithAgent(*origin.settings)
+        if wants_agent and origin.settings[0].agent
+        else AsyncTransport(*origin.settings)
+    )
+    transport.describe(origin.process())
+    add_reporter(transport, telemetry)
     origin.on_deadlock = on_deadlock
-    watch_deadlocks(link, on_deadlock)
-    connecting = Connecting(link, lazy=lazy)
-    origin.register(connecting._client, link)
+    watch_deadlocks(transport, on_deadlock)
+    connecting = Connecting(transport, lazy=lazy)
+    origin.register(connecting._client, transport)
     return connecting
 
 
-def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: ssl.SSLContext | None) -> Way:
-    """Validate the arguments of ``connect``, and return the arguments from which a :class:`Connector` is created."""
+def resolve_endpoint(
+    url: str | None, api_key: str | None, timeout: Seconds, tls: ssl.SSLContext | None
+) -> ConnectionSettings:
+    """Validate the arguments of ``connect``, and return the arguments from which a :class:`Transport` is created."""
     timeout_s = timeout_s_of(timeout)
     warn_of_unknown_variables()
-    address, key, authority = service_of(url, api_key)
+    address, key, ca_file = service_of(url, api_key)
     if address.agent and not hasattr(socket, "AF_UNIX"):
         if not address.hosts:
             raise InvalidArgument(
@@ -146,4 +152,4 @@ def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: 
         address = replace(address, agent="")
     if tls is not None and not address.tls:
         raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
-    return address, key, timeout_s, Trust(authority) if tls is None and authority else tls
+    return address, key, timeout_s, TrustStore(ca_file) if tls is None and ca_file else tls

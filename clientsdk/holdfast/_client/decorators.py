@@ -57,14 +57,14 @@ def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, A
 
     @wraps(work)
     def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> Any:
-        has_begun = False
+        has_started = False
         try:
             with lock:
-                has_begun = True
+                has_started = True
                 with _assigned(_innermost, lock):
                     return work(*args, **kwargs)
         except NotDue:
-            if has_begun:
+            if has_started:
                 raise  # Another job, called by this one, was not due.
             return None
 
@@ -80,14 +80,14 @@ def locked_coroutine_function(
 
     @wraps(work)
     async def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> Any:
-        has_begun = False
+        has_started = False
         try:
             async with lock:
-                has_begun = True
+                has_started = True
                 with _assigned(_innermost, lock):
                     return await work(*args, **kwargs)
         except NotDue:
-            if has_begun:
+            if has_started:
                 raise
             return None
 

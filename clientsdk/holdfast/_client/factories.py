@@ -11,10 +11,11 @@ from holdfast._client.recipes.lock_set import Contended, LockSetSteps, sorted_na
 from holdfast._client.recipes.once import OnceSteps
 from holdfast._steps.claims import History, choice_of
 from holdfast._steps.windows import windows_of
-from holdfast._transport.base import Connector
+from holdfast._transport.base import Transport
 from holdfast._util.arguments import (
     Release,
     Seconds,
+    integer_of,
     is_lazy,
     metadata_of,
     options_of,
@@ -22,13 +23,12 @@ from holdfast._util.arguments import (
     tree_options_of,
     ttl_ms_of,
     wait_ms_of,
-    whole_of,
 )
 from holdfast.core.session import SessionCore
 from holdfast.protocol.frames import Options
 from holdfast.protocol.names import check_name
 
-from .base_lock import BaseLock, LockLink
+from .base_lock import BaseLock, LockTransport
 
 L = TypeVar("L", bound=BaseLock[Any])
 AnyOnce = TypeVar("AnyOnce", bound=OnceSteps)
@@ -37,7 +37,7 @@ AnyLockSet = TypeVar("AnyLockSet", bound=LockSetSteps)
 
 
 def new_lock(
-    kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
+    lock_class: type[L], transport: LockTransport, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
     lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
@@ -50,58 +50,58 @@ def new_lock(
         options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
     if tree:
         options = tree_options_of(name, options)
-    lock = kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    lock = lock_class(transport, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
     if release != "eager":
         lock._is_lazy = is_lazy(release)
     return lock
 
 
 def new_semaphore(
-    kind: type[L], link: LockLink, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
+    lock_class: type[L], transport: LockTransport, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
     metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a semaphore. With a session, ``ttl`` and ``renew`` are ignored."""
     check_name(name)
-    capacity = whole_of(capacity, "capacity")
+    capacity = integer_of(capacity, "capacity")
     options = options_of(metadata=metadata, lock_delay=lock_delay, permits=permits, capacity=capacity)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
-    lock = kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    lock = lock_class(transport, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
     if release != "eager":
         lock._is_lazy = is_lazy(release)
     return lock
 
 
 def new_steal(
-    kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, metadata: bytes | str,
+    lock_class: type[L], transport: LockTransport, name: str, ttl: Seconds, wait: Seconds | None, metadata: bytes | str,
     session: SessionCore | None, reason: str, now: bool, renew: bool,
 ) -> L:  # fmt: skip
     check_name(name)
     options = Options(metadata=metadata_of(metadata), steal=True, now=bool(now), reason=reason_of(reason))
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
-    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew)
+    return lock_class(transport, name, ttl_ms, wait_ms_of(wait), options, session, renew)
 
 
 def new_once(
-    kind: type[AnyOnce], link: Connector, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
+    lock_class: type[AnyOnce], transport: Transport, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
     metadata: bytes | str, timezone: str | tzinfo | None, offset: Seconds, tolerance: Seconds,
 ) -> AnyOnce:  # fmt: skip
     check_name(name)
     options = options_of(metadata=metadata)
     windows = windows_of(every, timezone, offset, tolerance)
-    return kind(link, name, ttl_ms_of(ttl), wait_ms_of(wait), options, windows, bool(retry))
+    return lock_class(transport, name, ttl_ms_of(ttl), wait_ms_of(wait), options, windows, bool(retry))
 
 
 def new_claim(
-    kind: type[AnyClaim], link: Connector, names: Iterable[str] | None, prefix: str | None, ttl: Seconds,
+    lock_class: type[AnyClaim], transport: Transport, names: Iterable[str] | None, prefix: str | None, ttl: Seconds,
     wait: Seconds | None, metadata: bytes | str, lock_delay: Seconds, history: History,
 ) -> AnyClaim:  # fmt: skip
     choice, options = choice_of(names, prefix), options_of(metadata=metadata, lock_delay=lock_delay)
-    return kind(link, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, history)
+    return lock_class(transport, choice, ttl_ms_of(ttl), wait_ms_of(wait), options, history)
 
 
 def new_lock_set(
-    kind: type[AnyLockSet], link: Connector, names: Iterable[str], ttl: Seconds, wait: Seconds | None, shared: bool,
+    lock_class: type[AnyLockSet], transport: Transport, names: Iterable[str], ttl: Seconds, wait: Seconds | None, shared: bool,
     metadata: bytes | str, lock_delay: Seconds, contended: Contended,
 ) -> AnyLockSet:  # fmt: skip
     options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)
-    return kind(link, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options, contended)
+    return lock_class(transport, sorted_names(names), ttl_ms_of(ttl), wait_ms_of(wait), options, contended)

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from holdfast._transport.base import Connector
-from holdfast._util.arguments import prefix_of, token_of, whole_of
+from holdfast._transport.base import Transport
+from holdfast._util.arguments import integer_of, prefix_of, token_of
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import fail
 from holdfast.errors import InvalidArgument, Unavailable
@@ -21,54 +21,54 @@ from holdfast.protocol.security.lockid import parse_lock_id
 Page = TypeVar("Page", LockPage, SessionPage)
 
 
-async def until_ready(link: Connector) -> None:
+async def until_ready(transport: Transport) -> None:
     """Wait for the first connection. A client that was created with ``lazy=True`` may not have had one yet."""
-    if not link.core.ready:
-        await link.ready()
+    if not transport.core.ready:
+        await transport.ready()
 
 
-async def check(link: Connector, lock: str, token: int | None) -> bool:
+async def check(transport: Transport, lock: str, token: int | None) -> bool:
     """Return whether a grant holds its lock. Without ``token``, ``lock`` is a LockID."""
     if token is None:
-        await until_ready(link)
-        found = parse_lock_id(lock, link.core.tenant, link.core.signing_key)
-        lock, token = found.name, found.token
+        await until_ready(transport)
+        parsed_id = parse_lock_id(lock, transport.core.tenant, transport.core.signing_key)
+        lock, token = parsed_id.name, parsed_id.token
     check_name(lock)
     token_of(token)
-    status, _, detail = await link.ask(Kind.CHECK, lock, token)
+    status, _, detail = await transport.ask(Kind.CHECK, lock, token)
     if status not in (Status.OK, Status.NOT_HELD):
         raise refusal(status, detail, lock, None)
     return status == Status.OK
 
 
 async def pages(
-    link: Connector, kind: Kind, prefix: str, page: int, shape: type[Page]
+    transport: Transport, kind: Kind, prefix: str, page: int, page_type: type[Page]
 ) -> AsyncIterator[tuple[int, Page]]:
     """Yield all pages of a listing with the number of their shard group, one group after another."""
-    if not 1 <= (size := whole_of(page, "page")) <= LIST_PAGE_MAX:
+    if not 1 <= (size := integer_of(page, "page")) <= LIST_PAGE_MAX:
         raise InvalidArgument(f"page must be between 1 and {LIST_PAGE_MAX}, got {page}")
     prefix_of(prefix)
-    await until_ready(link)
-    for group in link.core.known_groups() if kind == Kind.SESSIONS else link.core.all_groups():
+    await until_ready(transport)
+    for group in transport.core.known_groups() if kind == Kind.SESSIONS else transport.core.all_groups():
         cursor = ""
         while True:
-            status, _, detail = await link.ask(kind, prefix, 0, Options(cursor=cursor, limit=size), group)
+            status, _, detail = await transport.ask(kind, prefix, 0, Options(cursor=cursor, limit=size), group)
             if status != Status.OK:
                 raise refusal(status, detail, prefix, None)
-            found = msgspec.convert(detail, shape)
-            yield group.number, found
-            cursor = found.cursor
+            listing = msgspec.convert(detail, page_type)
+            yield group.number, listing
+            cursor = listing.cursor
             if not cursor:
                 break
 
 
-async def cluster_status(link: Connector) -> dict[str, Any]:
+async def cluster_status(transport: Transport) -> dict[str, Any]:
     """Return the status of the cluster as the connected router sees it."""
-    await until_ready(link)
-    link.core.check_open()
-    waiter = link.waiter()
-    link.core.request_status(waiter)
-    late = Unavailable(f"the router did not respond within {link.core.timeout_ms / 1000:g} s")
-    link.core.after(link.core.timeout_ms, partial(fail, waiter, late))
+    await until_ready(transport)
+    transport.core.check_open()
+    waiter = transport.waiter()
+    transport.core.request_status(waiter)
+    timeout_error = Unavailable(f"the router did not respond within {transport.core.timeout_ms / 1000:g} s")
+    transport.core.after(transport.core.timeout_ms, partial(fail, waiter, timeout_error))
     body: bytes = await waiter
     return msgspec.msgpack.decode(body, type=dict[str, Any])

@@ -21,19 +21,19 @@ _lineage: Final[ContextVar[tuple[tuple[weakref.ref[Task], int, _Awaiters], ...]]
     "holdfast lineage", default=()
 )
 """The number of the latest acquire of this task, and of each ancestor when it started this task, nearest first."""
-_numbers: Final = count()
+_acquire_counter: Final = count()
 _HAS_EAGER_TASKS: Final = hasattr(asyncio, "eager_task_factory")
 
 
 class AcquireCall:
     """A call of ``acquire()``. The calling task may leave the coroutine to another one, as with ``asyncio.gather``."""
 
-    __slots__ = ("_awaiters", "_number", "may_be_eager", "path", "task")
+    __slots__ = ("_awaiters", "_seq", "may_be_eager", "path", "task")
 
     def __init__(self, task: Task, frame: FrameType) -> None:
         self.task = task
         self.path = call_path(frame, task)
-        self._number = next(_numbers)
+        self._seq = next(_acquire_counter)
         self.may_be_eager = False
         """Whether the task may have started eagerly, before its creator could await it."""
         lineage = _lineage.get()
@@ -42,7 +42,7 @@ class AcquireCall:
         else:
             self._awaiters, ancestors = _awaiters_of(task), lineage[:ANCESTORS_MAX]
             self.may_be_eager = _HAS_EAGER_TASKS and not self._awaiters
-        _lineage.set(((weakref.ref(task), self._number, self._awaiters), *ancestors))
+        _lineage.set(((weakref.ref(task), self._seq, self._awaiters), *ancestors))
 
     def find_awaiters(self) -> None:
         """Search again for the tasks that await the calling task."""
@@ -51,7 +51,9 @@ class AcquireCall:
     def has_started(self, task: Task) -> bool:
         """Return whether ``task`` descends from the calling task, and was started after this call."""
         lineage = introspection.context_of(task).get(_lineage, ())
-        return task is not self.task and any(each() is self.task and last >= self._number for each, last, _ in lineage)
+        return task is not self.task and any(
+            ancestor_ref() is self.task and last_seq >= self._seq for ancestor_ref, last_seq, _ in lineage
+        )
 
     def includes(self, task: Task) -> bool:
         """Return whether ``task`` has made this call or descends from it."""
@@ -77,8 +79,8 @@ class AcquireCall:
 
 def _awaiters_of(task: Task) -> _Awaiters:
     """Return the task that awaits ``task``, the task that awaits that one, and so on."""
-    found: _Awaiters = []
-    while len(found) < ANCESTORS_MAX and (awaiter := next(introspection.awaiters(task), None)) is not None:
-        found.append((weakref.ref(awaiter), introspection.suspended_path(awaiter)))
+    awaiters: _Awaiters = []
+    while len(awaiters) < ANCESTORS_MAX and (awaiter := next(introspection.awaiters(task), None)) is not None:
+        awaiters.append((weakref.ref(awaiter), introspection.suspended_path(awaiter)))
         task = awaiter
-    return found
+    return awaiters

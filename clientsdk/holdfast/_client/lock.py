@@ -40,16 +40,16 @@ from .base_lock import BaseLock, LostCallback
 from .lineage import AcquireCall
 
 if TYPE_CHECKING:
-    from holdfast._transport.base import Connector
+    from holdfast._transport.base import Transport
 
 P = ParamSpec("P")
 T = TypeVar("T")
 _Task = asyncio.Task[Any]
 _Callers = tuple[tuple[_Task, Context], ...]
 
-_own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
+_context_handles: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
 """The per-task copies of shared lock objects through which the current task, or one of its ancestors, has acquired."""
-_OWN_PLACES_MAX: Final = 16
+_CONTEXT_HANDLES_MAX: Final = 16
 
 
 class Lock(BaseLock[_Task]):
@@ -65,17 +65,24 @@ class Lock(BaseLock[_Task]):
     """
 
     __slots__ = (
-        "_behind", "_call", "_callers", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator",
+        "_awaiter",
+        "_awaiter_cancelling",
+        "_call",
+        "_callers",
+        "_cancelled",
+        "_cancelling",
+        "_client",
+        "_generator",
         "_task",
     )  # fmt: skip
 
     _public_module = "holdfast"
-    _link: Connector
+    _transport: Transport
     _lost: Signal[Reason] | None
 
     def __init__(
         self,
-        link: Connector,
+        link: Transport,
         name: str,
         ttl_ms: int,
         wait_ms: int,
@@ -91,29 +98,29 @@ class Lock(BaseLock[_Task]):
         self._generator = 0
         """The id of the frame that entered the ``async with`` block, if that frame belongs to an asynchronous
         generator."""
-        self._behind: _Task | None = None
+        self._awaiter: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
         self._call: AcquireCall | None = None
         """The call that has acquired through this object. It is None once a block has the grant."""
         self._callers: _Callers = ()
         """The tasks whose calls of ``wait_for`` ran the latest acquire."""
         self._cancelled = False
-        self._cancelling = self._cancelling_behind = 0
-        """The ``cancelling()`` counts of ``_task`` and ``_behind`` when the block was entered."""
+        self._cancelling = self._awaiter_cancelling = 0
+        """The ``cancelling()`` counts of ``_task`` and ``_awaiter`` when the block was entered."""
 
     def _release_when_orphaned(self) -> None:
-        self._link.soon(self._look_after)
+        self._transport.call_soon(self._release_if_owner_ended)
 
-    def _look_after(self, _: _Task | None = None) -> None:
+    def _release_if_owner_ended(self, _: _Task | None = None) -> None:
         owner = self._owner
         if owner is not None and owner.done():
             # The caller goes on relying on an acquire that ran in a helper task.
-            owner = self._behind if self._call is None else self._call.task
+            owner = self._awaiter if self._call is None else self._call.task
         if owner is not None and not owner.done():
-            owner.add_done_callback(self._look_after)
+            owner.add_done_callback(self._release_if_owner_ended)
             return
         was_held = self._remaining() > 0
-        self.abandon()
+        self.cancel_or_release()
         if was_held:
             text = f"lock {self._hold.name!r} was not released by the task that acquired it, which has ended"
             warnings.warn(text, ResourceWarning, stacklevel=2)
@@ -121,16 +128,18 @@ class Lock(BaseLock[_Task]):
     def _follow_restart(self) -> None:
         """Reset the lock if the test kit has restarted the client, unless a running block has yet to see that it was
         lost."""
-        link, old = self._link.latest(), self._hold
-        blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
-        if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
+        transport, old = self._transport.latest(), self._hold
+        blocks = [handle._task for handle in self._handles if handle._task is not None and not handle._task.done()]
+        if transport is self._transport or any(not task.get_loop().is_closed() for task in blocks):
             return
-        if not old.core.closed and any(place._remaining() or not place.idle for place in self._places):
+        if not old.core.closed and any(handle._remaining() or not handle.idle for handle in self._handles):
             return  # The kit keeps the old link open for this lock.
         # The listener is the ``Session``, whose module imports this one.
         session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
-        self._link, self._task, self._behind, self._callers, self._cancelled = link, None, None, (), False
-        self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
+        self._transport, self._task, self._awaiter, self._callers, self._cancelled = transport, None, None, (), False
+        self._hold = transport.hold(
+            transport.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews
+        )
         self._reset()
 
     # Sharing between tasks.
@@ -138,10 +147,10 @@ class Lock(BaseLock[_Task]):
     def _has_ended(self, owner: _Task) -> bool:
         return owner.done()
 
-    def _is_of(self, owner: _Task | None) -> bool:
+    def _is_owned_by(self, owner: _Task | None) -> bool:
         if owner is None or self._owner is None:
             return False
-        return self._owner is owner or (self._owner.done() and (self._behind is owner or self._caller is owner))
+        return self._owner is owner or (self._owner.done() and (self._awaiter is owner or self._caller is owner))
 
     @property
     def _caller(self) -> _Task | None:
@@ -153,65 +162,67 @@ class Lock(BaseLock[_Task]):
 
     @property
     def _is_orphaned(self) -> bool:
-        return super()._is_orphaned and (self._behind is None or self._behind.done()) and self._caller is None
+        return super()._is_orphaned and (self._awaiter is None or self._awaiter.done()) and self._caller is None
 
     def _heir_test(self) -> Callable[[_Task], bool] | None:
         return None if self._call is None else self._call.includes
 
     def _is_of_caller(self, owner: _Task) -> bool:
-        return super()._is_of_caller(owner) or self._is_of(direct_awaiter(owner))
+        return super()._is_of_caller(owner) or self._is_owned_by(direct_awaiter(owner))
 
     def _forget_owner(self) -> None:
-        self._owner, self._behind, self._callers = None, None, ()
+        self._owner, self._awaiter, self._callers = None, None, ()
 
-    def _place(self, owner: _Task | None) -> Self:
+    def _handle_for(self, owner: _Task | None) -> Self:
         """Reuse the task's lock object, even if one of its acquires runs in a helper task of ``wait_for``."""
-        others = self._others or {}
+        others = self._other_handles or {}
         if owner is None or owner in others:
-            return super()._place(owner)
+            return super()._handle_for(owner)
         callers = wait_for_callers(owner)
 
-        def is_own(place: Self) -> bool:
-            return place._is_of(owner) or (any(place._is_of(task) for task, _ in callers) and not place._is_valid)
+        def is_own(handle: Self) -> bool:
+            return handle._is_owned_by(owner) or (
+                any(handle._is_owned_by(task) for task, _ in callers) and not handle._is_valid
+            )
 
-        before = next((key for key, other in others.items() if is_own(other)), None)
-        if before is not None:
-            place = others[owner] = others.pop(before)
+        previous_owner = next((key for key, other in others.items() if is_own(other)), None)
+        if previous_owner is not None:
+            handle = others[owner] = others.pop(previous_owner)
         else:
-            place = self if is_own(self) else super()._place(owner)
-        place._owner = owner
-        return place
+            handle = self if is_own(self) else super()._handle_for(owner)
+        handle._owner = owner
+        return handle
 
-    def _may_enter(self, place: Self, owner: _Task) -> bool:
-        call, runner, locks = place._call, place._owner, (self, place)
-        if call is None or place._path is None or place._asks:
-            return place._is_of(owner)
+    def _may_enter(self, handle: Self, owner: _Task) -> bool:
+        call, runner, locks = handle._call, handle._owner, (self, handle)
+        if call is None or handle._call_path is None or handle._is_acquiring:
+            return handle._is_owned_by(owner)
         if runner is not None and runner is not call.task and not runner.done():
             return runner is owner  # It has awaited a coroutine that another task had created.
         if owner is call.task:
-            return place.handed_out or introspection.continues_call(call.path, locks, owner)
+            return handle.handed_out or introspection.continues_call(call.path, locks, owner)
         if runner is None or not runner.done():
             return False
         is_result = introspection.has_returned(runner, locks)
         for caller, _ in wait_for_callers(owner):
             # In later versions of Python, ``wait_for(work())`` runs in the caller's task.
             if caller is call.task:
-                return call.has_started(owner) and place._blocks_copies
-            if is_result and caller is place._caller and introspection.was_started_with(owner, locks):
-                return place._blocks_copies
-        if is_result and (place._behind is owner or introspection.caller_refers_to(runner, owner)):
+                return call.has_started(owner) and handle._blocks_copies
+            if is_result and caller is handle._caller and introspection.was_started_with(owner, locks):
+                return handle._blocks_copies
+        if is_result and (handle._awaiter is owner or introspection.caller_refers_to(runner, owner)):
             return True
         if call.has_returned_to(owner, locks):
-            return not self._recipients(call, place)
+            return not self._recipients(call, handle)
         # A task that runs only the acquire counts as the acquiring task, unless it is a helper that asyncio started.
-        has_ended = place._caller is None if call.task is not runner and place._behind else call.task.done()
+        has_ended = handle._caller is None if call.task is not runner and handle._awaiter else call.task.done()
         is_given = has_ended and call.has_started(owner) and introspection.was_started_with(owner, locks)
-        return is_given and self._recipients(call, place) == [owner]
+        return is_given and self._recipients(call, handle) == [owner]
 
-    def _recipients(self, call: AcquireCall, place: Self) -> list[_Task]:
+    def _recipients(self, call: AcquireCall, handle: Self) -> list[_Task]:
         """Return the tasks that may be working under the grant. A task that waits for its own grant is not."""
-        waiting = {other._owner for other in self._places if other._is_used}
-        return [task for task in call.recipients((self, place)) if task not in waiting]
+        waiting = {other._owner for other in self._handles if other._is_used}
+        return [task for task in call.recipients((self, handle)) if task not in waiting]
 
     @property
     def _blocks_copies(self) -> bool:
@@ -221,24 +232,24 @@ class Lock(BaseLock[_Task]):
             return 2 * options.permits > options.capacity
         return options is None or options.mode in (Mode.EXCLUSIVE, Mode.TREE)
 
-    def _bequeath(self, place: Self) -> None:
-        """Let the tasks that the calling task creates see its grant in ``place``.
+    def _share_with_child_tasks(self, handle: Self) -> None:
+        """Let the tasks that the calling task creates see its grant in ``handle``.
 
         ``asyncio.shield(lock.release())`` needs this, because it runs the release in a new task. If the calling task is
         a helper of ``wait_for``, the same applies to the tasks that its callers create.
         """
-        _remember(place)
-        for _, context in wait_for_callers(self._link.current_task()):
+        _add_context_handle(handle)
+        for _, context in wait_for_callers(self._transport.current_task()):
             with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
-                context.run(_remember, place)
+                context.run(_add_context_handle, handle)
 
-    def _inherited(self) -> list[Self]:
-        return [place for known in _own_places.get() if (place := known()) is not None]
+    def _inherited_handles(self) -> list[Self]:
+        return [handle for ref in _context_handles.get() if (handle := ref()) is not None]
 
-    def _mine(self) -> Self:
-        if self._link.successor is not None:
+    def _for_caller(self) -> Self:
+        if self._transport.successor is not None:
             self._follow_restart()
-        return self._of(asyncio.current_task(self._link.loop)) if self._others else self
+        return self._find_handle(asyncio.current_task(self._transport.loop)) if self._other_handles else self
 
     @property
     def lost(self) -> Signal[Reason]:
@@ -246,14 +257,14 @@ class Lock(BaseLock[_Task]):
 
         ``await lock.lost`` returns the reason, which is ``Reason.RELEASED`` after a normal release.
         """
-        mine = self._mine()
-        mine._check_unambiguous()
-        if mine._lost is None:
-            mine._lost = Signal()
-            hold = mine._hold
+        handle = self._for_caller()
+        handle._check_unambiguous()
+        if handle._lost is None:
+            handle._lost = Signal()
+            hold = handle._hold
             if hold.token and hold.state in (IDLE, RELEASING, LOST):
-                mine._lost.set(hold.reason or Reason.RELEASED)
-        return mine._lost
+                handle._lost.set(hold.reason or Reason.RELEASED)
+        return handle._lost
 
     def on_lost(self, callback: LostCallback) -> None:
         """Register a function to call when the lock is lost, including when its session is ended.
@@ -266,7 +277,7 @@ class Lock(BaseLock[_Task]):
         """
         self._add_callback(callback)
         if self.loss:
-            self._link.tell(callback, self.loss)
+            self._transport.notify(callback, self.loss)
 
     # Holding.
 
@@ -302,76 +313,78 @@ class Lock(BaseLock[_Task]):
         """
         # This is not ``async def``, because it must see its caller before gather or shield move it to another task.
         try:
-            task = self._link.current_task() if self._link.core.ready else asyncio.current_task()
+            task = self._transport.current_task() if self._transport.core.ready else asyncio.current_task()
         except RuntimeError:  # The caller is outside the client's event loop.
             task = None
         return self._acquire(None if task is None else AcquireCall(task, get_frame(1)), blocking, timeout)
 
     async def _acquire(self, call: AcquireCall | None, blocking: bool | None, wait: Seconds | None) -> Self | bool:
-        as_others = blocking is not None or wait is not None
+        returns_bool = blocking is not None or wait is not None
         path = None if call is None else call.path
         hold = self._hold
         core = hold.core
-        if self._is_new and type(self) is Lock and not as_others and core.ready:
-            # This is ``take`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
-            link = self._link
-            task = self._owner = link.current_task()
-            self._call, self._path, self._callers = call, path, wait_for_callers(task)
+        if self._is_new and type(self) is Lock and not returns_bool and core.ready:
+            # This is ``run_acquire`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
+            transport = self._transport
+            task = self._owner = transport.current_task()
+            self._call, self._call_path, self._callers = call, path, wait_for_callers(task)
             self._is_new = False
             core.check_acquire(hold.name, hold.options)
-            waiter = link.waiter()
+            waiter = transport.waiter()
             try:
-                self._asks = True
-                if link.reporter is None:
+                self._is_acquiring = True
+                if transport.reporter is None:
                     hold.acquire(waiter, weakref.proxy(self))
                     await waiter
                 else:
-                    self._granted_ms = await link.reporter.sampler.acquire(hold, waiter, weakref.proxy(self))
-                    link.reporter.acquired.count += 1
+                    self._granted_ms = await transport.reporter.sampler.acquire(hold, waiter, weakref.proxy(self))
+                    transport.reporter.acquired.count += 1
             except BaseException as error:
-                self._withdraw(hold, error)
+                self._on_acquire_failed(hold, error)
                 raise
             finally:
-                self._asks = False
+                self._is_acquiring = False
             if hold.until_ms <= core.clock():
-                raise self._lost_at_once()
-            self._behind = direct_awaiter(task) or self._caller
+                raise self._discard_lost_grant()
+            self._awaiter = direct_awaiter(task) or self._caller
             if call is not None and call.may_be_eager:
                 call.find_awaiters()
             return self
-        wait_ms = wait_ms_of_call(blocking, wait) if as_others else None
+        wait_ms = wait_ms_of_call(blocking, wait) if returns_bool else None
         if not core.ready:
             self._follow_restart()
-            await self._ready(wait_ms)
+            await self._wait_ready(wait_ms)
         try:
-            task, place = self._link.current_task(), self
-            if self._others is None and self.idle and not (self.in_block or self._awaits_release):
+            task, handle = self._transport.current_task(), self
+            if self._other_handles is None and self.idle and not (self.in_block or self._awaits_release):
                 self._owner = task
             else:
-                behind = direct_awaiter(task) if not self.idle else None
+                awaiter = direct_awaiter(task) if not self.idle else None
                 # Reuse the place of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
-                place = self._place(behind if self._is_of(behind) else task)
-                self._bequeath(place)
-            if not place._is_valid or place._owner is task:  # else the grant keeps its owner, and AlreadyHeld is raised
-                place._behind, place._callers = None, wait_for_callers(task)
-            if not place._is_valid:
-                place._call, place._path = call, path
+                handle = self._handle_for(awaiter if self._is_owned_by(awaiter) else task)
+                self._share_with_child_tasks(handle)
+            if (
+                not handle._is_valid or handle._owner is task
+            ):  # else the grant keeps its owner, and AlreadyHeld is raised
+                handle._awaiter, handle._callers = None, wait_for_callers(task)
+            if not handle._is_valid:
+                handle._call, handle._call_path = call, path
             try:
-                place._asks = True
-                await place.take(wait_ms)
+                handle._is_acquiring = True
+                await handle.run_acquire(wait_ms)
             finally:
-                place._asks = False
-            place._behind = direct_awaiter(task) or place._caller
+                handle._is_acquiring = False
+            handle._awaiter = direct_awaiter(task) or handle._caller
             if call is not None and call.may_be_eager:
                 call.find_awaiters()
         except LockTimeout:
-            if as_others:
+            if returns_bool:
                 return False
             raise
         finally:
-            if self._others is not None:
-                self._tidy()
-        return True if as_others else place
+            if self._other_handles is not None:
+                self._prune_handles()
+        return True if returns_bool else handle
 
     def hand_over(self) -> Self:
         """Give up the ownership of the caller's grant without releasing it, so that another task can continue.
@@ -385,7 +398,7 @@ class Lock(BaseLock[_Task]):
             LockLost: If the lock has been lost.
             NotHeld: If the lock is not held.
         """
-        return self._hand_over(self._mine())
+        return self._hand_over(self._for_caller())
 
     async def release(self) -> None:
         """Release the lock. Cancelling this call does not cancel the release.
@@ -397,22 +410,22 @@ class Lock(BaseLock[_Task]):
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         hold = self._hold
-        if self._unreleased or self._others:
-            self._check_late_release(self._link.current_task())
-        if self._others is not None:
+        if self._unreleased or self._other_handles:
+            self._check_late_release(self._transport.current_task())
+        if self._other_handles is not None:
             try:
-                await self._mine().give_up()
+                await self._for_caller().release_or_raise()
             finally:
-                self._tidy()
+                self._prune_handles()
         elif type(self) is Lock and hold.until_ms > hold.core.clock():
-            # This is ``give_up`` for a valid lock, without a coroutine of its own.
+            # This is ``release_or_raise`` for a valid lock, without a coroutine of its own.
             try:
-                await self._release()
+                await self._start_release()
             except LockLost as loss:
                 self._note_late_loss(loss)
                 raise
         else:
-            await self.give_up()
+            await self.release_or_raise()
 
     async def renew(self) -> None:
         """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.
@@ -424,7 +437,7 @@ class Lock(BaseLock[_Task]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._mine()._renew()
+        await self._for_caller()._renew()
 
     async def extend(self, seconds: Seconds) -> None:
         """Renew the lease now with a new duration, which also applies to all later renewals.
@@ -438,7 +451,7 @@ class Lock(BaseLock[_Task]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._mine()._extend(seconds)
+        await self._for_caller()._extend(seconds)
 
     async def locked(self) -> bool:
         """Ask the service whether the lock is held by any client.
@@ -449,7 +462,7 @@ class Lock(BaseLock[_Task]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await self._mine()._locked()
+        return await self._for_caller()._locked()
 
     async def owned(self) -> bool:
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
@@ -460,7 +473,7 @@ class Lock(BaseLock[_Task]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await self._mine()._owned()
+        return await self._for_caller()._owned()
 
     def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         """Decorate a coroutine function, so that each call of it runs under the lock.
@@ -481,103 +494,103 @@ class Lock(BaseLock[_Task]):
     async def __aenter__(self) -> Self:
         if not self._hold.core.ready:
             self._follow_restart()
-            await self._ready()
-        task = self._link.current_task()
+            await self._wait_ready()
+        task = self._transport.current_task()
         assert task is not None, "coroutines run in tasks"
-        place = self
+        handle = self
         if (
-            self._others is not None
-            or self._asks
+            self._other_handles is not None
+            or self._is_acquiring
             or self._hold.state is not IDLE
             or self.in_block
             or self._awaits_release
         ):
-            place = self._entrance(task)
-            self._bequeath(place)
-        if place.in_block:
-            raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
-        place.in_block = True
-        place._owner = task
-        place._call = place._path = None
+            handle = self._handle_for_block(task)
+            self._share_with_child_tasks(handle)
+        if handle.in_block:
+            raise AlreadyHeld(f"the lock object for {handle._hold.name!r} is already in a block: create another")
+        handle.in_block = True
+        handle._owner = task
+        handle._call = handle._call_path = None
         has_grant = False
         try:
-            place._behind, place._callers = None, wait_for_callers(task)
-            if place._hold.until_ms <= place._hold.core.clock():
-                await place.take()
+            handle._awaiter, handle._callers = None, wait_for_callers(task)
+            if handle._hold.until_ms <= handle._hold.core.clock():
+                await handle.run_acquire()
             has_grant = True
-            place._generator = generator_id(get_frame(1))
-            place._begin_block(task)
+            handle._generator = generator_id(get_frame(1))
+            handle._start_block(task)
         except BaseException:
-            place._task, place.in_block = None, False
+            handle._task, handle.in_block = None, False
             if has_grant:  # a signal handler has raised
-                place.abandon()
-            self._tidy()
+                handle.cancel_or_release()
+            self._prune_handles()
             raise
-        return place
+        return handle
 
-    def _begin_block(self, task: _Task) -> None:
+    def _start_block(self, task: _Task) -> None:
         """Make a loss cancel ``task``."""
         self.handed_out = self._cancelled = False
-        behind = self._behind = direct_awaiter(task) or (self._caller if self._callers else None)
-        if behind is not None:
-            self._cancelling_behind = behind.cancelling()
+        awaiter = self._awaiter = direct_awaiter(task) or (self._caller if self._callers else None)
+        if awaiter is not None:
+            self._awaiter_cancelling = awaiter.cancelling()
         self._cancelling = task.cancelling()
         self._task = task
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        place = None
+        handle = None
         try:
-            task = asyncio.current_task(self._link.loop)
-            place = self._entered_by(task, get_frame(1)) if self._others is not None else self
-            entered, place._task = place._task, None
-            cancelled, place._cancelled = place._cancelled, False
-            place._block_ends(exc_type)
-            lost = await place.leave(lost_for_certain=cancelled)
+            task = asyncio.current_task(self._transport.loop)
+            handle = self._exiting_handle(task, get_frame(1)) if self._other_handles is not None else self
+            entered, handle._task = handle._task, None
+            cancelled, handle._cancelled = handle._cancelled, False
+            handle._on_block_end(exc_type)
+            loss_error = await handle.exit_block(lost_for_certain=cancelled)
         except (asyncio.CancelledError, HoldfastError):
             raise  # the release continues in the background
         except BaseException:
             # A signal handler has raised, perhaps before the release was sent.
-            if place is None:
-                place = self._entered_by(asyncio.current_task(self._link.loop), get_frame(1))
-            place._task, place.in_block = None, False
-            place.abandon()
+            if handle is None:
+                handle = self._exiting_handle(asyncio.current_task(self._transport.loop), get_frame(1))
+            handle._task, handle.in_block = None, False
+            handle.cancel_or_release()
             raise
-        if self._others is not None:
-            self._tidy()
-        if lost is not None:
-            place._raise_loss(lost, exc, entered, cancelled=cancelled)
+        if self._other_handles is not None:
+            self._prune_handles()
+        if loss_error is not None:
+            handle._raise_loss(loss_error, exc, entered, cancelled=cancelled)
 
     def _raise_loss(
-        self, lost: Exception, exc: BaseException | None, entered: _Task | None, *, cancelled: bool
+        self, loss_error: Exception, exc: BaseException | None, entered: _Task | None, *, cancelled: bool
     ) -> None:
-        """Raise ``lost`` at the end of the block that the task ``entered`` began, unless ``exc`` takes precedence."""
+        """Raise ``loss_error`` at the end of the block that the task ``entered`` began, unless ``exc`` takes precedence."""
         if cancelled:
-            task = asyncio.current_task(self._link.loop)
+            task = asyncio.current_task(self._transport.loop)
             assert task is not None
-            cancelled_by_others = task.uncancel() > (self._cancelling if task is entered else self._cancelling_behind)
+            cancelled_by_others = task.uncancel() > (self._cancelling if task is entered else self._awaiter_cancelling)
             if exc is not None and (cancelled_by_others or type(exc) is not asyncio.CancelledError):
                 # The task was also cancelled from elsewhere, or the body raised its own error. Let that propagate.
                 return
         elif exc is not None:
             return
-        raise lost from exc
+        raise loss_error from exc
 
-    def _entered_by(self, task: _Task | None, frame: FrameType) -> Self:
+    def _exiting_handle(self, task: _Task | None, frame: FrameType) -> Self:
         """Return the lock object whose block ``task`` is leaving in ``frame``. Another task may have entered that
         block."""
-        entered = [place for place in self._places if place._task is not None]
-        found = (
-            [place for place in entered if place._generator == id(frame)]
-            or [place for place in entered if place._body is task]
-            or [place for place in entered if place._task is not None and place._task.done()]
-            or [place for place in entered if place._body is direct_awaiter(task)]
+        entered = [handle for handle in self._handles if handle._task is not None]
+        candidates = (
+            [handle for handle in entered if handle._generator == id(frame)]
+            or [handle for handle in entered if handle._body_task is task]
+            or [handle for handle in entered if handle._task is not None and handle._task.done()]
+            or [handle for handle in entered if handle._body_task is direct_awaiter(task)]
             or (entered if len(entered) == 1 else [self])
         )
-        return found[0]
+        return candidates[0]
 
-    def _rearm(self) -> None:
+    def _reset_lost_signal(self) -> None:
         if self._lost is not None and self._lost.is_set():
             self._lost = None
 
@@ -589,29 +602,29 @@ class Lock(BaseLock[_Task]):
         if self._lost is not None:
             self._lost.set(reason)
         for callback in self._callbacks or ():
-            self._link.tell(callback, reason)
+            self._transport.notify(callback, reason)
 
     def _stop_block(self) -> None:
-        task = self._body
+        task = self._body_task
         if task is None:
             return
-        if asyncio.current_task(self._link.loop) is task:
+        if asyncio.current_task(self._transport.loop) is task:
             if self._hold.core.closing:
                 return  # the task is closing the client, and may have left an asynchronous generator inside the block
             # A call of the task itself has noticed the loss. Python 3.11 cannot undo the cancellation of a running task
             # (uncancel leaves it pending), so cancel the task at its next await, if it is still in the block then.
-            self._link.loop.call_soon(self._cancel_body, task)
+            self._transport.loop.call_soon(self._cancel_body, task)
         else:
             self._cancel_body(task)
 
     @property
-    def _body(self) -> _Task | None:
+    def _body_task(self) -> _Task | None:
         """The task that runs the ``async with`` body. If the entering task has ended, this is the task that awaited
         it."""
-        return self._behind if self._task is not None and self._task.done() else self._task
+        return self._awaiter if self._task is not None and self._task.done() else self._task
 
     def _cancel_body(self, task: _Task) -> None:
-        if self._body is task and not self._cancelled:
+        if self._body_task is task and not self._cancelled:
             self._cancelled = True
             task.cancel()
 
@@ -640,6 +653,6 @@ class Semaphore(Lock):
         return options.capacity
 
 
-def _remember(place: Lock) -> None:
-    kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
-    _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
+def _add_context_handle(handle: Lock) -> None:
+    live_refs = (ref for ref in _context_handles.get() if (other := ref()) is not None and other._is_used)
+    _context_handles.set((weakref.ref(handle), *islice(live_refs, _CONTEXT_HANDLES_MAX - 1)))

@@ -28,18 +28,18 @@ class NegativeCache:
         self._entries: dict[str, _Entry] = {}
         """The entries by name, including those that the service has not granted yet."""
 
-    def knows(self, name: str) -> bool:
+    def is_cached_free(self, name: str) -> bool:
         entry = self._entries.get(name)
         return entry is not None and entry.hold.until_ms > self._core.clock() and not entry.hold.in_doubt
 
-    def learn(self, name: str, waiter: Waiter) -> None:
+    def request_entry(self, name: str, waiter: Waiter) -> None:
         """Request a cache entry for ``name``. Concurrent callers share one request.
 
-        When the waiter completes, :meth:`knows` returns whether the entry was granted. It is not granted if the name is
+        When the waiter completes, :meth:`is_cached_free` returns whether the entry was granted. It is not granted if the name is
         held or awaited, or if the cache is full.
         """
         self._core.check_open()
-        self.give_back(name)
+        self.release(name)
         if name in self._entries:
             self._entries[name].waiters.append(waiter)
         elif len(self._entries) >= CACHED_MAX:
@@ -50,12 +50,12 @@ class NegativeCache:
             # Add the entry last, so that no caller waits for a request that an interruption kept from being sent.
             self._entries[name] = entry
 
-    def give_back(self, name: str) -> None:
+    def release(self, name: str) -> None:
         """Release the entry for ``name``, if one was granted."""
         entry = self._entries.get(name)
         if entry is not None and not entry.waiters:
             del self._entries[name]
-            entry.hold.give_up()
+            entry.hold.cancel_or_release()
 
     def forget(self, entry: _Entry) -> None:
         if self._entries.get(entry.hold.name) is entry:

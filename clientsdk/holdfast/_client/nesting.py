@@ -63,7 +63,7 @@ class Nesting(BaseLock[Any]):
     def wrap(cls, template: BaseLock[Any], client: object) -> Self:
         """Create a reentrant lock of ``client``. Each outermost acquire takes a copy of the lock ``template``."""
         hold = template._hold
-        lock = cls(template._link, hold.name, hold.ttl_ms, template._wait_ms, hold.options, None, hold.renews)
+        lock = cls(template._transport, hold.name, hold.ttl_ms, template._wait_ms, hold.options, None, hold.renews)
         lock._set_up(template, client)
         return lock
 
@@ -83,17 +83,17 @@ class Nesting(BaseLock[Any]):
         """Return whether the caller may be a helper of the grant's owner."""
         return False
 
-    def _mine(self) -> Any:
+    def _for_caller(self) -> Any:
         levels = self._own_levels() or list(self._levels.copy().items())
-        return levels[-1][1].lock if levels else self._latest._mine()
+        return levels[-1][1].lock if levels else self._latest._for_caller()
 
     def _own_levels(self) -> list[tuple[Level, Grant]]:
-        return self._own(list(self._levels.copy().items()))
+        return self._filter_own_levels(list(self._levels.copy().items()))
 
-    def _own(self, levels: list[tuple[Level, Grant]]) -> list[tuple[Level, Grant]]:
+    def _filter_own_levels(self, levels: list[tuple[Level, Grant]]) -> list[tuple[Level, Grant]]:
         owner = self._current_owner()
-        own = [each for each in levels if each[1].owner == owner]
-        return own or [each for each in levels if self._inherits(each[1])]
+        own = [entry for entry in levels if entry[1].owner == owner]
+        return own or [entry for entry in levels if self._inherits(entry[1])]
 
     def _add_callback(self, callback: LostCallback) -> None:
         self._callbacks.append(callback)
@@ -101,7 +101,7 @@ class Nesting(BaseLock[Any]):
             grant.collect_callbacks()
 
     def __repr__(self) -> str:
-        return repr(self._mine())
+        return repr(self._for_caller())
 
     # Adding levels.
 
@@ -120,31 +120,31 @@ class Nesting(BaseLock[Any]):
             # The test kit may have restarted the client since an acquire that was never released.
             if not grant.levels or (grant.lock._hold.core.closed and not grant.has_block):
                 return None
-            raise grant.lock._not_held()
+            raise grant.lock._not_held_error()
         with grant.mutex:
             if not grant.levels:
                 return None
             if _is_shared(grant.lock) and not _is_shared(self):
                 raise AlreadyHeld(f"the caller holds {self.name!r} as a shared lock: acquire it exclusively first")
-            self._add(level, grant)
+            self._add_level(level, grant)
         return grant
 
     def _new_lock(self) -> Any:
         """Return an ordinary lock for an outermost acquire."""
-        latest, lock = self._latest, self._template._mine()._another()
+        latest, lock = self._latest, self._template._for_caller()._clone()
         lock._callbacks = list(self._callbacks)
         if latest.idle and latest._lost is not None:  # The program has obtained ``lost`` before this acquire.
             lock._lost, latest._lost, lock._is_new, self._latest = latest._lost, None, False, lock
         return lock
 
-    def _start(self, level: Level, lock: BaseLock[Any], owner: Hashable) -> Grant:
+    def _record_grant(self, level: Level, lock: BaseLock[Any], owner: Hashable) -> Grant:
         """Record the grant of an outermost acquire."""
         grant = Grant(lock, owner)
-        self._add(level, grant)
+        self._add_level(level, grant)
         self._register(grant, owner)
         return grant
 
-    def _add(self, level: Level, grant: Grant) -> None:
+    def _add_level(self, level: Level, grant: Grant) -> None:
         self._levels[level] = grant
         grant.levels.append(level)
         grant.collect_callbacks()
@@ -157,45 +157,45 @@ class Nesting(BaseLock[Any]):
                 if self.handed_out and is_free and grant.lock._is_valid:
                     self.handed_out, grant.owner = False, owner
                     self._register(grant, owner)
-                    self._add(level, grant)
-                    self._remove(first)
+                    self._add_level(level, grant)
+                    self._remove_level(first)
                     return grant
         return None
 
-    def _hand_over(self, place: Self) -> Self:
+    def _hand_over(self, handle: Self) -> Self:
         level, grant = self._level_to_release()
         if len(grant.levels) > 1:
             raise InvalidArgument(f"lock {self.name!r} is nested: release the inner levels before handing it over")
         lock = grant.lock._hand_over(grant.lock)
-        self._remove(level)
+        self._remove_level(level)
         self._latest = self._template
-        other = self.wrap(self._template._another(), self._scope)
+        other = self.wrap(self._template._clone(), self._scope)
         other._callbacks, other.handed_out = self._callbacks, True
-        other._add(level, Grant(lock, None))
+        other._add_level(level, Grant(lock, None))
         return other
 
     # Removing levels.
 
-    def _choose(self, levels: list[tuple[Level, Grant]]) -> tuple[Level, Grant]:
+    def _choose_level(self, levels: list[tuple[Level, Grant]]) -> tuple[Level, Grant]:
         """Return the caller's latest level, or else the latest one of the oldest grant."""
         if not levels:
             raise NotHeld(f"lock {self.name!r} is not held")
-        if own := self._own(levels):
+        if own := self._filter_own_levels(levels):
             return own[-1]
         if len({grant for _, grant in levels if grant.lock._is_valid}) > 1:
             raise NotHeld(f"the lock object for {self.name!r} has several grants: release the result of hand_over()")
-        return [each for each in levels if each[1] is levels[0][1]][-1]
+        return [entry for entry in levels if entry[1] is levels[0][1]][-1]
 
     def _level_to_release(self) -> tuple[Level, Grant]:
         levels = self._own_levels() or list(self._levels.copy().items())
         levels = [(level, grant) for level, grant in levels if level in grant.levels]
-        return self._choose([each for each in levels if not each[0].is_block] or levels)
+        return self._choose_level([entry for entry in levels if not entry[0].is_block] or levels)
 
     def _level_to_exit(self, generator: int) -> tuple[Level, Grant]:
-        blocks = [each for each in self._levels.copy().items() if each[0].is_block]
-        return self._choose([each for each in blocks if each[0].generator == generator] or blocks)
+        blocks = [entry for entry in self._levels.copy().items() if entry[0].is_block]
+        return self._choose_level([entry for entry in blocks if entry[0].generator == generator] or blocks)
 
-    def _remove(self, level: Level, *, is_release: bool = False) -> bool:
+    def _remove_level(self, level: Level, *, is_release: bool = False) -> bool:
         """End a level, and return whether it was the last one. A block that is released early stays until its exit."""
         grant = self._levels.get(level) if is_release and level.is_block else self._levels.pop(level, None)
         if grant is None:

@@ -38,7 +38,7 @@ def owner_of(hold: AnyHold) -> Owner | None:
         if isinstance(owner, threading.Thread):
             return owner if owner.is_alive() else None
         if owner is not None and owner.done() and isinstance(lock, Lock):
-            owner = lock._behind
+            owner = lock._awaiter
     except ReferenceError:  # Another thread has dropped the lock object.
         return None
     return None if owner is None or owner.done() else owner
@@ -56,8 +56,8 @@ def explain_wait(hold: AnyHold) -> str | None:
 def _lock_of(hold: AnyHold) -> BaseLock[Any] | None:
     listener = hold.listener
     try:
-        found = listener.owner if isinstance(listener, Attempt) else listener
-        return found if isinstance(found, BaseLock) else None
+        lock = listener.owner if isinstance(listener, Attempt) else listener
+        return lock if isinstance(lock, BaseLock) else None
     except ReferenceError:
         return None
 
@@ -85,17 +85,17 @@ class Holdings:
             for hold in self._holds.get(owner, ())
             if hold.state is HELD and owner_of(hold) is owner
         ]
-        return [(hold.name, hold.token) for hold in holds if _is_kept(hold, wanted)]
+        return [(hold.name, hold.token) for hold in holds if _is_kept_by_owner(hold, wanted)]
 
     def _blocked_with(self, waiter: Owner) -> set[Owner]:
         """Return the waiter and all tasks that await it."""
-        found, left = {waiter}, [waiter]
-        while left and isinstance(task := left.pop(), asyncio.Task):
+        blocked, to_visit = {waiter}, [waiter]
+        while to_visit and isinstance(task := to_visit.pop(), asyncio.Task):
             for other in (direct_awaiter(task), self._gatherers.get(task), group_parent(task)):
-                if other is not None and other not in found:
-                    found.add(other)
-                    left.append(other)
-        return found
+                if other is not None and other not in blocked:
+                    blocked.add(other)
+                    to_visit.append(other)
+        return blocked
 
 
 def _holds_in(core: Core) -> Iterator[AnyHold]:
@@ -107,7 +107,7 @@ def _holds_in(core: Core) -> Iterator[AnyHold]:
             yield from (hold for hold in lease.holds_of(token) if isinstance(hold, Hold))
 
 
-def _is_kept(hold: AnyHold, wanted: AnyHold) -> bool:
+def _is_kept_by_owner(hold: AnyHold, wanted: AnyHold) -> bool:
     """Return whether the owner keeps the lock itself, as opposed to having left its release to other code."""
     lock = _lock_of(hold)
     if lock is None or isinstance(hold.listener, Attempt):
@@ -117,13 +117,13 @@ def _is_kept(hold: AnyHold, wanted: AnyHold) -> bool:
         if waiting is None or getattr(lock, "_job", None) != getattr(waiting, "_job", None):
             return False  # An earlier job of the pool thread has acquired it.
         if type(lock) not in weakref.ProxyTypes:  # The program has dropped the lock object.
-            return not lock._is_named
-        if lock._is_named and not lock.in_block:  # The program may have passed the LockID to another process.
+            return not lock._is_id_exposed
+        if lock._is_id_exposed and not lock.in_block:  # The program may have passed the LockID to another process.
             return False
         if lock.in_block or hold.name != wanted.name:
             return True
         # A loop acquires a lock or a permit for each job, and leaves the release to the job's worker.
-        held_at, wanted_at = lock._path, waiting._path
+        held_at, wanted_at = lock._call_path, waiting._call_path
         is_loop = held_at is not None and wanted_at is not None and is_same_site(held_at, wanted_at)
         return not is_loop and (hold.options is None or hold.options.mode != Mode.PERMITS)
     except ReferenceError:

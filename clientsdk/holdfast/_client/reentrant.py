@@ -35,7 +35,7 @@ class ReentrantLock(Nesting, Lock):
         return grant
 
     def _start_in_task(self, level: Level, lock: Lock, owner: Hashable) -> None:
-        grant = self._start(level, lock, owner)
+        grant = self._record_grant(level, lock, owner)
         for caller, _ in lock._callers:
             if (known := self._grant_of(caller)) is None or not known.levels:
                 self._register(grant, caller)
@@ -57,10 +57,10 @@ class ReentrantLock(Nesting, Lock):
     async def release(self) -> None:
         """End the latest acquire, and release the lock if that was the outermost one."""
         level, grant = self._level_to_release()
-        if self._remove(level, is_release=True):
+        if self._remove_level(level, is_release=True):
             await grant.lock.release()
         elif not grant.lock._is_valid:
-            raise grant.lock._not_held()
+            raise grant.lock._not_held_error()
 
     async def __aenter__(self) -> Self:
         task, level = asyncio.current_task(), Level(self._callbacks, True, generator_id(get_frame(1)))
@@ -71,7 +71,7 @@ class ReentrantLock(Nesting, Lock):
             assert task is not None, "coroutines run in tasks"
             grant.lock._forget_owner()
             grant.lock._owner, grant.lock.in_block = task, True
-            grant.lock._begin_block(task)
+            grant.lock._start_block(task)
         return self
 
     async def __aexit__(
@@ -79,7 +79,7 @@ class ReentrantLock(Nesting, Lock):
     ) -> None:
         level, grant = self._level_to_exit(generator_id(get_frame(1)))
         lock = grant.lock
-        self._remove(level)
+        self._remove_level(level)
         if not grant.levels:
             await lock.__aexit__(exc_type, exc, traceback)
             return
@@ -87,4 +87,4 @@ class ReentrantLock(Nesting, Lock):
         if not grant.has_block:  # An acquire outside the blocks keeps the lock.
             cancelled, lock._cancelled, lock._task, lock.in_block = lock._cancelled, False, None, False
         if not lock._is_valid:
-            lock._raise_loss(lock._not_held(), exc, entered, cancelled=cancelled)
+            lock._raise_loss(lock._not_held_error(), exc, entered, cancelled=cancelled)

@@ -13,14 +13,14 @@ from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
-from holdfast._transport.confinement import held_elsewhere
+from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Reason
 
 if TYPE_CHECKING:
-    from holdfast._transport.base import Connector
+    from holdfast._transport.base import Transport
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +51,15 @@ class Session:
     ``async with session:`` ends the session at the end of the block.
     """
 
-    def __init__(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
+    def __init__(self, link: Transport, ttl_ms: int, metadata: bytes) -> None:
         self._callbacks: list[SessionLostCallback] = []
-        self._begin(link, ttl_ms, metadata)
+        self._start(link, ttl_ms, metadata)
 
-    def _begin(self, link: Connector, ttl_ms: int, metadata: bytes) -> None:
-        self._link = link
-        self._client = link.owner()
-        self._id = link.rng.randbytes(16)
-        self._core = SessionCore(link.core, self, self._id, ttl_ms, metadata)
+    def _start(self, transport: Transport, ttl_ms: int, metadata: bytes) -> None:
+        self._transport = transport
+        self._client = transport.owner()
+        self._id = transport.rng.randbytes(16)
+        self._core = SessionCore(transport.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()
 
     def __repr__(self) -> str:
@@ -68,17 +68,17 @@ class Session:
     def _describe(self) -> str:
         """Return the details for the ``repr``. The id is shortened, because it is meant to be hard to guess."""
         core = self._core
-        state = "lost" if core.over else "ended" if core.closed or core.core.closed else "open"
+        state = "lost" if core.end_reason else "ended" if core.closed or core.core.closed else "open"
         return f"{self._id.hex()[:8]}... ttl={core.ttl_ms / 1000:g} {state}"
 
     @property
     def _has_leases(self) -> bool:
-        return not self._link.core.closed and self._id in self._link.core.sessions
+        return not self._transport.core.closed and self._id in self._transport.core.sessions
 
     def _follow_restart(self) -> None:
         """Become a new session if the test kit has restarted the client, unless this one still has locks."""
-        if (link := self._link.latest()) is not self._link and not self._has_leases:
-            self._begin(link, self._core.ttl_ms, self._core.metadata)
+        if (transport := self._transport.latest()) is not self._transport and not self._has_leases:
+            self._start(transport, self._core.ttl_ms, self._core.metadata)
 
     @property
     def id(self) -> str:
@@ -93,8 +93,8 @@ class Session:
         :meta private:
         """
         self._follow_restart()
-        if self._link.successor is not None:
-            raise held_elsewhere()
+        if self._transport.successor is not None:
+            raise held_elsewhere_error()
         return self._core
 
     @property
@@ -115,7 +115,7 @@ class Session:
         self._follow_restart()
         self._callbacks.append(callback)
         if self._lost.value is not None:
-            self._link.tell(callback, self._lost.value)
+            self._transport.notify(callback, self._lost.value)
 
     @overload
     def lock(
@@ -175,9 +175,21 @@ class Session:
             return LockDecorator(name, create)
         self._follow_restart()
         lock = new_lock(
-            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree, release
+            Lock,
+            self._transport,
+            name,
+            0,
+            wait,
+            shared,
+            metadata,
+            lock_delay,
+            self._core,
+            reentrant,
+            True,
+            tree,
+            release,
         )
-        return lock if max_duration is None else lock._limited_to(max_duration)
+        return lock if max_duration is None else lock._with_max_duration(max_duration)
 
     @overload
     def semaphore(
@@ -234,9 +246,20 @@ class Session:
             return LockDecorator(name, create)
         self._follow_restart()
         lock = new_semaphore(
-            Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True, release
+            Semaphore,
+            self._transport,
+            name,
+            capacity,
+            permits,
+            0,
+            wait,
+            metadata,
+            lock_delay,
+            self._core,
+            True,
+            release,
         )
-        return lock if max_duration is None else lock._limited_to(max_duration)
+        return lock if max_duration is None else lock._with_max_duration(max_duration)
 
     async def end(self) -> None:
         """Release all locks of the session. The session cannot be used afterwards.
@@ -246,13 +269,13 @@ class Session:
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         self._follow_restart()
-        waiter = self._link.waiter()
+        waiter = self._transport.waiter()
         self._core.end(waiter)
         await waiter
 
     async def __aenter__(self) -> Self:
         self._follow_restart()
-        self._link.core.check_open()
+        self._transport.core.check_open()
         return self
 
     async def __aexit__(
@@ -269,4 +292,4 @@ class Session:
         loss = SessionLoss(reason, names, text)
         self._lost.set(loss)
         for callback in self._callbacks:
-            self._link.tell(callback, loss)
+            self._transport.notify(callback, loss)

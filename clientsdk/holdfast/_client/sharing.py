@@ -30,12 +30,12 @@ class _LostGrant:
 
     error: LockLost | NotHeld
     is_heir: Callable[[Any], bool] | None
-    copy: weakref.ref[Shared[Any]] | None = None
+    copy: weakref.ref[SharedLockObject[Any]] | None = None
     """The forgotten lock object, through which the program may still release the grant."""
     is_released: bool = False
 
 
-class Shared(Generic[Owner]):
+class SharedLockObject(Generic[Owner]):
     """Gives each task or thread (an *owner*) its own *place*, which is the lock object through which it acquires.
 
     The first owner uses the object itself. An owner that arrives while the object is in use gets another object with
@@ -45,7 +45,7 @@ class Shared(Generic[Owner]):
     __slots__ = (
         "_awaits_release",
         "_is_release_counted",
-        "_others",
+        "_other_handles",
         "_owner",
         "_unreleased",
         "_waits_behind",
@@ -55,7 +55,7 @@ class Shared(Generic[Owner]):
 
     _owner: Owner | None
     """The task or thread that has acquired this object, or is about to."""
-    _others: dict[Owner | Self, Self] | None
+    _other_handles: dict[Owner | Self, Self] | None
     """The lock objects of the other tasks or threads, oldest first. One that has no owner is its own key."""
     _unreleased: list[_LostGrant] | None
     _is_release_counted: bool | None
@@ -80,7 +80,7 @@ class Shared(Generic[Owner]):
     def _has_ended(self, owner: Owner) -> bool:
         raise NotImplementedError
 
-    def _is_of(self, owner: Owner | None) -> bool:
+    def _is_owned_by(self, owner: Owner | None) -> bool:
         """Return whether the task or thread ``owner`` acquires through this very object, rather than through a copy."""
         return owner is not None and self._owner is owner
 
@@ -89,15 +89,15 @@ class Shared(Generic[Owner]):
         """Whether every task or thread that uses this object itself has ended."""
         return self._owner is None or self._has_ended(self._owner)
 
-    def _inherited(self) -> list[Self]:
+    def _inherited_handles(self) -> list[Self]:
         """Return the lock objects that the calling task has inherited from the tasks that created it, newest first."""
         return []
 
-    def _may_enter(self, place: Self, owner: Owner) -> bool:
-        """Return whether the running call, which ``owner`` runs, has the grant in ``place`` by rule 1 or 2."""
+    def _may_enter(self, handle: Self, owner: Owner) -> bool:
+        """Return whether the running call, which ``owner`` runs, has the grant in ``handle`` by rule 1 or 2."""
         raise NotImplementedError
 
-    def _not_held(self) -> LockLost | NotHeld:
+    def _not_held_error(self) -> LockLost | NotHeld:
         raise NotImplementedError
 
     def _heir_test(self) -> Callable[[Owner], bool] | None:
@@ -106,7 +106,7 @@ class Shared(Generic[Owner]):
 
     def _is_of_caller(self, owner: Owner) -> bool:
         """Return whether the running code, which ``owner`` runs, is known to work for the grant of this object."""
-        return self._is_of(owner) or ((is_heir := self._heir_test()) is not None and is_heir(owner))
+        return self._is_owned_by(owner) or ((is_heir := self._heir_test()) is not None and is_heir(owner))
 
     def _expire_unless_released(self) -> None:
         raise NotImplementedError
@@ -114,7 +114,7 @@ class Shared(Generic[Owner]):
     def _forget_owner(self) -> None:
         self._owner = None
 
-    def _another(self) -> Self:
+    def _clone(self) -> Self:
         """Return an unused lock with the same arguments and callbacks."""
         raise NotImplementedError
 
@@ -161,49 +161,49 @@ class Shared(Generic[Owner]):
     # Choosing a place.
 
     @property
-    def _places(self) -> tuple[Self, ...]:
+    def _handles(self) -> tuple[Self, ...]:
         """This lock object and its copies for other tasks or threads, oldest first."""
-        return (self, *(self._others or {}).values())
+        return (self, *(self._other_handles or {}).values())
 
-    def _of(self, owner: Owner | None) -> Self:
+    def _find_handle(self, owner: Owner | None) -> Self:
         """Return the lock object that the task or thread ``owner`` uses. If it has none, prefer one that has a
         grant."""
-        others = self._others
+        others = self._other_handles
         if not others:
             return self
         if owner is not None and owner in others:
             return others[owner]
         if owner is not None and self._owner is owner:
             return self
-        places = (self, *reversed(others.values()))
-        own = [place for place in places if place._is_of(owner)]
-        granted = [place for place in places if place._has_grant]
-        own = [place for place in own if place in granted] or own
-        found = own or [place for place in self._inherited() if place in granted] or granted
-        if found:
-            return found[0]
-        return places[1] if self.idle else self
+        handles = (self, *reversed(others.values()))
+        own = [handle for handle in handles if handle._is_owned_by(owner)]
+        granted = [handle for handle in handles if handle._has_grant]
+        own = [handle for handle in own if handle in granted] or own
+        candidates = own or [handle for handle in self._inherited_handles() if handle in granted] or granted
+        if candidates:
+            return candidates[0]
+        return handles[1] if self.idle else self
 
-    def _place(self, owner: Owner | None) -> Self:
+    def _handle_for(self, owner: Owner | None) -> Self:
         """Return the lock object through which the task or thread ``owner`` acquires."""
-        others = self._others
+        others = self._other_handles
         if others and owner is not None and owner in others:
             return others[owner]
-        if owner is None or self._is_of(owner) or not self._is_used:
-            if not self._is_of(owner):
-                self._keep_loss_of(self)
+        if owner is None or self._is_owned_by(owner) or not self._is_used:
+            if not self._is_owned_by(owner):
+                self._save_unreported_loss(self)
             self._owner = owner
             return self
-        return self._new_place(owner)
+        return self._new_handle(owner)
 
-    def _new_place(self, owner: Owner) -> Self:
-        if self._others is None:
-            self._others = {}
-        place = self._others[owner] = self._another()
-        place._owner = owner
-        return place
+    def _new_handle(self, owner: Owner) -> Self:
+        if self._other_handles is None:
+            self._other_handles = {}
+        handle = self._other_handles[owner] = self._clone()
+        handle._owner = owner
+        return handle
 
-    def _entrance(self, owner: Owner) -> Self:
+    def _handle_for_block(self, owner: Owner) -> Self:
         """Return the lock object to use for a ``with`` block of the task or thread ``owner``.
 
         That is one whose grant the block may enter, or else one through which it can acquire.
@@ -211,75 +211,79 @@ class Shared(Generic[Owner]):
         if self._admits_first_block and self._is_valid and not self.in_block:
             self._owner = owner
             return self
-        places, listed = self._places, (self._others or {}).get(owner)
-        own = [place for place in places if place._is_of(owner) or place is listed]
-        for place in own:
-            if place.in_block:
-                return place
-        grants = [place for place in own if place._has_grant]
-        others = [place for place in places if place._is_valid and not place.in_block and place not in own]
-        found = next((place for place in grants + others if self._may_enter(place, owner)), None)
-        for place in grants:
-            self._assign(place, None)
-        if found is None:
-            found = self._place(owner)
-            found._waits_behind = next((weakref.ref(place) for place in grants + others), None)
+        handles, listed = self._handles, (self._other_handles or {}).get(owner)
+        own = [handle for handle in handles if handle._is_owned_by(owner) or handle is listed]
+        for handle in own:
+            if handle.in_block:
+                return handle
+        grants = [handle for handle in own if handle._has_grant]
+        others = [handle for handle in handles if handle._is_valid and not handle.in_block and handle not in own]
+        enterable = next((handle for handle in grants + others if self._may_enter(handle, owner)), None)
+        for handle in grants:
+            self._assign(handle, None)
+        if enterable is None:
+            enterable = self._handle_for(owner)
+            enterable._waits_behind = next((weakref.ref(handle) for handle in grants + others), None)
         else:
-            self._assign(found, owner)
-        return found
+            self._assign(enterable, owner)
+        return enterable
 
-    def _assign(self, place: Self, owner: Owner | None) -> None:
+    def _assign(self, handle: Self, owner: Owner | None) -> None:
         """Give a lock object to another task or thread. With None, it only waits to be released."""
-        place._forget_owner()
-        place._owner = owner
-        if self._others:
-            kept = {other if key is owner else key: other for key, other in self._others.items() if other is not place}
-            if place is not self:
-                kept[place if owner is None else owner] = place
-            self._others = kept
+        handle._forget_owner()
+        handle._owner = owner
+        if self._other_handles:
+            handles = {
+                other if key is owner else key: other
+                for key, other in self._other_handles.items()
+                if other is not handle
+            }
+            if handle is not self:
+                handles[handle if owner is None else owner] = handle
+            self._other_handles = handles
 
-    def _tidy(self) -> None:
+    def _prune_handles(self) -> None:
         """Forget the copies of this lock object that no task or thread uses any more."""
-        if self._others:
-            self._keep_only(lambda place: place._is_used)
-            self._others = self._others or None
+        if self._other_handles:
+            self._keep_only(lambda handle: handle._is_used)
+            self._other_handles = self._other_handles or None
 
     def _keep_only(self, is_needed: Callable[[Self], bool]) -> None:
-        kept = {}
-        for owner, other in (self._others or {}).items():
+        handles = {}
+        for owner, other in (self._other_handles or {}).items():
             if is_needed(other):
-                kept[owner] = other
+                handles[owner] = other
             else:
-                self._keep_loss_of(other)
-        self._others = kept
+                self._save_unreported_loss(other)
+        self._other_handles = handles
 
     # Late releases.
 
-    def _keep_loss_of(self, place: Self) -> None:
-        if (place._is_granted or place._awaits_release) and not place._is_release_counted:
-            lost = _LostGrant(place._not_held(), place._heir_test())
-            if place is not self:
-                lost.copy, place._unreleased = weakref.ref(place), [lost]
+    def _save_unreported_loss(self, handle: Self) -> None:
+        if (handle._is_granted or handle._awaits_release) and not handle._is_release_counted:
+            lost = _LostGrant(handle._not_held_error(), handle._heir_test())
+            if handle is not self:
+                lost.copy, handle._unreleased = weakref.ref(handle), [lost]
             self._unreleased = [*(self._unreleased or ()), lost][-LOSSES_MAX:]
-            place._is_release_counted = True
+            handle._is_release_counted = True
 
     def _check_late_release(self, owner: Owner | None) -> None:
         """Raise if ``owner`` may be releasing a lost grant that was left to it, and would end another one instead."""
         for lost in self._unreleased or ():
             lost.is_released |= lost.copy is not None and lost.copy() is self
-        place = self._of(owner)
-        if owner is None or place._is_of_caller(owner) or (place._is_granted and not place._is_valid):
+        handle = self._find_handle(owner)
+        if owner is None or handle._is_of_caller(owner) or (handle._is_granted and not handle._is_valid):
             return
-        if place._is_valid:
-            self._tidy()
+        if handle._is_valid:
+            self._prune_handles()
         self._unreleased = [each for each in self._unreleased or () if not each.is_released]
         if not self._unreleased:
             return
         inherited = [each for each in self._unreleased if each.is_heir is not None and each.is_heir(owner)]
         loss = inherited[-1] if inherited else self._unreleased[0]
         self._unreleased.remove(loss)
-        if place._is_valid and not (inherited or place.in_block):
+        if handle._is_valid and not (inherited or handle.in_block):
             # If the program never releases lost grants, no further release will come for this one.
-            place._is_release_counted = True
-            place._expire_unless_released()
+            handle._is_release_counted = True
+            handle._expire_unless_released()
         raise loss.error

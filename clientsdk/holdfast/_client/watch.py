@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Self
 
 from holdfast._client.info import LockInfo, lock_info
-from holdfast._transport.base import Connector
+from holdfast._transport.base import Transport
 from holdfast.core.watch import Watch
 
 
@@ -16,8 +16,8 @@ class Watching:
     Cancelling a pending ``anext``, for example by a timeout, loses no change: the next call returns it.
     """
 
-    def __init__(self, link: Connector, target: str, *, prefix: bool) -> None:
-        self._link = link
+    def __init__(self, link: Transport, target: str, *, prefix: bool) -> None:
+        self._transport = link
         self._client = link.owner()
         self._watch = Watch(link.core, target, prefix=prefix)
 
@@ -36,22 +36,22 @@ class Watching:
         While this is false, a name that was not yielded may be in use, for example because its group is down.
         """
         watch = self._watch
-        return watch.lives and self._link.core.ready and not (watch.unread_groups or watch.changed)
+        return watch.lives and self._transport.core.ready and not (watch.unread_groups or watch.changed)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> LockInfo:
         changed = self._watch.changed
-        if not self._link.core.ready and self._watch.lives:
-            await self._link.ready()
+        if not self._transport.core.ready and self._watch.lives:
+            await self._transport.ready()
         if not changed:
-            waiter = self._link.waiter()
+            waiter = self._transport.waiter()
             self._watch.wait(waiter)
             await waiter
         if not changed:
             raise StopAsyncIteration
-        return lock_info(self._watch.take())
+        return lock_info(self._watch.pop_change())
 
     async def aclose(self) -> None:
         """Stop watching. A pending ``anext`` raises ``StopAsyncIteration``."""
@@ -61,4 +61,4 @@ class Watching:
         watch = getattr(self, "_watch", None)
         if watch is not None and watch.lives:
             # The finalizer can run in any thread, so pass the work to the link.
-            self._link.soon(watch.end)
+            self._transport.call_soon(watch.end)

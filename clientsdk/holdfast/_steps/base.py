@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from holdfast.otel import Reporter
 
 
-class StepLink(Protocol):
-    """A client's transport, as the steps use it. See :class:`holdfast._transport.base.Connector`."""
+class StepTransport(Protocol):
+    """A client's transport, as the steps use it. See :class:`holdfast._transport.base.Transport`."""
 
     @property
     def core(self) -> ClientCore: ...
@@ -39,8 +39,8 @@ class StepLink(Protocol):
 class WaitLimit:
     """The deadline that all steps of one acquire share."""
 
-    def __init__(self, link: StepLink, wait_ms: int) -> None:
-        self._clock = link.core.clock
+    def __init__(self, transport: StepTransport, wait_ms: int) -> None:
+        self._clock = transport.core.clock
         self._until_ms = self._clock() + wait_ms if wait_ms < WAIT_MS_MAX else inf
         self.seconds = wait_ms / 1000 if wait_ms < WAIT_MS_MAX else None
         self.only_tries = wait_ms == 0
@@ -57,7 +57,7 @@ class WaitLimit:
 
 class Recipe:
     """The base class of the steps that acquire a lock. The class that runs them owns the hold, and gives it up if
-    :meth:`_obtain` raises an error."""
+    :meth:`_run_steps` raises an error."""
 
     _hold: Hold
     _name: str
@@ -68,17 +68,17 @@ class Recipe:
     """Whether another client's release must wait for the holder, as it does for a lock object."""
 
     @property
-    def _step_link(self) -> StepLink:
+    def _step_transport(self) -> StepTransport:
         raise NotImplementedError
 
-    async def _obtain(self, limit: WaitLimit) -> None:
+    async def _run_steps(self, limit: WaitLimit) -> None:
         """Run the recipe's steps, which either leave ``_hold`` held or raise an error."""
         raise NotImplementedError
 
     def _new_hold(self, name: str, wait_ms: int) -> Hold:
-        return Hold(self._step_link.core, name, self._ttl_ms, wait_ms, self._options, None, True)
+        return Hold(self._step_transport.core, name, self._ttl_ms, wait_ms, self._options, None, True)
 
-    async def _take_by_name(self, limit: WaitLimit) -> None:
+    async def _acquire_by_name(self, limit: WaitLimit) -> None:
         """Acquire ``_name`` in ``_hold``."""
         raise NotImplementedError
 
@@ -95,7 +95,7 @@ def names_of(names: Iterable[str]) -> list[str]:
     """Validate the names and remove duplicates, preserving their order."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
         raise InvalidArgument(f"names must be a list of lock names such as ['a', 'b'], got {names!r:.40}")
-    found = list(names)
-    for name in found:
+    name_list = list(names)
+    for name in name_list:
         check_name(name)
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(name_list))

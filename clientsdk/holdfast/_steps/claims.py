@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from holdfast._util.arguments import prefix_of
 from holdfast.core.claim import ClaimHold
 from holdfast.core.client import ClientCore
-from holdfast.core.finish import Record, identified
+from holdfast.core.finish import Record, request_options
 from holdfast.core.grant import WAITING
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
@@ -39,10 +39,10 @@ from holdfast.protocol.frames import Kind, MarkKind, Options, Status
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, DEPTH_MAX
 from holdfast.protocol.names import SEPARATORS, check_name, prefixes_of, tag_of
 
-from .base import Recipe, StepLink, WaitLimit, names_of
-from .parallel import Attempt, Parallel, ask_each
+from .base import Recipe, StepTransport, WaitLimit, names_of
+from .parallel import Attempt, Parallel, request_each
 
-EMPTY_MS: Final = 100.0
+EMPTY_SKIPPED_MS: Final = 100.0
 """The time for which a client's waiting claims skip a group that had no free offers."""
 SLOW_MS: Final = 1000.0
 """The time after which a claim tries the next group, although the previous one has not responded yet."""
@@ -107,15 +107,15 @@ def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
         has_tag = tag_of(choice.prefix) != choice.prefix
         return [_Request(group, ()) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
     parts: list[tuple[GroupClient, list[str]]] = []
-    filling: dict[GroupClient, tuple[list[str], int]] = {}
+    open_parts: dict[GroupClient, tuple[list[str], int]] = {}
     for name in choice.names:
         group, size = core.group_of(name), len(name.encode()) + 1
-        names, room = filling.get(group, ([], 0))
-        if size > room or len(names) == CLAIM_NAMES_MAX:
-            names, room = [], CLAIM_BYTES_MAX
+        names, free_bytes = open_parts.get(group, ([], 0))
+        if size > free_bytes or len(names) == CLAIM_NAMES_MAX:
+            names, free_bytes = [], CLAIM_BYTES_MAX
             parts.append((group, names))
         names.append(name)
-        filling[group] = (names, room - size)
+        open_parts[group] = (names, free_bytes - size)
     return [_Request(group, tuple(names)) for group, names in parts]
 
 
@@ -143,17 +143,17 @@ class Claiming(Recipe):
     _choice: Choice
     _history: History
 
-    async def _obtain(self, limit: WaitLimit) -> None:
-        core, (names, prefix) = self._step_link.core, self._choice
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        core, (names, prefix) = self._step_transport.core, self._choice
         if not (names or prefix or limit.only_tries):
             raise InvalidArgument("there are no names to wait for: pass at least one")
         if not core.ready:
-            await self._step_link.ready(limit.left_ms / 1000 or inf)
+            await self._step_transport.ready(limit.left_ms / 1000 or inf)
         core.check_open()
         # All names begin with the key's prefix if the lowest and the highest do.
         for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
             core.check_permission(Kind.CLAIM, name, None)
-        parallel = Parallel(self._step_link)
+        parallel = Parallel(self._step_transport)
         core.on_table[parallel.wake] = None
         try:
             await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
@@ -161,7 +161,7 @@ class Claiming(Recipe):
             del core.on_table[parallel.wake]
 
     async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
-        core = self._step_link.core
+        core = self._step_transport.core
         routing = _Routing(core, self._choice)
         requests = routing.requests
         core.rng.shuffle(requests)
@@ -189,27 +189,27 @@ class Claiming(Recipe):
         Raise ``LockTimeout`` if every name is taken. If no name was granted and a group failed, raise that group's
         error.
         """
-        clock = self._step_link.core.clock
+        clock = self._step_transport.core.clock
         untried: deque[_Request | str] = deque(requests)
         attempts: _Attempts = {}
         failure: BaseException | None = None
         slow_at_ms = 0.0
         try:
-            while not self._keep_one(attempts):
+            while not self._adopt_first_held(attempts):
                 obsolete, new = routing.follow_table()
                 if obsolete or new:
-                    _give_up(attempts, obsolete)
+                    _cancel_attempts(attempts, obsolete)
                     untried = deque(request for request in (*untried, *new) if request not in obsolete)
                 for attempt in [attempt for attempt in attempts if attempt.done()]:
                     del attempts[attempt]
-                    attempt.hold.give_up()
+                    attempt.hold.cancel_or_release()
                     if not isinstance(attempt.error, LockTimeout):
                         failure = failure or self._failure_of(attempt)
                     elif isinstance(attempt.hold, ClaimHold):
-                        self._skip(attempt.hold.group, EMPTY_MS)
-                        untried += attempt.hold.unsure
+                        self._skip(attempt.hold.group, EMPTY_SKIPPED_MS)
+                        untried += attempt.hold.possibly_free
                 if attempts and clock() < slow_at_ms:
-                    await parallel.change(slow_at_ms - clock())
+                    await parallel.wait_for_change(slow_at_ms - clock())
                     continue
                 for attempt in attempts:
                     self._skip(attempt.hold.group, SLOW_SKIPPED_MS)
@@ -221,7 +221,7 @@ class Claiming(Recipe):
                 else:
                     raise failure or LockTimeout(self._name, 0)
         finally:
-            self._give_back_others(attempts)
+            self._cancel_or_release_others(attempts)
 
     async def _wait_in_all(self, parallel: Parallel, routing: _Routing, limit: WaitLimit) -> None:
         attempts: _Attempts = {}
@@ -229,25 +229,25 @@ class Claiming(Recipe):
             routing.follow_table()
             for request in routing.requests:
                 self._start(parallel, attempts, request, limit.left_ms)
-            while not self._keep_one(attempts):
+            while not self._adopt_first_held(attempts):
                 obsolete, new = routing.follow_table()
-                _give_up(attempts, obsolete)
+                _cancel_attempts(attempts, obsolete)
                 for request in new:
                     self._start(parallel, attempts, request, limit.left_ms)
                 ended = next((attempt for attempt in attempts if attempt.done()), None)
                 if ended is None:
-                    await parallel.change()
+                    await parallel.wait_for_change()
                     continue
                 error = self._failure_of(ended)
                 if isinstance(error, LockTimeout):
                     if limit.seconds is not None:
                         raise LockTimeout(self._name, limit.seconds)
-                elif limit.is_over or not _can_go_on(error, attempts):
+                elif limit.is_over or not _can_keep_waiting(error, attempts):
                     raise error
-                ended.hold.give_up()
+                ended.hold.cancel_or_release()
                 self._start(parallel, attempts, attempts.pop(ended), limit.left_ms)
         finally:
-            self._give_back_others(attempts)
+            self._cancel_or_release_others(attempts)
 
     def _start(self, parallel: Parallel, attempts: _Attempts, request: _Request | str, wait_ms: int) -> None:
         attempts[Attempt(parallel, self._hold_for(request, wait_ms), is_relied_on=self._is_relied_on)] = request
@@ -257,17 +257,17 @@ class Claiming(Recipe):
             return self._new_hold(request, wait_ms)
         options = replace(self._options or Options(), cursor="\n".join(request.names))
         prefix = self._choice.prefix or _common_prefix(request.names)
-        return ClaimHold(self._step_link.core, request.group, prefix, self._ttl_ms, wait_ms, options)
+        return ClaimHold(self._step_transport.core, request.group, prefix, self._ttl_ms, wait_ms, options)
 
     def _failure_of(self, attempt: Attempt) -> BaseException:
         hold, error = attempt.hold, attempt.error
         if isinstance(error, Unavailable) and not hold.was_postponed:
-            failure = Unavailable(f"could not claim {self._name!r}; nothing is held: {hold.core.trouble}")
+            failure = Unavailable(f"could not claim {self._name!r}; nothing is held: {hold.core.last_error}")
             failure.__cause__ = error
             return failure
         return error or LockLost(hold.name, hold.token, hold.reason, hold.text)
 
-    def _keep_one(self, attempts: _Attempts) -> bool:
+    def _adopt_first_held(self, attempts: _Attempts) -> bool:
         held = [attempt.hold for attempt in attempts if attempt.is_held]
         for hold in held:
             self._history.skipped.pop((self._choice.prefix, hold.group.number), None)
@@ -275,57 +275,61 @@ class Claiming(Recipe):
             self._adopt(held[0])
         return bool(held)
 
-    def _give_back_others(self, attempts: _Attempts) -> None:
+    def _cancel_or_release_others(self, attempts: _Attempts) -> None:
         for attempt in attempts:
             if attempt.hold is not self._hold:
-                attempt.hold.give_up()
+                attempt.hold.cancel_or_release()
 
     def _is_skipped(self, group: GroupClient) -> bool:
-        return self._history.skipped.get((self._choice.prefix, group.number), -inf) > self._step_link.core.clock()
+        return self._history.skipped.get((self._choice.prefix, group.number), -inf) > self._step_transport.core.clock()
 
-    def _skip(self, group: GroupClient, for_ms: float) -> None:
+    def _skip(self, group: GroupClient, duration_ms: float) -> None:
         if len(self._history.skipped) >= REMEMBERED_MAX:
             self._history.skipped.clear()
         if self._choice.prefix:
-            self._history.skipped[self._choice.prefix, group.number] = self._step_link.core.clock() + for_ms
+            self._history.skipped[self._choice.prefix, group.number] = self._step_transport.core.clock() + duration_ms
 
 
-def _give_up(attempts: _Attempts, requests: list[_Request]) -> None:
+def _cancel_attempts(attempts: _Attempts, requests: list[_Request]) -> None:
     """Cancel and remove the attempts that were made for these requests."""
     for attempt in [attempt for attempt, request in attempts.items() if request in requests]:
         del attempts[attempt]
-        attempt.hold.give_up()
+        attempt.hold.cancel_or_release()
 
 
 def _common_prefix(names: tuple[str, ...]) -> str:
     lowest, highest = min(names), max(names)
-    return lowest[: next((at for at, letter in enumerate(lowest) if letter != highest[at]), len(lowest))]
+    return lowest[: next((index for index, letter in enumerate(lowest) if letter != highest[index]), len(lowest))]
 
 
-def _can_go_on(error: BaseException, attempts: _Attempts) -> bool:
+def _can_keep_waiting(error: BaseException, attempts: _Attempts) -> bool:
     """Return whether to keep waiting after ``error``. A group that is down does not end the wait in other groups."""
     if isinstance(error, Unavailable):
         return any(attempt.hold.state is WAITING for attempt in attempts)
     return isinstance(error, LockLost)
 
 
-def _unpacked(names: tuple[str, ...]) -> list[str]:
+def _check_name_arguments(names: tuple[str, ...]) -> list[str]:
     if not all(isinstance(name, str) for name in names):
         raise InvalidName("each name must be a string and a separate argument: pass a list as *names")
     return names_of(names)
 
 
-async def offer(link: StepLink, names: tuple[str, ...], request: bytes = b"") -> int:
+async def offer(transport: StepTransport, names: tuple[str, ...], request: bytes = b"") -> int:
     """Offer the names, and return how many of them were not offered before."""
-    checked = _unpacked(names)
+    checked = _check_name_arguments(names)
     for name in checked:
         if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
             raise InvalidName(f"an offered name must contain 1 to {DEPTH_MAX} separators ('/' or ':'), got {name!r}")
-    answers = await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER), options=identified(request))
+    answers = await request_each(
+        transport, Kind.MARK, checked, lease=int(MarkKind.OFFER), options=request_options(request)
+    )
     return sum(is_new for _, is_new, _ in answers)
 
 
-async def withdraw(link: StepLink, names: tuple[str, ...], request: bytes = b"") -> int:
+async def withdraw(transport: StepTransport, names: tuple[str, ...], request: bytes = b"") -> int:
     """Withdraw the offers of the names, and return how many of them had been offered."""
-    answers = await ask_each(link, Kind.WITHDRAW, _unpacked(names), options=identified(request))
+    answers = await request_each(
+        transport, Kind.WITHDRAW, _check_name_arguments(names), options=request_options(request)
+    )
     return sum(status == Status.OK for status, _, _ in answers)

@@ -14,12 +14,12 @@ from holdfast._util.arguments import metadata_of
 from holdfast.errors import LockLost, LockTimeout, Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, WaiterView
 
-from .base import Recipe, StepLink, WaitLimit
-from .parallel import ask_each
+from .base import Recipe, StepTransport, WaitLimit
+from .parallel import request_each
 
 CAMPAIGN_PAUSE_S: Final = 0.5
 """The longest pause before a campaign is retried after an outage."""
-DEPOSED: Final = "the service no longer lists this client as the leader"
+DEPOSED_MESSAGE: Final = "the service no longer lists this client as the leader"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,26 +50,26 @@ class Succession:
     """Selects the states of an election's lock that an observer must see."""
 
     def __init__(self) -> None:
-        self._has_begun = False
+        self._has_started = False
         self.leader: Leader | None = None
 
-    def is_news(self, holders: Sequence[_Holder]) -> bool:
+    def update(self, holders: Sequence[_Holder]) -> bool:
         """Update :attr:`leader`. Return True for the first state, and if the leader or its value has changed."""
         leader = leader_in(holders)
-        is_news = leader != self.leader or not self._has_begun
-        self._has_begun, self.leader = True, leader
-        return is_news
+        has_changed = leader != self.leader or not self._has_started
+        self._has_started, self.leader = True, leader
+        return has_changed
 
 
 class Campaigning(Recipe):
     """The steps that wait for the leadership, even through an outage."""
 
-    async def _obtain(self, limit: WaitLimit) -> None:
-        link = self._step_link
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        transport = self._step_transport
         while True:
             try:
-                await link.ready(limit.left_ms / 1000 or inf)
-                await self._take_by_name(limit)
+                await transport.ready(limit.left_ms / 1000 or inf)
+                await self._acquire_by_name(limit)
                 return
             except LockTimeout as error:
                 if limit.seconds is not None:
@@ -77,19 +77,19 @@ class Campaigning(Recipe):
             except (Unavailable, LockLost) as error:
                 if limit.is_over:
                     raise
-                link.core.check_open()
-                link.log(logging.WARNING, "retrying the campaign for %r after an error: %s", self._name, error)
-                await link.pause(min(CAMPAIGN_PAUSE_S * link.core.rng.random(), limit.left_ms / 1000))
+                transport.core.check_open()
+                transport.log(logging.WARNING, "retrying the campaign for %r after an error: %s", self._name, error)
+                await transport.pause(min(CAMPAIGN_PAUSE_S * transport.core.rng.random(), limit.left_ms / 1000))
 
 
-async def proclaim(link: StepLink, name: str, token: int, value: bytes | str, request: bytes = b"") -> bool:
+async def proclaim(transport: StepTransport, name: str, token: int, value: bytes | str, request: bytes = b"") -> bool:
     """Change the leader's value. Return False if ``token`` is no longer the leader's."""
     options = Options(metadata=metadata_of(value), request=request)
-    [(status, _, _)] = await ask_each(link, Kind.PROCLAIM, [name], token=token, options=options)
+    [(status, _, _)] = await request_each(transport, Kind.PROCLAIM, [name], token=token, options=options)
     return status == Status.OK
 
 
-async def candidates(link: StepLink, name: str) -> list[bytes]:
+async def candidates(transport: StepTransport, name: str) -> list[bytes]:
     """Return the values of the waiting candidates, in the order in which they will lead."""
-    [(_, _, views)] = await ask_each(link, Kind.WAITERS, [name])
+    [(_, _, views)] = await request_each(transport, Kind.WAITERS, [name])
     return [view.metadata for view in msgspec.convert(views, list[WaiterView])]

@@ -11,17 +11,17 @@ from holdfast.fencing import TokenTooOld, check_token
 from holdfast.protocol.frames import Kind, MarkKind, Status
 from holdfast.protocol.names import check_name
 
-from .base import StepLink
-from .parallel import ask_each
+from .base import StepTransport
+from .parallel import request_each
 
-GATE_KEPT: Final = timedelta(days=7)
+DEFAULT_GATE_KEEP: Final = timedelta(days=7)
 
 
-async def pass_gate(link: StepLink, resource: str, token: int, keep: Seconds | None) -> None:
+async def pass_gate(transport: StepTransport, resource: str, token: int, keep: Seconds | None) -> None:
     check_name(resource)
     check_token(token_of(token))
-    [(status, newest, _)] = await ask_each(
-        link, Kind.MARK, [resource], token=token, lease=int(MarkKind.GATE), ttl_ms=mark_ttl_ms(keep_ms_of(keep))
+    [(status, newest, _)] = await request_each(
+        transport, Kind.MARK, [resource], token=token, lease=int(MarkKind.GATE), ttl_ms=mark_ttl_ms(keep_ms_of(keep))
     )
     if status != Status.OK:
         raise TokenTooOld(resource, token, newest)

@@ -19,14 +19,14 @@ from holdfast.errors import (
 from holdfast.protocol.frames import Kind, LockView, MarkKind, Status
 
 from .base import Recipe, WaitLimit
-from .parallel import ask_each
+from .parallel import request_each
 from .windows import Windows
 
 CLOCK_ALLOWANCE_MS: Final = 300_000
 """The tolerated difference between the callers' wall clocks. A mark outlasts its window by this much."""
 
 
-class Starting(Recipe):
+class JobStart(Recipe):
     """The steps that start a run of a job, or raise ``NotDue``."""
 
     _windows: Windows
@@ -35,17 +35,17 @@ class Starting(Recipe):
     """The wall-clock time of the call, which determines the window of this run."""
     _window_ms = 0
 
-    async def _obtain(self, limit: WaitLimit) -> None:
+    async def _run_steps(self, limit: WaitLimit) -> None:
         # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
         # due.
-        [(_, _, view)] = await ask_each(self._step_link, Kind.GET, [self._name], wait_ms=limit.left_ms)
-        self._step_link.core.check_acquire(self._name, self._options)
+        [(_, _, view)] = await request_each(self._step_transport, Kind.GET, [self._name], wait_ms=limit.left_ms)
+        self._step_transport.core.check_acquire(self._name, self._options)
         self._find_window()
         for mark in msgspec.convert(view, LockView).marks:
             if mark.kind == MarkKind.WINDOW:
                 self._check_due(mark.value)
         try:
-            await self._take_the_lock(limit)
+            await self._acquire_job_lock(limit)
         except LockTimeout:
             raise NotDue(self._name, running=True) from None
         self._find_window()
@@ -59,17 +59,17 @@ class Starting(Recipe):
                 await self._mark(self._record.value, limit.left_ms)
         self._check_held()
 
-    async def _take_the_lock(self, limit: WaitLimit) -> None:
+    async def _acquire_job_lock(self, limit: WaitLimit) -> None:
         try:
-            await self._take_by_name(limit)
+            await self._acquire_by_name(limit)
         except LockTimeout:
             if not self._hold.was_postponed:
                 raise
             # The wait ended while the name was moving. That does not show that the job is running elsewhere.
-            await self._take_by_name(WaitLimit(self._step_link, 0))
+            await self._acquire_by_name(WaitLimit(self._step_transport, 0))
 
     def _find_window(self) -> None:
-        self._called_ms = int(self._step_link.wall_ms())
+        self._called_ms = int(self._step_transport.wall_ms())
         self._window_ms = self._windows.start_for_call(self._called_ms)
 
     async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
@@ -78,7 +78,7 @@ class Starting(Recipe):
             self._check_due(last_ms)
 
     def _check_due(self, last_ms: int) -> None:
-        ahead_ms = self._windows.start_at(last_ms) - self._step_link.wall_ms()
+        ahead_ms = self._windows.start_at(last_ms) - self._step_transport.wall_ms()
         if ahead_ms > self._windows.tolerance_ms + CLOCK_ALLOWANCE_MS:
             raise Conflict(
                 f"job {self._name!r} has run for a window that begins in {ahead_ms / 1000:.0f} s by this host's clock. "
@@ -94,8 +94,8 @@ class Starting(Recipe):
 
     async def _mark(self, window_ms: int, wait_ms: int = 0) -> int | None:
         """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
-        [(status, last_ms, _)] = await ask_each(
-            self._step_link, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
+        [(status, last_ms, _)] = await request_each(
+            self._step_transport, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
             ttl_ms=self._record.ttl_ms, wait_ms=wait_ms,
         )  # fmt: skip
         return None if status == Status.OK else last_ms

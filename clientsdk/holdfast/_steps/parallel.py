@@ -17,7 +17,7 @@ from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_cha
 from holdfast.protocol.frames import Kind, Options, Reason, Status
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
 
-from .base import StepLink
+from .base import StepTransport
 
 T = TypeVar("T")
 
@@ -28,23 +28,23 @@ THROTTLED_MS_MAX: Final = 60_000.0
 class Parallel:
     """A group of concurrent requests. It wakes the caller whenever one of them completes."""
 
-    def __init__(self, link: StepLink) -> None:
-        self._link = link
+    def __init__(self, transport: StepTransport) -> None:
+        self._transport = transport
         self._waiter: Waiter | None = None
         self.owner: object = None
         """The lock object for which the requests acquire locks, if deadlock detection must know it."""
-        self.trace: TraceContext | None = link.trace
+        self.trace: TraceContext | None = transport.trace
 
     async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work`` as one span, if the program has telemetry."""
-        reporter, running = self._link.reporter, work()
+        reporter, running = self._transport.reporter, work()
         if reporter is not None:
             running = reporter.call(operation, name, running, partial(setattr, self, "trace"))
         return await running
 
     async def acquire(self, operation: str, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run ``work`` as one span, and count it as one acquire however many requests it sends."""
-        reporter = self._link.reporter
+        reporter = self._transport.reporter
         if reporter is None:
             await work()
             return
@@ -58,11 +58,11 @@ class Parallel:
     def wake(self) -> None:
         settle(self._waiter)
 
-    async def change(self, limit_ms: float = inf) -> None:
+    async def wait_for_change(self, limit_ms: float = inf) -> None:
         """Wait until a request completes or a lock is lost, for at most ``limit_ms``."""
-        waiter = self._waiter = self._link.waiter()
+        waiter = self._waiter = self._transport.waiter()
         if limit_ms != inf:
-            self._link.core.after(limit_ms, partial(settle, waiter))
+            self._transport.core.after(limit_ms, partial(settle, waiter))
         await waiter
 
 
@@ -88,7 +88,7 @@ class Pending:
 
     async def outcome(self) -> Any:
         while not self._is_done:
-            await self._parallel.change()
+            await self._parallel.wait_for_change()
         if self.error is not None:
             raise self.error
         return self.result
@@ -119,8 +119,8 @@ class Attempt(Pending):
         self._parallel.wake()
 
 
-async def ask_each(
-    link: StepLink,
+async def request_each(
+    transport: StepTransport,
     kind: Kind,
     names: Sequence[str],
     *,
@@ -136,29 +136,29 @@ async def ask_each(
     because a caller that started over would be throttled at the same point again. Until then, they are retried for
     ``wait_ms``.
     """
-    core, parallel = link.core, Parallel(link)
+    core, parallel = transport.core, Parallel(transport)
     if not core.ready:
-        await link.ready()
+        await transport.ready()
     core.check_open()
     for name in names:
         core.check_permission(kind, name, options)
     answers: dict[str, Answer] = {}
-    gives_up_ms = core.clock() + wait_ms
+    deadline_ms = core.clock() + wait_ms
 
-    async def ask_batch(batch: Sequence[str]) -> None:
-        nonlocal gives_up_ms
+    async def send_batch(batch: Sequence[str]) -> None:
+        nonlocal deadline_ms
         calls = [(name, Pending(parallel)) for name in batch]
         throttled: Throttled | None = None
         exceeded: QuotaExceeded | None = None
-        before = len(answers)
+        answered_before = len(answers)
         try:
             for name, call in calls:
                 CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
                 parallel.trace = None  # only the first operation carries the trace context
             for name, call in calls:
                 try:
-                    answers[name] = accepted(await call.outcome(), name)
-                    gives_up_ms = core.clock() + THROTTLED_MS_MAX
+                    answers[name] = check_accepted(await call.outcome(), name)
+                    deadline_ms = core.clock() + THROTTLED_MS_MAX
                 except Throttled as error:
                     throttled = error
                 except QuotaExceeded as error:
@@ -167,17 +167,17 @@ async def ask_each(
             for _, call in calls:
                 settle(call)  # cancels the calls that have no response yet
         # Throttling may have left no time for a quota share to arrive, so retry as long as there is progress.
-        if exceeded is not None and len(answers) == before:
+        if exceeded is not None and len(answers) == answered_before:
             raise exceeded
         if throttled is not None:
-            if core.clock() + throttled.retry_after_ms > gives_up_ms:
+            if core.clock() + throttled.retry_after_ms > deadline_ms:
                 raise throttled
-            await link.pause(throttled.retry_after_ms / 1000)
+            await transport.pause(throttled.retry_after_ms / 1000)
 
     try:
-        for at in range(0, len(names), OPERATIONS_PER_BATCH_MAX):
-            while batch := [name for name in names[at : at + OPERATIONS_PER_BATCH_MAX] if name not in answers]:
-                await parallel.traced(kind.name.lower(), batch[0], partial(ask_batch, batch))
+        for index in range(0, len(names), OPERATIONS_PER_BATCH_MAX):
+            while batch := [name for name in names[index : index + OPERATIONS_PER_BATCH_MAX] if name not in answers]:
+                await parallel.traced(kind.name.lower(), batch[0], partial(send_batch, batch))
     except HoldfastError:
         if len(names) == 1:
             raise
@@ -186,7 +186,7 @@ async def ask_each(
     return [answers[name] for name in names]
 
 
-def accepted(answer: Answer, name: str) -> Answer:
+def check_accepted(answer: Answer, name: str) -> Answer:
     """Return ``answer``, or raise the corresponding error if it is a rejection."""
     status, _, detail = answer
     if status >= Status.UNREGISTERED:

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from holdfast._util.arguments import Seconds, every_ms_of
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted
-from holdfast.protocol.text.values import cleaned
+from holdfast.protocol.text.values import clean_input
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DAY_MS: Final = 86_400_000
@@ -73,14 +73,16 @@ class Windows:
 
     def _starts_of(self, edge_ms: int) -> list[int]:
         """Return the Unix times at which a window begins because the zone's clock reaches the reading ``edge_ms``."""
-        before, after = self._utc_offset_ms(edge_ms - DAY_MS), self._utc_offset_ms(edge_ms + DAY_MS)
-        starts = [edge_ms - shift for shift in (before, after) if self._utc_offset_ms(edge_ms - shift) == shift]
+        old_offset_ms, new_offset_ms = self._utc_offset_ms(edge_ms - DAY_MS), self._utc_offset_ms(edge_ms + DAY_MS)
+        starts = [
+            edge_ms - shift for shift in (old_offset_ms, new_offset_ms) if self._utc_offset_ms(edge_ms - shift) == shift
+        ]
         if not starts:
             # The clock skips this reading. The window starts at the jump, which is when cron runs the missed job.
-            times = range(edge_ms - after, edge_ms - before + 1)
-            return [times[bisect_left(times, True, key=lambda time_ms: self._utc_offset_ms(time_ms) != before)]]
+            times = range(edge_ms - new_offset_ms, edge_ms - old_offset_ms + 1)
+            return [times[bisect_left(times, True, key=lambda time_ms: self._utc_offset_ms(time_ms) != old_offset_ms)]]
         # If the clock shows this reading twice, an hourly job runs both times and a daily job only the first time.
-        return starts if self.every_ms <= before - after else starts[:1]
+        return starts if self.every_ms <= old_offset_ms - new_offset_ms else starts[:1]
 
     def _utc_offset_ms(self, time_ms: int) -> int:
         if self.zone is None:
@@ -97,10 +99,10 @@ def windows_of(every: Seconds, timezone: str | tzinfo | None, offset: Seconds, t
     return Windows(every_ms, _zone_of(timezone), offset_ms, tolerance_ms)
 
 
-def _ms_of(value: Seconds, name: str, most_ms: int, allowed: str) -> int:
+def _ms_of(value: Seconds, name: str, max_ms: int, allowed: str) -> int:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     try:
-        if 0 <= seconds <= most_ms / 1000:
+        if 0 <= seconds <= max_ms / 1000:
             return round(seconds * 1000)
     except (TypeError, ValueError, ArithmeticError):
         allowed = "a number of seconds or a datetime.timedelta"
@@ -114,6 +116,6 @@ def _zone_of(timezone: str | tzinfo | None) -> tzinfo | None:
     if not isinstance(timezone, str):
         raise InvalidArgument(expected)
     try:
-        return ZoneInfo(cleaned(timezone))
+        return ZoneInfo(clean_input(timezone))
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise InvalidArgument(f"{expected}. If the name is right, install the package tzdata") from None

@@ -20,12 +20,12 @@ from weakref import WeakSet
 
 from holdfast._client import deadlocks
 from holdfast._transport.agent.blocking import AgentConnection
-from holdfast._transport.api_keys import source_of
+from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.base import log
-from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.exit_handlers import install_exit_handlers
 from holdfast._transport.reporting import reporter_of
-from holdfast._transport.threaded.transport import call_program
-from holdfast._transport.threads import Teller, start_thread
+from holdfast._transport.threaded.transport import run_user_callback
+from holdfast._transport.threads import CallbackThread, start_thread
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
@@ -48,14 +48,14 @@ if TYPE_CHECKING:
     from holdfast.core.lease import GroupClient
     from holdfast.otel import Telemetry
 
-_THREAD: Final = "holdfast agent"
-_NOTHING: Final = cast(Generator[None, None, None], iter(()))
+_THREAD_NAME: Final = "holdfast agent"
+_EXHAUSTED: Final = cast(Generator[None, None, None], iter(()))
 """An exhausted iterator. ``await`` accepts it, and it is cheaper than a new generator."""
 
 T = TypeVar("T")
 
 
-class Answered:
+class CompletedWaiter:
     """A waiter that the core always completes before it is awaited."""
 
     _error: BaseException | None = None
@@ -72,47 +72,52 @@ class Answered:
     def __await__(self) -> Generator[None, None, None]:
         if self._error is not None:
             raise self._error
-        return _NOTHING
+        return _EXHAUSTED
 
 
-class AgentLink:
+class BlockingAgentTransport:
     """The blocking transport for locks that are held through the agent.
 
-    It implements :class:`holdfast._sync.process.ThreadLink` and :class:`holdfast.core.agent.AgentTransport`. Requests
-    that the agent's protocol does not support are sent through ``service``.
+    It implements :class:`holdfast._sync.process.ThreadTransport` and :class:`holdfast.core.agent.AgentTransport`. Requests
+    that the agent's protocol does not support are sent through ``router_client``.
     """
 
     hold = AgentHold
-    says_farewell = True
+    releases_at_exit = True
     releases_lazily = False
-    waiter = Answered
+    waiter = CompletedWaiter
     note_own_hold = staticmethod(deadlocks.note_own_hold)
 
     def __init__(
-        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+        self,
+        address: Address,
+        api_key: str,
+        timeout_s: float,
+        router_client: ProcessClient,
+        telemetry: Telemetry | bool,
     ) -> None:
         self.path = address.agent
         self.has_routers = bool(address.hosts)
-        self._service = service
-        self._connecting = threading.RLock()
-        self._timing = threading.Lock()
+        self._router_client = router_client
+        self._connect_mutex = threading.RLock()
+        self._timer_mutex = threading.Lock()
         """The mutex that the timer thread holds while it runs."""
         self._alarm = threading.Lock()
         """A mutex that is released to wake the timer thread. Unlike an event, it is safe to use in a signal handler."""
-        self._queue = Teller(_THREAD)
-        self._news = Teller("holdfast news")
-        self._callbacks = Teller("holdfast callbacks")
+        self._queue = CallbackThread(_THREAD_NAME)
+        self._notifications = CallbackThread("holdfast news")
+        self._callbacks = CallbackThread("holdfast callbacks")
         self._listeners: list[Callable[[bool], object]] = []
         self._connections: WeakSet[AgentConnection] = WeakSet()
-        keys = source_of(api_key)
+        keys = key_source_of(api_key)
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
-        notice_end()
+        install_exit_handlers()
         self._throttle_log = ThrottleLog(boottime_ms, self.log)
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
         if keys.has_file:
             self.core.pool.key_file = KeyFollower(keys, self.core)
-        self.core.on_connection = self._tell_listeners
+        self.core.on_connection = self._notify_listeners
         deadlocks.register(self)
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)
         if self.reporter is not None:
@@ -126,22 +131,22 @@ class AgentLink:
             raise AssertionError("a step of the blocking transport must not suspend")
 
     def spawn(self, step: Callable[[], Step]) -> None:
-        if not sys.is_finalizing() and start_thread(_THREAD, lambda: self.start(step())) is None:
+        if not sys.is_finalizing() and start_thread(_THREAD_NAME, lambda: self.start(step())) is None:
             self.enqueue(step)
 
     def enqueue(self, step: Callable[[], Step]) -> None:
-        self._queue.tell(lambda: self.start(step()))
+        self._queue.submit(lambda: self.start(step()))
 
     def wake(self) -> None:
         with contextlib.suppress(RuntimeError):  # The alarm has already been released.
             self._alarm.release()
-        if not self._timing.locked() and not self.core.closed and not sys.is_finalizing():
-            start_thread(_THREAD, self._run_timer)
+        if not self._timer_mutex.locked() and not self.core.closed and not sys.is_finalizing():
+            start_thread(_THREAD_NAME, self._run_timer)
 
     def _run_timer(self) -> None:
         core = self.core
         # Check again after releasing the mutex, because wake() starts no thread while this thread holds it.
-        while core.wake_ms != inf and not core.closed and self._timing.acquire(blocking=False):
+        while core.wake_ms != inf and not core.closed and self._timer_mutex.acquire(blocking=False):
             try:
                 while core.wake_ms != inf and not core.closed:
                     left_ms = core.wake_ms - boottime_ms()
@@ -150,7 +155,7 @@ class AgentLink:
                     else:  # Sleep only briefly, because this timeout does not advance while the machine is suspended.
                         self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
             finally:
-                self._timing.release()
+                self._timer_mutex.release()
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
         connection = AgentConnection(self.path, limit_ms / 1000, on_lost, self._throttle_log.note, self._report_waits)
@@ -159,23 +164,23 @@ class AgentLink:
 
     def _report_waits(self) -> None:
         """Let the router transport report this thread's wait. Raise ``Deadlock`` if the wait must fail."""
-        if self.core.asked and not self.core.closing and deadlocks.holds_locks():
-            link = self._service.link
-            if isinstance(reporter := getattr(link, "wait_reporter", None), deadlocks.WaitReporter):
+        if self.core.acquiring and not self.core.closing and deadlocks.holds_locks():
+            transport = self._router_client.transport
+            if isinstance(reporter := getattr(transport, "wait_reporter", None), deadlocks.WaitReporter):
                 reporter.raise_if_chosen()
                 reporter.agent = self.core
-                link.surely(reporter.start)
+                transport.call_in_background(reporter.start)
 
     async def pause(self, delay_ms: float) -> None:
         time.sleep(delay_ms / 1000)  # noqa: ASYNC251 - the steps of this transport block
 
     async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
         try:
-            return await step() if self._connecting.acquire(timeout=limit_ms / 1000) else None
+            return await step() if self._connect_mutex.acquire(timeout=limit_ms / 1000) else None
         finally:
             # Do not store the result of acquire(): an interruption before the store would leave the mutex locked.
             try:
-                self._connecting.release()
+                self._connect_mutex.release()
             except RuntimeError:
                 pass  # The mutex was not acquired.
 
@@ -188,14 +193,14 @@ class AgentLink:
             return isinstance(error, BlockingIOError)  # The agent's backlog is full.
         return True
 
-    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+    def on_listen_error(self, error: HoldfastError, *, is_final: bool) -> None:
         if is_final:
             self.log(logging.ERROR, "the agent refuses this client: %s", error)
         else:
             self.log(logging.WARNING, "cannot listen for lost locks: %s", error)
 
     def log(self, level: int, text: str, *arguments: object) -> None:
-        self._news.tell(partial(log.log, level, text, *arguments))
+        self._notifications.submit(partial(log.log, level, text, *arguments))
 
     # The interface for lock objects.
 
@@ -208,30 +213,30 @@ class AgentLink:
             return result
         raise AssertionError("a blocking call through the agent must not suspend")
 
-    def shielded(self, waiter: Answered) -> Answered:
+    def shielded(self, waiter: CompletedWaiter) -> CompletedWaiter:
         return waiter
 
     def advance(self) -> None:
         self.core.check_clocks()
 
-    def soon(self, callback: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         """Run the callback immediately, because this transport lets any thread wait for the agent."""
         callback()
 
-    def surely(self, callback: Callable[[], object]) -> None:
+    def call_in_background(self, callback: Callable[[], object]) -> None:
         """Run the callback now, and run it again in a background thread if this thread is interrupted."""
         try:
             callback()
         except BaseException:
-            self._queue.tell(callback)
+            self._queue.submit(callback)
             raise
 
-    def tell(self, callback: Callable[[T], object], what: T) -> None:
+    def notify(self, callback: Callable[[T], object], value: T) -> None:
         """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
-        self._news.tell(partial(callback, what))
+        self._notifications.submit(partial(callback, value))
 
-    def call_back(self, callback: Callable[[T], object], what: T) -> None:
-        self._callbacks.tell(partial(call_program, callback, what))
+    def call_back(self, callback: Callable[[T], object], value: T) -> None:
+        self._callbacks.submit(partial(run_user_callback, callback, value))
 
     def watch(self) -> None:
         self.core.watch()
@@ -240,8 +245,8 @@ class AgentLink:
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
     ) -> Answer:
         """Send a request that the agent does not handle to a router."""
-        service = self._service
-        return service.run(service.link.ask(kind, name, token, options, group))
+        router_client = self._router_client
+        return router_client.run(router_client.transport.ask(kind, name, token, options, group))
 
     # Life cycle.
 
@@ -270,15 +275,15 @@ class AgentLink:
         self._listeners.append(callback)
         self.core.watch()
 
-    def _tell_listeners(self, connected: bool) -> None:
+    def _notify_listeners(self, connected: bool) -> None:
         for callback in self._listeners:
             self.call_back(callback, connected)
 
     async def ready(self, limit_s: float) -> None:
         """Return immediately, because each request connects to the agent by itself."""
 
-    async def farewell(self) -> None:
-        await self.core.farewell()
+    async def release_at_exit(self) -> None:
+        await self.core.hand_over_at_exit()
 
     async def close(self) -> None:
         await self.core.close()

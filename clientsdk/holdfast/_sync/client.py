@@ -14,7 +14,7 @@ from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_on
 from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.reprs import client_repr
 from holdfast._client.revoking import force_release, notify_of_steal
-from holdfast._steps.gate import GATE_KEPT
+from holdfast._steps.gate import DEFAULT_GATE_KEEP
 from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
@@ -51,12 +51,12 @@ class Client:
 
     def __repr__(self) -> str:
         origin, state = self._holder.origin, "closed" if self._holder.is_closed else "open"
-        return client_repr("holdfast.sync.Client", origin.way[0] if origin else None, state)
+        return client_repr("holdfast.sync.Client", origin.settings[0] if origin else None, state)
 
     # Life cycle.
 
     def __enter__(self) -> Self:
-        self._block = watch_block(self, self._end)
+        self._block = watch_block(self, self._close_in_background)
         return self
 
     @watched
@@ -75,10 +75,10 @@ class Client:
             for process in {self._holder: None, self._process: None}:
                 process.close()
         except BaseException:
-            self._end()
+            self._close_in_background()
             raise
 
-    def _end(self) -> None:
+    def _close_in_background(self) -> None:
         """Close without waiting, after an interruption: the program will not call :meth:`close` again."""
         self._block = None
         for process in {self._holder: None, self._process: None}:
@@ -88,7 +88,7 @@ class Client:
     def connected(self) -> bool:
         """Whether the client is connected to a router or to the agent. While it is not, calls wait up to
         ``timeout``."""
-        return self._holder.link.is_connected()
+        return self._holder.transport.is_connected()
 
     def on_connection(self, callback: Callable[[bool], object]) -> None:
         """Register a function to call whenever the client connects or loses its connection.
@@ -96,7 +96,7 @@ class Client:
         Args:
             callback: The function. It runs in a thread of the client and receives the new value of :attr:`connected`.
         """
-        self._holder.link.listen(callback)
+        self._holder.transport.listen(callback)
 
     # Locks. The agent supports neither sessions nor tree locks, so those pass through it to a router.
 
@@ -178,10 +178,10 @@ class Client:
             )  # fmt: skip
         holder = self._process if tree else self._holder
         lock = new_lock(
-            Lock, holder.link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
+            Lock, holder.transport, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
         )
         if max_duration is not None:
-            lock._limited_to(max_duration)
+            lock._with_max_duration(max_duration)
         lock._bind(holder, None, max_hold_ms)
         return ReentrantLock.wrap(lock, holder) if reentrant else lock
 
@@ -315,10 +315,10 @@ class Client:
             )  # fmt: skip
         holder = self._holder
         lock = new_semaphore(
-            Lock, holder.link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
+            Lock, holder.transport, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
         )
         if max_duration is not None:
-            lock._limited_to(max_duration)
+            lock._with_max_duration(max_duration)
         return lock._bind(holder, None, max_hold_ms)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
@@ -380,11 +380,13 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
-        lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
-        lock._limited_to(max_duration)._bind(holder, core, 0).acquire()
+        lock = new_steal(
+            Lock, holder.transport, name, ttl, wait, metadata, core() if core else None, reason, now, renew
+        )
+        lock._with_max_duration(max_duration)._bind(holder, core, 0).acquire()
         lock.end_steal()
         if now and (agent := self._holder.agent_core) is not None:
-            self._process.run(notify_of_steal(self._client._link, name, lock._hold.token, reason, agent))
+            self._process.run(notify_of_steal(self._client._transport, name, lock._hold.token, reason, agent))
         return lock
 
     def release(self, lock_id: str) -> None:
@@ -425,7 +427,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        self._process.run(force_release(self._client._link, name, token, reason, now, self._holder.agent_core))
+        self._process.run(force_release(self._client._transport, name, token, reason, now, self._holder.agent_core))
 
     def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
         """End a session of any process of the tenant, in every shard group.
@@ -514,8 +516,10 @@ class Client:
                 wait=wait, metadata=metadata, max_duration=max_duration,
             )  # fmt: skip
             return OnceDecorator(name, create)
-        once = new_once(Once, self._client._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
-        return once._limited_to(max_duration)._bind(self._process)
+        once = new_once(
+            Once, self._client._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance
+        )
+        return once._with_max_duration(max_duration)._bind(self._process)
 
     def claim_any(
         self,
@@ -548,8 +552,10 @@ class Client:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         client = self._client
-        claim = new_claim(Claim, client._link, names, prefix, ttl, wait, metadata, lock_delay, client._claimed)
-        return claim._limited_to(max_duration)._bind(self._process)
+        claim = new_claim(
+            Claim, client._transport, names, prefix, ttl, wait, metadata, lock_delay, client._claim_history
+        )
+        return claim._with_max_duration(max_duration)._bind(self._process)
 
     def try_any(
         self,
@@ -676,8 +682,10 @@ class Client:
             )  # fmt: skip
             return LockDecorator(names, create, example=["name"])
         client = self._client
-        locks = new_lock_set(LockSet, client._link, names, ttl, wait, shared, metadata, lock_delay, client._contended)
-        return locks._limited_to(max_duration)._bind(self._process)
+        locks = new_lock_set(
+            LockSet, client._transport, names, ttl, wait, shared, metadata, lock_delay, client._contended
+        )
+        return locks._with_max_duration(max_duration)._bind(self._process)
 
     def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
@@ -695,7 +703,7 @@ class Client:
         """
         return Election(self._process, lambda: self._client.election(name, ttl=ttl, max_duration=max_duration))
 
-    def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
+    def gate(self, resource: str, token: int, *, keep: Seconds | None = DEFAULT_GATE_KEEP) -> None:
         """Check that no higher fencing token has been used for a resource, and record this one.
 
         A gate is meant for resources that cannot store a token themselves. It cannot stop a caller that is paused after

@@ -11,7 +11,7 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.decorators import locked_function
-from holdfast._sync.process import ProcessClient, ThreadLink
+from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast._util.clock import boottime_ms
@@ -41,7 +41,7 @@ class Lock(BaseLock[threading.Thread]):
     """
 
     _public_module = "holdfast.sync"
-    _link: ThreadLink
+    _transport: ThreadTransport
     _lost: threading.Event | None
     _block: Block | None = None
     """The ``with`` statement that has entered this lock object. It is cleared when ``__exit__`` begins."""
@@ -50,9 +50,9 @@ class Lock(BaseLock[threading.Thread]):
     exit."""
     _job: object = None
     """The job for which the owner uses this object, if the owner is a pool thread."""
-    _grants = 0
+    _grant_count = 0
     """The number of times that the lock was acquired through this object."""
-    _is_given_up = False
+    _is_cancelled = False
     """Whether the grant was abandoned after an error or an interruption. Its release may not have been sent yet."""
 
     def _bind(
@@ -66,7 +66,7 @@ class Lock(BaseLock[threading.Thread]):
         self._process_marker = this_process()
         """The marker of the process to which the grants of this object belong."""
         self._restarts = process.restarts
-        self._sharing = threading.RLock()
+        self._handles_mutex = threading.RLock()
         """The mutex for choosing each thread's lock object. It is reentrant because a signal handler may use the lock
         too."""
         if max_hold_ms:
@@ -75,59 +75,59 @@ class Lock(BaseLock[threading.Thread]):
 
     def _release_when_orphaned(self) -> None:
         has_ended = self.in_block and self._ends_when_dropped  # its wrapper was interrupted, or has been dropped
-        self._process.look_after(self._link, self, None if has_ended else self._owner)
+        self._process.release_when_orphaned(self._transport, self, None if has_ended else self._owner)
 
-    def _expire_unseen(self) -> None:
-        self._process.notice_expiry(self._link, self._hold)
+    def _schedule_expiry_check(self) -> None:
+        self._process.schedule_expiry_check(self._transport, self._hold)
 
     # Changing the link: after a fork, after a restart of the client, and when an agent comes or goes.
 
-    def _follow_link(self) -> None:
+    def _follow_transport(self) -> None:
         """Switch to the current transport. A held lock stays on its old one until it is released, except in a forked
         child."""
-        if self._link is self._process.link or self._remaining():
+        if self._transport is self._process.transport or self._remaining():
             return
         is_forked = self._process_marker != this_process()
         if is_forked:
-            self._process_marker, self._sharing = this_process(), threading.RLock()
-        with self._sharing:
-            is_left_over = self._is_left_over
-            if is_forked or is_left_over or not any(place._is_used for place in self._places):
-                lost = self._of(threading.current_thread())._lost  # the program may have kept this event
-                if is_left_over and lost is not None:
+            self._process_marker, self._handles_mutex = this_process(), threading.RLock()
+        with self._handles_mutex:
+            predates_restart = self._predates_restart
+            if is_forked or predates_restart or not any(handle._is_used for handle in self._handles):
+                lost = self._find_handle(threading.current_thread())._lost  # the program may have kept this event
+                if predates_restart and lost is not None:
                     lost.clear()
-                self._relink()
+                self._switch_transport()
                 self._reset()
                 self._lost = lost
 
     @property
-    def _is_left_over(self) -> bool:
+    def _predates_restart(self) -> bool:
         """Whether the test kit has restarted the client, and every block and thread has already seen the lock's
         loss."""
         if self._restarts == self._process.restarts:
             return False
-        me = threading.current_thread()
+        thread = threading.current_thread()
         return not any(
-            place.in_block or (place._is_used and not place._is_of(me) and not place._is_orphaned)
-            for place in self._places
+            handle.in_block or (handle._is_used and not handle._is_owned_by(thread) and not handle._is_orphaned)
+            for handle in self._handles
         )
 
-    def _relink(self) -> None:
+    def _switch_transport(self) -> None:
         """Replace the hold with an unused one on the current link."""
-        old, link = self._hold, self._process.link
+        old, transport = self._hold, self._process.transport
         if old.state is not IDLE and not old.core.closed:
             # Another object takes over the old hold, so that its end is not mistaken for the end of the new one.
-            heir = self._another()
-            heir._hold, heir._is_named = old, True
+            old_handle = self._clone()
+            old_handle._hold, old_handle._is_id_exposed = old, True
             if self._lost is not None and self._is_granted:
                 # Set the event here, because the other object could set it after the next acquire has cleared it.
                 self._lost.set()
-            old.listen(heir)
-            self._link.surely(heir._discard)
+            old.listen(old_handle)
+            self._transport.call_in_background(old_handle._release_old_hold)
         session = self._session() if self._session is not None else None
-        hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
+        hold = transport.hold(transport.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
         hold.limit_silence(self._max_hold_ms)
-        self._link, self._hold, self._released_by_id = link, hold, None
+        self._transport, self._hold, self._released_by_id = transport, hold, None
         self._restarts = self._process.restarts
 
     def _unused_hold(self) -> BackendHold:
@@ -135,50 +135,50 @@ class Lock(BaseLock[threading.Thread]):
         hold.limit_silence(self._max_hold_ms)
         return hold
 
-    def _discard(self) -> None:
+    def _release_old_hold(self) -> None:
         self._hold.check_clock()
-        self.abandon()
+        self.cancel_or_release()
 
     def _run(self, step: Coroutine[Any, Any, T]) -> T:
         """Run a step on the link through which the lock is held."""
-        link = self._link if not self._link.core.closed else self._process.link
-        return link.run(step)
+        transport = self._transport if not self._transport.core.closed else self._process.transport
+        return transport.run(step)
 
     # Threads that share the object.
 
     def _has_ended(self, owner: threading.Thread) -> bool:
         return not owner.is_alive()
 
-    def _may_enter(self, place: Self, owner: threading.Thread) -> bool:
-        if place._owner is not owner:
+    def _may_enter(self, handle: Self, owner: threading.Thread) -> bool:
+        if handle._owner is not owner:
             return False
-        return place.handed_out or place._path is None or continues_call(place._path, (self, place))
+        return handle.handed_out or handle._call_path is None or continues_call(handle._call_path, (self, handle))
 
     def _is_of_caller(self, owner: threading.Thread) -> bool:
         return self._owner is owner and self._job == current_job()
 
     def _disown_earlier_jobs(self, thread: threading.Thread, job: object) -> None:
         """Take from a pool thread the lock objects that it has used for other jobs."""
-        for place in self._places:
-            if place._owner is thread and place._job != job:
-                self._assign(place, None)
+        for handle in self._handles:
+            if handle._owner is thread and handle._job != job:
+                self._assign(handle, None)
 
-    def _another(self) -> Self:
-        return super()._another()._bind(self._process, self._session, self._max_hold_ms)
+    def _clone(self) -> Self:
+        return super()._clone()._bind(self._process, self._session, self._max_hold_ms)
 
     def _remaining(self) -> float:
-        return 0.0 if self._is_given_up else super()._remaining()
+        return 0.0 if self._is_cancelled else super()._remaining()
 
-    def _mine(self) -> Self:
+    def _for_caller(self) -> Self:
         # A loss is reported until the next acquire.
-        if self._link is not self._process.link and (not self._hold.reason or self._is_left_over):
-            self._follow_link()
-        if not self._others:
+        if self._transport is not self._process.transport and (not self._hold.reason or self._predates_restart):
+            self._follow_transport()
+        if not self._other_handles:
             return self
-        with self._sharing:
-            place = self._of(threading.current_thread())
-            is_stale = place._job is not None and not place._has_grant and place._job != current_job()
-            return self._of(None) if is_stale else place
+        with self._handles_mutex:
+            handle = self._find_handle(threading.current_thread())
+            is_stale = handle._job is not None and not handle._has_grant and handle._job != current_job()
+            return self._find_handle(None) if is_stale else handle
 
     # Losses.
 
@@ -190,18 +190,18 @@ class Lock(BaseLock[threading.Thread]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        self._mine()._link.watch()  # a release by this id waits for this client's confirmation
+        self._for_caller()._transport.watch()  # a release by this id waits for this client's confirmation
         return super().id
 
     @property
     def lost(self) -> threading.Event:
         """An event that is set when the lock is lost. A release through this object does not set it."""
-        mine = self._mine()
-        mine._check_unambiguous()
-        mine._link.watch()
-        with mine._sharing:
-            event = mine._lost = mine._lost or threading.Event()
-            if mine._hold.reason or mine._released_by_id is not None:
+        handle = self._for_caller()
+        handle._check_unambiguous()
+        handle._transport.watch()
+        with handle._handles_mutex:
+            event = handle._lost = handle._lost or threading.Event()
+            if handle._hold.reason or handle._released_by_id is not None:
                 event.set()
         return event
 
@@ -214,24 +214,24 @@ class Lock(BaseLock[threading.Thread]):
             callback: The function. It receives the :class:`~holdfast.Reason`. Callbacks run one after another in a
                 thread of the client, and may use the client.
         """
-        mine = self._mine()
-        with self._sharing:
+        handle = self._for_caller()
+        with self._handles_mutex:
             self._add_callback(callback)
-        if mine._hold.reason:
-            mine._link.call_back(callback, mine._hold.reason)
-        mine._link.watch()
+        if handle._hold.reason:
+            handle._transport.call_back(callback, handle._hold.reason)
+        handle._transport.watch()
 
     def _notify_loss(self, reason: Reason) -> None:
         if self._lost is not None or self._callbacks:
             callbacks = list(self._callbacks or ())
-            self._link.tell(partial(self._deliver_loss, self._hold.token, callbacks), reason)
+            self._transport.notify(partial(self._deliver_loss, self._hold.token, callbacks), reason)
 
     def _deliver_loss(self, token: int, callbacks: list[LostCallback], reason: Reason) -> None:
-        with self._sharing:
+        with self._handles_mutex:
             if self._lost is not None and self._hold.token == token:  # else the lock has been acquired again
                 self._lost.set()
         for callback in callbacks:
-            self._link.call_back(callback, reason)
+            self._transport.call_back(callback, reason)
 
     # Acquiring.
 
@@ -275,76 +275,81 @@ class Lock(BaseLock[threading.Thread]):
         return True
 
     def _acquire(self, wait_ms: int | None, path: CallPath | None) -> Self:
-        link = self._process.link
-        if self._link is not link:
-            self._follow_link()
-        place, thread, job = None, threading.current_thread(), current_job()
+        transport = self._process.transport
+        if self._transport is not transport:
+            self._follow_transport()
+        handle, thread, job = None, threading.current_thread(), current_job()
         try:
-            with self._sharing:
-                if self._owner is None and self._others is None and self._hold.state is IDLE and not self.in_block:
+            with self._handles_mutex:
+                if (
+                    self._owner is None
+                    and self._other_handles is None
+                    and self._hold.state is IDLE
+                    and not self.in_block
+                ):
                     self._owner = thread
-                    place = self
+                    handle = self
                 else:
                     self._disown_earlier_jobs(thread, job)
-                    place = self._place(thread)
-                if not place._remaining():  # else the grant keeps its call, and AlreadyHeld is raised
-                    place._path, place._job = path, job
-                place._asks = True
-            place._acquire_here(wait_ms, link)
+                    handle = self._handle_for(thread)
+                if not handle._remaining():  # else the grant keeps its call, and AlreadyHeld is raised
+                    handle._call_path, handle._job = path, job
+                handle._is_acquiring = True
+            handle._acquire_here(wait_ms, transport)
         except BaseException as error:
-            if place is None:
+            if handle is None:
                 raise  # this object itself may be in use by another thread
             if isinstance(error, AlreadyHeld):
-                place._asks = False  # this thread keeps what it acquired before
+                handle._is_acquiring = False  # this thread keeps what it acquired before
             else:
-                self._take_back(place)
+                self._cancel_or_release_place(handle)
             raise
-        return place
+        return handle
 
-    def _acquire_here(self, wait_ms: int | None, link: ThreadLink) -> None:
+    def _acquire_here(self, wait_ms: int | None, transport: ThreadTransport) -> None:
         """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names one.
 
-        ``link`` is the process's current link, which the caller has just looked up.
+        ``transport`` is the process's current link, which the caller has just looked up.
         """
-        if self._link is not link and not self._remaining():
-            self._relink()
-        began_ms, definite = boottime_ms(), True
+        if self._transport is not transport and not self._remaining():
+            self._switch_transport()
+        started_ms, definite = boottime_ms(), True
         while True:
             try:
-                (link.run if self._link is link else self._run)(self.take(wait_ms))
+                (transport.run if self._transport is transport else self._run)(self.run_acquire(wait_ms))
                 break
             except HoldfastError as error:
                 error.definite = definite = definite and error.definite
-                if not (isinstance(error, Unavailable) and self._link.is_broken):
+                if not (isinstance(error, Unavailable) and self._transport.is_broken):
                     raise
-                asked_ms, now_ms = self._hold.wait_ms, boottime_ms()
-                wait_ms = asked_ms if asked_ms in (0, WAIT_MS_MAX) else asked_ms - int(now_ms - began_ms)
+                requested_ms, now_ms = self._hold.wait_ms, boottime_ms()
+                wait_ms = requested_ms if requested_ms in (0, WAIT_MS_MAX) else requested_ms - int(now_ms - started_ms)
                 options = self._hold.options
                 if wait_ms < 0 or (options is not None and options.steal):  # a second steal could hit another holder
                     raise
-                began_ms = now_ms
-                self._relink()
+                started_ms = now_ms
+                self._switch_transport()
         if self._lost is not None or self._callbacks:
-            self._link.watch()  # the program may have subscribed to losses on an earlier link
+            self._transport.watch()  # the program may have subscribed to losses on an earlier link
         if self._lost is not None and self._lost.is_set():
-            with self._sharing:
+            with self._handles_mutex:
                 if not self._hold.reason:  # else it has been lost again
                     self._lost.clear()
-        self._grants += 1
-        self._asks = self._is_given_up = False
+        self._grant_count += 1
+        self._is_acquiring = self._is_cancelled = False
 
-    def _take_back(self, place: Self) -> None:
+    def _cancel_or_release_place(self, handle: Self) -> None:
         """Clean up after a call that failed or was interrupted, so that no lock is held without the caller knowing."""
         try:
-            place._is_given_up = True
-            if place._is_active:
-                place._link.surely(place.abandon)
+            handle._is_cancelled = True
+            if handle._is_active:
+                handle._transport.call_in_background(handle.cancel_or_release)
             else:
-                place._link.soon(place.abandon)  # the acquire may not have begun yet
+                handle._transport.call_soon(handle.cancel_or_release)  # the acquire may not have begun yet
         finally:
-            place._asks = False  # last: from here on another thread may acquire through it
-        with self._sharing:
-            self._tidy()
+            handle._is_acquiring = False  # last: from here on another thread may acquire through it
+        with self._handles_mutex:
+            self._prune_handles()
 
     # Holding and releasing.
 
@@ -360,9 +365,9 @@ class Lock(BaseLock[threading.Thread]):
             LockLost: If the lock has been lost.
             NotHeld: If the lock is not held.
         """
-        mine = self._mine()
-        with self._sharing:
-            return self._hand_over(mine)
+        handle = self._for_caller()
+        with self._handles_mutex:
+            return self._hand_over(handle)
 
     def release(self) -> None:
         """Release the lock. Interrupting this call does not cancel the release.
@@ -373,34 +378,34 @@ class Lock(BaseLock[threading.Thread]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
-        if self._unreleased or self._others:
-            self._mine()  # After a fork, this replaces the mutex.
-            with self._sharing:
+        if self._unreleased or self._other_handles:
+            self._for_caller()  # After a fork, this replaces the mutex.
+            with self._handles_mutex:
                 self._check_late_release(threading.current_thread())
-        self._end_grant(type(self).give_up)
+        self._run_release(type(self).release_or_raise)
 
-    def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
+    def _run_release(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
         """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
-        place = before = None
+        handle = snapshot = None
         try:
-            is_plain = self._others is None and self._link is self._process.link
-            place = self if is_plain else self._mine()
-            before = (place._owner, place._grants)
-            (self._link.run if is_plain else place._run)(step(place))
+            is_plain = self._other_handles is None and self._transport is self._process.transport
+            handle = self if is_plain else self._for_caller()
+            snapshot = (handle._owner, handle._grant_count)
+            (self._transport.run if is_plain else handle._run)(step(handle))
         except BaseException:
-            place = self._mine() if place is None else place
-            with self._sharing:
-                if not place._is_reused_since(before):
-                    self._take_back(place)
+            handle = self._for_caller() if handle is None else handle
+            with self._handles_mutex:
+                if not handle._is_reused_since(snapshot):
+                    self._cancel_or_release_place(handle)
             raise
-        if self._others:
-            with self._sharing:
-                self._tidy()
+        if self._other_handles:
+            with self._handles_mutex:
+                self._prune_handles()
 
-    def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
-        """Return whether a call is acquiring through this object, or has done so since the state ``before`` was
+    def _is_reused_since(self, snapshot: tuple[threading.Thread | None, int] | None) -> bool:
+        """Return whether a call is acquiring through this object, or has done so since the state ``snapshot`` was
         read."""
-        return self._asks or before not in (None, (self._owner, self._grants))
+        return self._is_acquiring or snapshot not in (None, (self._owner, self._grant_count))
 
     def renew(self) -> None:
         """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.
@@ -412,8 +417,8 @@ class Lock(BaseLock[threading.Thread]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        mine = self._mine()
-        mine._run(mine._renew())
+        handle = self._for_caller()
+        handle._run(handle._renew())
 
     def extend(self, seconds: Seconds) -> None:
         """Renew the lease now with a new duration, which also applies to all later renewals.
@@ -427,8 +432,8 @@ class Lock(BaseLock[threading.Thread]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        mine = self._mine()
-        mine._run(mine._extend(seconds))
+        handle = self._for_caller()
+        handle._run(handle._extend(seconds))
 
     def locked(self) -> bool:
         """Ask the service whether the lock is held by any client.
@@ -439,8 +444,8 @@ class Lock(BaseLock[threading.Thread]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        mine = self._mine()
-        return mine._run(mine._locked())
+        handle = self._for_caller()
+        return handle._run(handle._locked())
 
     def owned(self) -> bool:
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
@@ -451,8 +456,8 @@ class Lock(BaseLock[threading.Thread]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        mine = self._mine()
-        return mine._run(mine._owned())
+        handle = self._for_caller()
+        return handle._run(handle._owned())
 
     # Blocks.
 
@@ -472,77 +477,81 @@ class Lock(BaseLock[threading.Thread]):
 
     def __enter__(self) -> Self:
         block = watch_block(self)  # first, because other greenlets may run during the next steps
-        link = self._process.link
-        if self._link is not link:
-            self._follow_link()
-        place, entered, asks = self, False, False
+        transport = self._process.transport
+        if self._transport is not transport:
+            self._follow_transport()
+        handle, entered, is_acquiring = self, False, False
         thread, job = threading.current_thread(), current_job()
         try:
-            with self._sharing:
-                is_unused = self._hold.state is IDLE and not (self._asks or self.in_block or self._awaits_release)
-                if is_unused and self._others is None:
+            with self._handles_mutex:
+                is_unused = self._hold.state is IDLE and not (
+                    self._is_acquiring or self.in_block or self._awaits_release
+                )
+                if is_unused and self._other_handles is None:
                     self._owner = thread
                 else:
                     self._disown_earlier_jobs(thread, job)
-                    place = self._entrance(thread)
-                if place.in_block:
-                    raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
+                    handle = self._handle_for_block(thread)
+                if handle.in_block:
+                    raise AlreadyHeld(
+                        f"the lock object for {handle._hold.name!r} is already in a block: create another"
+                    )
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
-                entered = place.in_block = True
-                place._path, place._job = None, job
+                entered = handle.in_block = True
+                handle._call_path, handle._job = None, job
             if block is not None:
-                block.clean_up = place._end_interrupted_block
-            place._block = block
-            place._ends_when_dropped = block is None and is_context_manager(get_frame(1))
-            place.handed_out = False
-            if place._hold.state is IDLE or not place._remaining():
-                asks = place._asks = True
-                place._acquire_here(None, link)
+                block.clean_up = handle._end_interrupted_block
+            handle._block = block
+            handle._ends_when_dropped = block is None and is_context_manager(get_frame(1))
+            handle.handed_out = False
+            if handle._hold.state is IDLE or not handle._remaining():
+                is_acquiring = handle._is_acquiring = True
+                handle._acquire_here(None, transport)
         except BaseException:
             if entered:
-                place._block, place.in_block = None, False
-            if asks:
-                self._take_back(place)
+                handle._block, handle.in_block = None, False
+            if is_acquiring:
+                self._cancel_or_release_place(handle)
             raise
-        return place
+        return handle
 
     @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        place = before = None
+        handle = snapshot = None
         try:
-            is_plain = self._others is None and self._link is self._process.link
-            place = self if is_plain else self._entered_by(get_frame(1))
-            before, place._block = (place._owner, place._grants), None
-            place._block_ends(kind)
-            lost = (self._link.run if is_plain else place._run)(place.leave())
+            is_plain = self._other_handles is None and self._transport is self._process.transport
+            handle = self if is_plain else self._exiting_handle(get_frame(1))
+            snapshot, handle._block = (handle._owner, handle._grant_count), None
+            handle._on_block_end(kind)
+            loss_error = (self._transport.run if is_plain else handle._run)(handle.exit_block())
         except BaseException:
-            place = self._entered_by(get_frame(1)) if place is None else place
-            if not place._is_reused_since(before):
-                place._end_interrupted_block()
+            handle = self._exiting_handle(get_frame(1)) if handle is None else handle
+            if not handle._is_reused_since(snapshot):
+                handle._end_interrupted_block()
             raise
-        if self._others:
-            with self._sharing:
-                self._tidy()
-        if lost is not None and error is None:
-            raise lost
+        if self._other_handles:
+            with self._handles_mutex:
+                self._prune_handles()
+        if loss_error is not None and error is None:
+            raise loss_error
 
-    def _entered_by(self, frame: FrameType) -> Self:
+    def _exiting_handle(self, frame: FrameType) -> Self:
         """Return the lock object whose block ``frame`` is leaving. A generator may have entered the block in another
         thread."""
-        mine = self._mine()
-        if self._others and (mine._block is None or mine._block.frame_id != id(frame)):
-            with self._sharing:
-                for place in self._places:
-                    if (block := place._block) is not None and block.frame_id == id(frame):
-                        return place
-        return mine
+        own_handle = self._for_caller()
+        if self._other_handles and (own_handle._block is None or own_handle._block.frame_id != id(frame)):
+            with self._handles_mutex:
+                for handle in self._handles:
+                    if (block := handle._block) is not None and block.frame_id == id(frame):
+                        return handle
+        return own_handle
 
     def _end_interrupted_block(self) -> None:
-        """Release this object's grant without waiting, because its block has ended without completing :meth:`leave`."""
+        """Release this object's grant without waiting, because its block has ended without completing :meth:`exit_block`."""
         try:
             if self._process_marker == this_process():  # else the grant is the parent's
-                self._take_back(self)
+                self._cancel_or_release_place(self)
         finally:
             self._block, self.in_block = None, False

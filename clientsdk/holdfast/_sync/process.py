@@ -12,12 +12,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from holdfast._client.base_lock import BaseLock, LockLink
+from holdfast._client.base_lock import BaseLock, LockTransport
 from holdfast._client.client import Client
 from holdfast._client.info import LockInfo
 from holdfast._transport import threads
-from holdfast._transport.base import Connector
-from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.base import Transport
+from holdfast._transport.exit_handlers import at_exit
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.origins import Origin
 from holdfast._transport.threaded.call import BlockingCall
@@ -27,15 +27,15 @@ from holdfast.core.agent import AgentCore
 from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
 
-LOOK_MS: Final = 1000.0
+OWNER_CHECK_MS: Final = 1000.0
 """The interval at which the client checks whether the thread that holds a dropped lock object has ended."""
-EXIT_MS: Final = 2000.0
+EXIT_TIMEOUT_MS: Final = 2000.0
 """The longest time for which an exiting program waits for its clients to release their locks."""
 
 T = TypeVar("T")
 
-_all: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
-_beginning = threading.RLock()
+_all_clients: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
+_creation_mutex = threading.RLock()
 """The mutex for creating the transport. Two threads of a forked child may make their first calls at the same time."""
 
 
@@ -49,31 +49,31 @@ class ThreadCore(Backend, Protocol):
     def after(self, delay_ms: float, callback: Callable[[], None], /) -> None: ...
 
 
-class ThreadLink(LockLink, Protocol):
-    """The transport through which threads hold locks, either to a router (``BlockingLink``) or to an agent."""
+class ThreadTransport(LockTransport, Protocol):
+    """The transport through which threads hold locks, either to a router (``BlockingTransport``) or to an agent."""
 
     @property
     def core(self) -> ThreadCore: ...
     @property
     def is_broken(self) -> bool: ...
     @property
-    def says_farewell(self) -> bool: ...
+    def releases_at_exit(self) -> bool: ...
     def run(self, work: Coroutine[Any, Any, T], /) -> T: ...
-    def surely(self, callback: Callable[[], object], /) -> None: ...
-    def call_back(self, callback: Callable[[T], object], what: T, /) -> None: ...
+    def call_in_background(self, callback: Callable[[], object], /) -> None: ...
+    def call_back(self, callback: Callable[[T], object], value: T, /) -> None: ...
     def watch(self) -> None: ...
     def listen(self, callback: Callable[[bool], object], /) -> None: ...
     def is_connected(self) -> bool: ...
     async def open(self, *, lazy: bool) -> None: ...
-    async def farewell(self) -> None: ...
+    async def release_at_exit(self) -> None: ...
     async def close(self) -> None: ...
     def end(self) -> None: ...
     def forked(self) -> None: ...
 
 
-def client_of(link: ThreadLink) -> Client:
-    """Return an asyncio client whose calls run through ``link``. An agent's link supports only some of these calls."""
-    return Client(cast(Connector, link))
+def client_of(transport: ThreadTransport) -> Client:
+    """Return an asyncio client whose calls run through ``transport``. An agent's link supports only some of these calls."""
+    return Client(cast(Transport, transport))
 
 
 class ProcessClient:
@@ -82,66 +82,68 @@ class ProcessClient:
     origin: Origin | None = None
     """The ``connect`` call that created this object."""
 
-    def __init__(self, make: Callable[[], ThreadLink]) -> None:
-        self._make = make
-        self._substitute: Callable[[ProcessClient], ThreadLink] | None = None
+    def __init__(self, create_transport: Callable[[], ThreadTransport]) -> None:
+        self._create_transport = create_transport
+        self._substitute: Callable[[ProcessClient], ThreadTransport] | None = None
         self.restarts = 0
-        self._link: ThreadLink | None = None
+        self._transport: ThreadTransport | None = None
         self._client: Client | None = None
-        _all.add(self)
+        _all_clients.add(self)
 
     @property
-    def link(self) -> ThreadLink:
+    def transport(self) -> ThreadTransport:
         """The transport of this process. Locks and sessions of earlier transports belong to the parent process or were
         lost."""
-        found = self._link
-        if found is None or found.is_broken:
-            with _beginning:
-                link = self._new_link() if self._link is found else None
-                if link is not None and self._link is found:  # a signal handler may have created one meanwhile
-                    self._client = client_of(link)
-                    self._link = link  # set last, because other threads read it without the mutex
-                found = self._link
-                assert found is not None
-        return found
+        current = self._transport
+        if current is None or current.is_broken:
+            with _creation_mutex:
+                transport = self._new_transport() if self._transport is current else None
+                if (
+                    transport is not None and self._transport is current
+                ):  # a signal handler may have created one meanwhile
+                    self._client = client_of(transport)
+                    self._transport = transport  # set last, because other threads read it without the mutex
+                current = self._transport
+                assert current is not None
+        return current
 
     @property
     def is_closed(self) -> bool:
-        """Whether the client of this process has been closed. Unlike ``link``, this never creates a link."""
-        return self._link is not None and self._link.core.closing
+        """Whether the client of this process has been closed. Unlike ``transport``, this never creates a link."""
+        return self._transport is not None and self._transport.core.closing
 
-    def _new_link(self) -> ThreadLink:
-        return self._make() if self._substitute is None else self._substitute(self)
+    def _new_transport(self) -> ThreadTransport:
+        return self._create_transport() if self._substitute is None else self._substitute(self)
 
-    def restart(self, substitute: Callable[[ProcessClient], ThreadLink]) -> ThreadLink | None:
+    def restart(self, substitute: Callable[[ProcessClient], ThreadTransport]) -> ThreadTransport | None:
         """Switch to the test kit's links, as after a fork. Return the previous link, which the caller must close."""
-        with _beginning:
-            link, self._link, self._substitute = self._link, None, substitute
+        with _creation_mutex:
+            transport, self._transport, self._substitute = self._transport, None, substitute
             self.restarts += 1
-        return link
+        return transport
 
     @property
     def client(self) -> Client:
-        _ = self.link
+        _ = self.transport
         assert self._client is not None
         return self._client
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on this process's link, and block until it returns."""
-        return self.link.run(work)
+        return self.transport.run(work)
 
     def iterate(self, items: AsyncIterator[T]) -> Generator[T, None, None]:
         """Yield the items, blocking for each one."""
-        link = self.link
+        transport = self.transport
 
-        async def following() -> T:
-            if link is not self.link:
-                link.core.check_open()  # the iterator belongs to the parent of this forked child
+        async def next_item() -> T:
+            if transport is not self.transport:
+                transport.core.check_open()  # the iterator belongs to the parent of this forked child
             return await anext(items)
 
         while True:
             try:
-                yield (self.link if link.core.closed else link).run(following())
+                yield (self.transport if transport.core.closed else transport).run(next_item())
             except StopAsyncIteration:
                 return
 
@@ -151,13 +153,13 @@ class ProcessClient:
 
     def close_in_background(self) -> None:
         """Close without waiting. The closing begins before any later call."""
-        link, client = self.link, self.client
-        if not link.core.closed:
-            link.surely(lambda: BlockingCall(client.close()).go_on())
+        transport, client = self.transport, self.client
+        if not transport.core.closed:
+            transport.call_in_background(lambda: BlockingCall(client.close()).resume())
 
-    def _own_link(self) -> ThreadLink | None:
+    def _own_transport(self) -> ThreadTransport | None:
         """Return the transport that this object created in this process and is responsible for closing."""
-        return self._link
+        return self._transport
 
     @property
     def agent_core(self) -> AgentCore | None:
@@ -174,75 +176,85 @@ class ProcessClient:
         return False
 
     def forked(self) -> None:
-        link = self._link
-        if link is not None and not link.core.closed:
-            link.forked()
-            self._link = self._client = None
+        transport = self._transport
+        if transport is not None and not transport.core.closed:
+            transport.forked()
+            self._transport = self._client = None
 
     # Clean-up of clients and locks that the program has dropped.
 
     def __del__(self) -> None:
         """Disconnect. Locks, sessions and iterators all refer to this object, so none of them can still exist."""
-        link = self._own_link()
-        if link is None or link.core.closing or link.core.closed or not link.says_farewell or sys.is_finalizing():
+        transport = self._own_transport()
+        if (
+            transport is None
+            or transport.core.closing
+            or transport.core.closed
+            or not transport.releases_at_exit
+            or sys.is_finalizing()
+        ):
             return
-        _all.add(self)  # again, for forks and the end of the program: the garbage collector has removed it
-        threads.start_thread_from_finalizer("holdfast closing", partial(self._close_when_idle, link))
+        _all_clients.add(self)  # again, for forks and the end of the program: the garbage collector has removed it
+        threads.start_thread_from_finalizer("holdfast closing", partial(self._close_when_idle, transport))
         warn_of_forgotten_client()
 
-    def _close_when_idle(self, link: ThreadLink) -> None:
+    def _close_when_idle(self, transport: ThreadTransport) -> None:
         """Close the link once it holds no locks. A thread may still rely on a lock whose object was garbage
         collected."""
-        while link.core.holds_locks and not link.core.closed:
+        while transport.core.holds_locks and not transport.core.closed:
             time.sleep(RECHECK_S)
         with suppress(HoldfastError):
-            link.run(link.close())
+            transport.run(transport.close())
 
-    def look_after(self, link: ThreadLink, lock: BaseLock[Any], owner: threading.Thread | None) -> None:
+    def release_when_orphaned(
+        self, transport: ThreadTransport, lock: BaseLock[Any], owner: threading.Thread | None
+    ) -> None:
         """Release a lock whose object was dropped, once the thread ``owner`` has ended and can no longer rely on it."""
-        if link is self._link:
-            link.soon(partial(self._look_after, link, lock, owner))
+        if transport is self._transport:
+            transport.call_soon(partial(self._release_if_owner_ended, transport, lock, owner))
 
-    def _look_after(self, link: ThreadLink, lock: BaseLock[Any], owner: threading.Thread | None) -> None:
+    def _release_if_owner_ended(
+        self, transport: ThreadTransport, lock: BaseLock[Any], owner: threading.Thread | None
+    ) -> None:
         if not lock._remaining():
-            lock.abandon()
+            lock.cancel_or_release()
         elif owner is not None and owner.is_alive():
-            link.core.after(LOOK_MS, partial(self._look_after, link, lock, owner))
+            transport.core.after(OWNER_CHECK_MS, partial(self._release_if_owner_ended, transport, lock, owner))
         else:
-            lock.abandon()
-            link.call_back(_warn_of_lost_object, lock._hold.name)
+            lock.cancel_or_release()
+            transport.call_back(_warn_of_unreleased_lock, lock._hold.name)
 
-    def notice_expiry(self, link: ThreadLink, hold: BackendHold) -> None:
+    def schedule_expiry_check(self, transport: ThreadTransport, hold: BackendHold) -> None:
         """End ``hold`` at its deadline, so that it cannot keep an unclosed client open. Only the agent transport needs
         this."""
 
-    def farewell(self) -> None:
+    def release_at_exit(self) -> None:
         """Release the locks of a client that is still open when the program exits."""
-        link = self._link
-        if link is not None and not link.core.closed and link.core.keeps_alive:
-            link.run(link.farewell())
+        transport = self._transport
+        if transport is not None and not transport.core.closed and transport.core.keeps_alive:
+            transport.run(transport.release_at_exit())
 
 
-def _warn_of_lost_object(name: str) -> None:
+def _warn_of_unreleased_lock(name: str) -> None:
     text = f"lock {name!r} was not released by the thread that acquired it, which has ended"
     warnings.warn(text, ResourceWarning, stacklevel=2)
 
 
 def _after_fork() -> None:
-    global _beginning  # noqa: PLW0603 - a thread of the parent may hold the old mutex
-    _beginning = threading.RLock()
+    global _creation_mutex  # noqa: PLW0603 - a thread of the parent may hold the old mutex
+    _creation_mutex = threading.RLock()
     threads.after_fork()
-    for client in list(_all):
+    for client in list(_all_clients):
         client.forked()
 
 
-@at_end
-def _farewell() -> None:
-    until_ms = boottime_ms() + EXIT_MS
-    for client in list(_all):
+@at_exit
+def _release_at_exit() -> None:
+    until_ms = boottime_ms() + EXIT_TIMEOUT_MS
+    for client in list(_all_clients):
         if boottime_ms() < until_ms:
             try:
-                client.farewell()
+                client.release_at_exit()
             except HoldfastError:
                 pass  # the leases will expire
 

@@ -16,7 +16,7 @@ from holdfast._client.recipes.once import OnceSteps
 from holdfast._client.recipes.sigterm import exit_on_sigterm
 from holdfast._steps.election import Leader
 from holdfast._sync.process import ProcessClient
-from holdfast._transport.threaded.transport import BlockingLink
+from holdfast._transport.threaded.transport import BlockingTransport
 from holdfast._util.arguments import Seconds
 
 from .lock import Lock
@@ -29,7 +29,7 @@ class _Recipe(RecipeSteps, Lock):
     """The base class of the recipes for threads. They always use a router, through the agent's tunnel if there is
     one."""
 
-    _link: BlockingLink
+    _transport: BlockingTransport
 
 
 class Once(OnceSteps, _Recipe):
@@ -51,7 +51,7 @@ class Once(OnceSteps, _Recipe):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
-        self._end_grant(Once._done)
+        self._run_release(Once._done)
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T | None]:  # type: ignore[override]  # it may be skipped
         """Decorate a function, so that it runs only when the job is due.
@@ -90,7 +90,7 @@ class Claim(ClaimSteps, _Recipe):
             OutcomeUnknown: If no response arrived in time. The work may be claimed again.
             Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
-        self._end_grant(partial(Claim._done, wait=wait))
+        self._run_release(partial(Claim._done, wait=wait))
 
 
 class LockSet(LockSetSteps, _Recipe):
@@ -110,8 +110,8 @@ class Leadership(LeadershipSteps, _Recipe):
 
     _handles_sigterm = False
 
-    def _relink(self) -> None:
-        super()._relink()
+    def _switch_transport(self) -> None:
+        super()._switch_transport()
         if self._handles_sigterm:
             exit_on_sigterm()  # a forked child needs a handler of its own
 
@@ -127,8 +127,8 @@ class Leadership(LeadershipSteps, _Recipe):
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        mine = self._mine()
-        mine._run(mine._proclaim(value))
+        handle = self._for_caller()
+        handle._run(handle._proclaim(value))
 
     def resign(self) -> None:
         """Give up the leadership, so that the next candidate can lead. The end of a block does this automatically.
@@ -151,7 +151,7 @@ class Election:
 
     def __init__(self, process: ProcessClient, make: Callable[[], election.Election]) -> None:
         self._process = process
-        self._make = make
+        self._create_election = make
         """The function that returns the election on the current link, also in a forked child."""
         self.name = make().name
 
@@ -180,7 +180,7 @@ class Election:
         Raises:
             InvalidArgument: If an argument is invalid.
         """
-        leadership = self._make()._campaign(Leadership, value, wait, handle_sigterm)._bind(self._process)
+        leadership = self._create_election()._campaign(Leadership, value, wait, handle_sigterm)._bind(self._process)
         leadership._handles_sigterm = handle_sigterm
         return leadership
 
@@ -193,7 +193,7 @@ class Election:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return self._process.run(self._make().leader())
+        return self._process.run(self._create_election().leader())
 
     def candidates(self) -> list[bytes]:
         """Ask the service for the candidates that are waiting to lead.
@@ -204,7 +204,7 @@ class Election:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return self._process.run(self._make().candidates())
+        return self._process.run(self._create_election().candidates())
 
     def observe(self) -> Iterator[Leader | None]:
         """Follow the leader of the election.
@@ -220,6 +220,6 @@ class Election:
         """
 
         async def observing() -> AsyncIterator[Leader | None]:
-            return self._make().observe()
+            return self._create_election().observe()
 
         return self._process.iterate(self._process.run(observing()))

@@ -14,7 +14,7 @@ from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
-from holdfast._transport.confinement import held_elsewhere
+from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.core.session import SessionCore
@@ -35,23 +35,23 @@ class Session:
 
     def __init__(self, process: ProcessClient, make: Callable[[], holdfast.Session]) -> None:
         self._process = process
-        self._make = make
+        self._create_session = make
         """The function that creates a new session on the current link, also in a forked child."""
         self._callbacks: list[SessionLostCallback] = []
         self._block: Block | None = None
-        self._begin()
+        self._start()
 
     def __repr__(self) -> str:
         return f"<holdfast.sync.Session {self._session._describe()}>"
 
-    def _begin(self) -> None:
-        self._session = self._make()
-        self._link = self._process.link
+    def _start(self) -> None:
+        self._session = self._create_session()
+        self._transport = self._process.transport
         lost = self._lost = threading.Event()
         self._restarts = self._process.restarts
         self._session.on_lost(lambda loss: lost.set())
         for callback in self._callbacks:
-            self._session.on_lost(partial(self._link.call_back, callback))
+            self._session.on_lost(partial(self._transport.call_back, callback))
 
     @property
     def lost(self) -> threading.Event:
@@ -70,7 +70,7 @@ class Session:
         """
         session = self.wrapped
         self._callbacks.append(callback)
-        session.on_lost(partial(self._link.call_back, callback))
+        session.on_lost(partial(self._transport.call_back, callback))
 
     @property
     def id(self) -> str:
@@ -83,14 +83,14 @@ class Session:
 
         :meta private:
         """
-        if self._link is not self._process.link and not self._session._has_leases:
-            self._begin()
+        if self._transport is not self._process.transport and not self._session._has_leases:
+            self._start()
         return self._session
 
     def _core(self) -> SessionCore:
         core = self.wrapped.core
-        if self._link is not self._process.link and not self._link.core.closed:
-            raise held_elsewhere()
+        if self._transport is not self._process.transport and not self._transport.core.closed:
+            raise held_elsewhere_error()
         return core
 
     @overload
@@ -151,10 +151,10 @@ class Session:
             return LockDecorator(name, create)
         core = self._core()
         lock = new_lock(
-            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree, release
+            Lock, self._transport, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree, release
         )
         if max_duration is not None:
-            lock._limited_to(max_duration)
+            lock._with_max_duration(max_duration)
         return lock._bind(self._process, self._core)
 
     @overload
@@ -212,10 +212,10 @@ class Session:
             return LockDecorator(name, create)
         core = self._core()
         lock = new_semaphore(
-            Lock, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, core, True, release
+            Lock, self._transport, name, capacity, permits, 0, wait, metadata, lock_delay, core, True, release
         )
         if max_duration is not None:
-            lock._limited_to(max_duration)
+            lock._with_max_duration(max_duration)
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:
@@ -227,15 +227,15 @@ class Session:
         """
         try:
             session = self.wrapped
-            self._link.run(session.end())
+            self._transport.run(session.end())
         except BaseException:
             self._end_in_background()
             raise
 
     def _end_in_background(self) -> None:
         self._block = None
-        if self._link is self._process.link:  # else its locks have ended with their link, or are a parent's
-            self._link.surely(partial(self._session.core.end, None))
+        if self._transport is self._process.transport:  # else its locks have ended with their link, or are a parent's
+            self._transport.call_in_background(partial(self._session.core.end, None))
 
     def __enter__(self) -> Self:
         self._block = watch_block(self, self._end_in_background)

@@ -39,7 +39,9 @@ class Watching(Generator[LockInfo, None, None]):
 
         async def read() -> bool:
             watching = self._watching()
-            return watching is not None and watching._link is self._process.client._link and watching.is_complete
+            return (
+                watching is not None and watching._transport is self._process.client._transport and watching.is_complete
+            )
 
         return self._process.run(read())
 

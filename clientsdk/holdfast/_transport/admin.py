@@ -18,21 +18,21 @@ from holdfast.protocol.admin.requests import (
     AdminRequest,
     decode_result,
 )
-from holdfast.protocol.admin.validation import understood
-from holdfast.protocol.security.tls import trust_of
+from holdfast.protocol.admin.validation import normalize_request
+from holdfast.protocol.security.tls import as_trust_store
 from holdfast.protocol.text.addresses import join_address
 
-from .._util.throttling import when_admitted
+from .._util.throttling import retry_throttled
 from ..core.runtime import fail, settle
 from ..protocol.changes import CHANGE_ID_BYTES
 from ..protocol.errors import BadMessage, Conflict, Forbidden, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
-from ..protocol.frames import UNREADABLE, encode
+from ..protocol.frames import DECODE_ERRORS, encode
 from ..protocol.limits import PROTOCOL_VERSION
 from ..protocol.messages import Hello, Msg, Role, decode_refusal, decode_welcome
 from ..protocol.stream import Connection
 from . import confinement
-from .api_keys import source_of
-from .diagnosis import why_not_connected, why_not_greeted
+from .api_keys import key_source_of
+from .diagnosis import explain_dial_error, explain_handshake_failure
 from .dns import addresses_of
 from .forgotten import warn_of_forgotten_client
 from .opening import connect_protocol
@@ -48,16 +48,16 @@ class AdminTransport:
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
         self._address = address
         self._key = api_key
-        self._keys = source_of(api_key)
+        self._keys = key_source_of(api_key)
         self._timeout_s = timeout_s
-        self._tls = trust_of(tls) if address.tls else None
+        self._tls = as_trust_store(tls) if address.tls else None
         self._connection: Connection | None = None
         self._loop: asyncio.AbstractEventLoop
-        self._greetings: dict[Connection, asyncio.Future[bytes]] = {}
+        self._handshakes: dict[Connection, asyncio.Future[bytes]] = {}
         """The connections that wait for a response to HELLO."""
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._next = 1
-        self._opening = asyncio.Lock()
+        self._waiters: dict[int, asyncio.Future[bytes]] = {}
+        self._next_request_id = 1
+        self._connect_mutex = asyncio.Lock()
 
     async def open(self) -> None:
         """Connect to the first router that responds. :func:`connect` and the requests call this automatically.
@@ -72,7 +72,9 @@ class AdminTransport:
         deadline, errors = self._loop.time() + self._timeout_s, []
         for key in self._keys.candidates():
             try:
-                self._connection = await race(self._address.ways, partial(self._dial, deadline, key), Connection.abort)
+                self._connection = await race(
+                    self._address.endpoints, partial(self._dial, deadline, key), Connection.abort
+                )
             except (Unauthenticated, Forbidden, Throttled) as error:
                 errors.append(error)
             else:
@@ -94,73 +96,73 @@ class AdminTransport:
             self._loop.call_soon_threadsafe(connection.abort)
         warn_of_forgotten_client()
 
-    async def _dial(self, deadline: float, key: str, way: tuple[str, int]) -> Connection:
-        host, port = way
+    async def _dial(self, deadline: float, key: str, endpoint: tuple[str, int]) -> Connection:
+        host, port = endpoint
         try:
             async with asyncio.timeout_at(deadline):
                 return await race(
-                    await addresses_of(host, port), partial(self._greet, key, host, port), Connection.abort
+                    await addresses_of(host, port), partial(self._handshake, key, host, port), Connection.abort
                 )
         except (OSError, Unavailable) as error:
-            silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
-            why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
-            raise Unavailable(f"{join_address(host, port)}: {why}") from None
+            timeout_text = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
+            reason = timeout_text if isinstance(error, TimeoutError) else explain_dial_error(error, self._tls)
+            raise Unavailable(f"{join_address(host, port)}: {reason}") from None
 
-    async def _greet(self, key: str, host: str, port: int, address: str) -> Connection:
-        connection = Connection(_weakly(self._message), _weakly(self._closed))
-        greeted = self._greetings[connection] = self._loop.create_future()
+    async def _handshake(self, key: str, host: str, port: int, address: str) -> Connection:
+        connection = Connection(_weak_callback(self._on_message), _weak_callback(self._on_closed))
+        welcome = self._handshakes[connection] = self._loop.create_future()
         try:
             await connect_protocol(lambda: connection, address, port, self._tls, host)
             connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key, agent="admin")))
-            self._keys.accept(key, _tenant_in(await greeted))
+            self._keys.accept(key, _tenant_in(await welcome))
         except BaseException:
-            greeted.cancel()
+            welcome.cancel()
             connection.abort()
             raise
         finally:
-            del self._greetings[connection]
+            del self._handshakes[connection]
         return connection
 
-    def _message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
         if body is None:
             return
-        waiter = self._waiting.get(request) if connection is self._connection else self._greetings.get(connection)
+        waiter = self._waiters.get(request) if connection is self._connection else self._handshakes.get(connection)
         if kind in (Msg.WELCOME, Msg.ADMIN):
             settle(waiter, body)
         elif kind == Msg.REFUSED:
             try:
                 fail(waiter, decode_refusal(body).error())
-            except UNREADABLE as reason:
+            except DECODE_ERRORS as reason:
                 fail(waiter, BadMessage(f"the router's refusal cannot be read: {reason}"))
 
-    def _closed(self, connection: Connection, error: Exception | None) -> None:
+    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
         if connection is not self._connection:
-            why = why_not_greeted(str(error or "the router closed the connection"), self._tls)
-            fail(self._greetings.get(connection), Unavailable(why))
+            reason = explain_handshake_failure(str(error or "the router closed the connection"), self._tls)
+            fail(self._handshakes.get(connection), Unavailable(reason))
             return
-        for waiting in self._waiting.values():
-            if not waiting.done():
-                waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
+        for waiter in self._waiters.values():
+            if not waiter.done():
+                waiter.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
 
-    async def _page(self, request: AdminRequest, kind: type[T]) -> T:
+    async def _page(self, request: AdminRequest, page_type: type[T]) -> T:
         """Fetch one page of a listing, and wait if necessary: a long listing exceeds the tenant's rate by itself."""
-        return await when_admitted(lambda: self._request_newer(request, kind), self._timeout_s)
+        return await retry_throttled(lambda: self._request_newer(request, page_type), self._timeout_s)
 
-    async def _request_newer(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
+    async def _request_newer(self, request: AdminRequest | BackupRequest, result_type: type[T]) -> T:
         """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
         try:
-            return await self._request(request, kind)
+            return await self._request(request, result_type)
         except BadMessage as error:
             if "$.request.type" not in str(error) and "unknown field" not in str(error):
                 raise
             text = "this router runs an older release: update every router, then run 'holdfast upgrade'"
             raise Conflict(text) from error
 
-    async def _connected(self) -> Connection:
+    async def _ensure_connected(self) -> Connection:
         """Return the connection. If it is closed, one caller opens a new one while the other callers wait."""
         confinement.check(self._address, self._key)  # a test may have begun since the connection was opened
         try:
-            async with asyncio.timeout(self._timeout_s), self._opening:
+            async with asyncio.timeout(self._timeout_s), self._connect_mutex:
                 if self._connection is None or self._connection.closed:
                     await self.open()
         except TimeoutError:
@@ -168,41 +170,41 @@ class AdminTransport:
         assert self._connection is not None
         return self._connection
 
-    async def _request(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
+    async def _request(self, request: AdminRequest | BackupRequest, result_type: type[T]) -> T:
         if not isinstance(request, BackupRequest):
-            request = understood(request)
-        connection = await self._connected()
-        number, self._next = self._next, self._next % 0xFFFFFFFF + 1
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
-        connection.send(Msg.ADMIN, 0, number, encode(AdminCall(os.urandom(CHANGE_ID_BYTES), request)))
+            request = normalize_request(request)
+        connection = await self._ensure_connected()
+        request_id, self._next_request_id = self._next_request_id, self._next_request_id % 0xFFFFFFFF + 1
+        response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._waiters[request_id] = response
+        connection.send(Msg.ADMIN, 0, request_id, encode(AdminCall(os.urandom(CHANGE_ID_BYTES), request)))
         try:
             async with asyncio.timeout(self._timeout_s):
-                body = await answer
-            result: T = decode_result(body, kind)
+                body = await response
+            result: T = decode_result(body, result_type)
             return result
         except TimeoutError:
             text = f"no response within {self._timeout_s:g} s: check whether the request took effect"
             raise OutcomeUnknown(text) from None
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadMessage(f"the router sent an invalid result: {error}") from None
         finally:
-            del self._waiting[number]
+            del self._waiters[request_id]
 
 
 def _tenant_in(welcome: bytes) -> int:
     try:
         return decode_welcome(welcome).tenant
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise BadMessage(f"the router sent an invalid WELCOME: {error}") from None
 
 
-def _weakly(method: Callable[..., None]) -> Callable[..., None]:
+def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     """Return a callback that does not keep the method's object alive. The event loop keeps every open connection."""
     reference = weakref.WeakMethod(method)
 
     def call(*arguments: object) -> None:
-        if (found := reference()) is not None:
-            found(*arguments)
+        if (live_method := reference()) is not None:
+            live_method(*arguments)
 
     return call

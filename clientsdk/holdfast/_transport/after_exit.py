@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast._transport.base import FAREWELL_S, Connector
+from holdfast._transport.base import CLOSE_TIMEOUT_S, Transport
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast.core.lease import GroupClient
@@ -39,30 +39,32 @@ exec 3<&0
 It then keeps the connection open for ``DEADLINE_MS``. It runs in the background, so that ``os.wait`` never sees it.
 """
 
-_prepared: Final[weakref.WeakSet[Connector]] = weakref.WeakSet()
+_prepared: Final[weakref.WeakSet[Transport]] = weakref.WeakSet()
 
 
-def release_after_exit(link: Connector, *, only_renewed: bool) -> None:
+def release_after_exit(transport: Transport, *, only_renewed: bool) -> None:
     """Arrange for the client's present leases to end with this process. Any thread may call this."""
     requests = [
-        (group.number, body) for group in list(link.core.groups.values()) for body in _requests(group, only_renewed)
+        (group.number, body)
+        for group in list(transport.core.groups.values())
+        for body in _end_lease_requests(group, only_renewed)
     ]
-    if not requests or link.core.closed or link in _prepared or os.name != "posix":
+    if not requests or transport.core.closed or transport in _prepared or os.name != "posix":
         return
-    _prepared.add(link)
+    _prepared.add(transport)
     with contextlib.suppress(*DIAL_ERRORS, subprocess.SubprocessError, RuntimeError):
-        connection = link.second_connection(FAREWELL_S)
+        connection = transport.second_connection(CLOSE_TIMEOUT_S)
         try:
-            for number, (group, body) in enumerate(requests, 2):
-                connection.send(Msg.OPS, group, number, body)
+            for request_id, (group, body) in enumerate(requests, 2):
+                connection.send(Msg.OPS, group, request_id, body)
             _start_sender(connection, connection.take_output())
         finally:
             connection.abandon()
 
 
-def _requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
+def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
     """Return the requests that end the client's leases in a group."""
-    leases = [lease.number for lease in list(group.leases.values()) if lease.wanted or not only_renewed]
+    leases = [lease.number for lease in list(group.leases.values()) if lease.needs_renewal or not only_renewed]
     watermark, requests = group.writes.next_seq + SEQ_GAP, []
     for start in range(0, len(leases), OPERATIONS_PER_BATCH_MAX):
         part = leases[start : start + OPERATIONS_PER_BATCH_MAX]

@@ -15,11 +15,11 @@ from random import Random
 from threading import get_ident
 from typing import Any, Final, TypeVar
 
-from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, Connector
+from holdfast._transport.base import CLOSE_POLL_S, CLOSE_TIMEOUT_S, Transport
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.dialing import Attempt
 from holdfast._transport.dns import addresses_of
-from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.exit_handlers import at_exit
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.opening import connect_protocol
 from holdfast._transport.url import Address
@@ -28,7 +28,7 @@ from holdfast._util.fork import after_fork_in_child
 from holdfast._util.wait_for_release import within
 from holdfast.core.runtime import settle
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.tls import ClientTls
 from holdfast.protocol.stream import Connection, turn_end
@@ -39,13 +39,13 @@ UNCLOSED_MAX: Final = 64
 RESTART_S: Final = 0.1
 """The pause before a cancelled connection task is replaced. A program that cancels all tasks is usually exiting."""
 
-_links: weakref.WeakSet[Link] = weakref.WeakSet()
-_unclosed: dict[Link, None] = {}
+_transports: weakref.WeakSet[AsyncTransport] = weakref.WeakSet()
+_unclosed: dict[AsyncTransport, None] = {}
 """The most recent transports that were not closed. These references keep them alive after ``asyncio.run`` returns, so
 that they can release their locks at exit."""
 
 
-class Link(Connector):
+class AsyncTransport(Transport):
     """Drives a :class:`ClientCore` with asyncio. Call its methods only from the event loop that opened it."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Link(Connector):
         self._connection: Connection | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._broken: asyncio.Future[None]
+        self._connection_closed: asyncio.Future[None]
         self._dialer_sleep: asyncio.Future[None] | None = None
         self._opening: dict[Connection, Attempt] = {}
         """The connections of the attempts that are under way."""
@@ -75,7 +75,7 @@ class Link(Connector):
         """The thread in which the event loop was last seen running."""
         self._callback_tasks: set[asyncio.Task[object]] = set()
         """The running tasks of coroutine callbacks, referenced here so that they are not garbage collected."""
-        _links.add(self)
+        _transports.add(self)
 
     # Life cycle.
 
@@ -86,9 +86,9 @@ class Link(Connector):
         self.core.check_open()
         self.loop = asyncio.get_running_loop()
         self.waiter = self.loop.create_future
-        self.flush_soon = partial(turn_end().put_off, self.core.flush)
+        self.flush_soon = partial(turn_end().defer, self.core.flush)
         self._start_task()
-        if self.says_farewell:
+        if self.releases_at_exit:
             _keep_until_exit(self)
 
     async def open(self) -> None:
@@ -106,13 +106,13 @@ class Link(Connector):
         try:
             if self._task is not None and self.loop.is_closed():
                 await self._move_to_running_loop(connect=self.core.connected and self.core.keeps_alive)
-            async with asyncio.timeout(min(FAREWELL_S, self._timeout_s)):
+            async with asyncio.timeout(min(CLOSE_TIMEOUT_S, self._timeout_s)):
                 await self._release_all()
                 self._end_core()
                 if self._connection is not None:
                     self._connection.close()
                     # Wait for the connection to close, because the TLS shutdown takes a round trip.
-                    await asyncio.shield(self._broken)
+                    await asyncio.shield(self._connection_closed)
         except TimeoutError:
             pass  # The leases will expire instead.
         finally:
@@ -120,26 +120,26 @@ class Link(Connector):
         if self._task is not None:
             await asyncio.wait([self._task])
 
-    async def farewell_after(self) -> None:
-        """Run :meth:`farewell` over a new connection, because the client's own event loop has stopped."""
+    async def reconnect_and_release(self) -> None:
+        """Run :meth:`release_at_exit` over a new connection, because the client's own event loop has stopped."""
         await self._move_to_running_loop(connect=True)
-        await self.farewell()
+        await self.release_at_exit()
 
     async def _move_to_running_loop(self, *, connect: bool) -> None:
-        """Move from a closed event loop to the running one. With ``connect``, wait up to ``FAREWELL_S`` for a
+        """Move from a closed event loop to the running one. With ``connect``, wait up to ``CLOSE_TIMEOUT_S`` for a
         connection."""
         self._hang_up()
         self._task = self._dialer_sleep = None
         self._plan.attempts.clear()  # Their tasks and connections belong to the old loop.
-        self._plan.disconnected(-inf)
-        self._end_spread()
+        self._plan.on_disconnected(-inf)
+        self._end_reconnect_delay()
         self.core.stop("the client's event loop was closed")
         self.start()
         self.advance()  # The core's timer was lost with the old loop.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FAREWELL_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 while connect and not self.core.connected:  # noqa: ASYNC110 - this happens once, when the client closes
-                    await asyncio.sleep(FAREWELL_LOOK_S)
+                    await asyncio.sleep(CLOSE_POLL_S)
 
     def _hang_up(self) -> None:
         """Disconnect without using the event loop. The socket's descriptor is closed later, during garbage
@@ -183,17 +183,17 @@ class Link(Connector):
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
         await within(seconds, work)
 
-    def soon(self, callback: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         if not self.loop.is_closed():
             self.loop.call_soon_threadsafe(callback)
 
-    def tell(self, callback: Callable[[T], object], what: T) -> None:
-        self.loop.call_soon_threadsafe(self._call, callback, what)
+    def notify(self, callback: Callable[[T], object], value: T) -> None:
+        self.loop.call_soon_threadsafe(self._run_callback, callback, value)
 
-    def _call(self, callback: Callable[[T], object], what: T) -> None:
-        called = callback(what)
-        if isinstance(called, Coroutine):
-            task = self.loop.create_task(called)
+    def _run_callback(self, callback: Callable[[T], object], value: T) -> None:
+        result = callback(value)
+        if isinstance(result, Coroutine):
+            task = self.loop.create_task(result)
             self._callback_tasks.add(task)
             task.add_done_callback(self._callback_tasks.discard)
 
@@ -201,13 +201,13 @@ class Link(Connector):
 
     def end_with(self, client: object) -> None:
         """Disconnect when the program no longer refers to ``client`` or to any object that the client has returned."""
-        self.owner = weakref.ref(client, self._forgotten)
+        self.owner = weakref.ref(client, self._on_client_collected)
 
-    def _forgotten(self, _: object) -> None:
-        if self._task is None or self.core.closing or not self.says_farewell or sys.is_finalizing():
+    def _on_client_collected(self, _: object) -> None:
+        if self._task is None or self.core.closing or not self.releases_at_exit or sys.is_finalizing():
             return
         if not self.loop.is_closed():
-            self.soon(self._end_when_idle)
+            self.call_soon(self._end_when_idle)
         elif not self.core.keeps_alive:  # Otherwise the exit handler releases the locks.
             self._hang_up()
             self.core.forked()
@@ -240,25 +240,25 @@ class Link(Connector):
         self._keep_connected()
         self.core.advance()
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         if self._connection is not None:
-            self._connection.abort(Unavailable(why))
+            self._connection.abort(Unavailable(reason))
 
     # Connecting.
 
     def _start_task(self) -> None:
         self._task = self.loop.create_task(self._run(), name="holdfast connection")
-        self._task.add_done_callback(self._task_ended)
+        self._task.add_done_callback(self._on_task_done)
 
-    def _task_ended(self, _: object) -> None:
+    def _on_task_done(self, _: object) -> None:
         self.core.send_deferred()  # ``asyncio.run`` cancels all tasks just before it closes the loop.
         if not self.core.closing and not self.core.connected:
             self.core.wake(self._clock_ms() + RESTART_S * 1000)
 
     def _keep_connected(self) -> None:
         """Restart the connection task if necessary. The program may have cancelled all tasks except its own."""
-        is_gone = self._task is not None and self._task.done() and not self.core.closing
-        if is_gone and (self._plan.attempts or self._next_attempt_s() != inf):
+        has_ended = self._task is not None and self._task.done() and not self.core.closing
+        if has_ended and (self._plan.attempts or self._next_attempt_s() != inf):
             self._start_task()
 
     def _wake_dialer(self) -> None:
@@ -281,11 +281,11 @@ class Link(Connector):
                 if timer is not None:
                     timer.cancel()
 
-    def _launch(self, attempt: Attempt) -> None:
+    def _launch_attempt(self, attempt: Attempt) -> None:
         attempt.cancel = self.loop.create_task(self._open(attempt), name="holdfast dial").cancel
 
     async def _open(self, attempt: Attempt) -> None:
-        def opened(connection: Connection) -> None:
+        def on_open(connection: Connection) -> None:
             if attempt in self._plan.attempts:
                 self._opening[connection] = attempt
                 connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
@@ -293,78 +293,82 @@ class Link(Connector):
         host, port = attempt.host
         try:
             self._check_confinement()
-            address = self._plan.choose(attempt.host, await self._addresses_of(host, port))
+            address = self._plan.choose_address(attempt.host, await self._addresses_of(host, port))
             self._wake_dialer()  # The host may have more addresses than were known.
-            make = partial(Connection, self._message, self._closed, on_open=opened)
-            attempt.cancel = (await connect_protocol(make, address, port, self._tls, host)).abort
+            factory = partial(Connection, self._on_message, self._on_closed, on_open=on_open)
+            attempt.cancel = (await connect_protocol(factory, address, port, self._tls, host)).abort
         except DIAL_ERRORS as error:
-            self._attempt_failed(attempt, error)
+            self._fail_attempt(attempt, error)
 
-    def _message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
         if body is None:
             return
         if connection is self._connection:
             try:
                 self.core.message(kind, group, request, body)
-            except (*UNREADABLE, ValueError) as error:
+            except (*DECODE_ERRORS, ValueError) as error:
                 connection.abort(BadMessage(f"the router sent an invalid message: {error}"))
-        elif (attempt := self._opening.get(connection)) and self._accepts(
+        elif (attempt := self._opening.get(connection)) and self._on_attempt_message(
             attempt, connection.send, kind, group, request, body
         ):
             self._install(self._opening.pop(connection), connection)
 
     def _install(self, attempt: Attempt, connection: Connection) -> None:
-        before, self._connection = self._connection, connection
-        if before is not None:
-            before.abort()
+        previous, self._connection = self._connection, connection
+        if previous is not None:
+            previous.abort()
         self.send = connection.send
-        self._broken = self.loop.create_future()
+        self._connection_closed = self.loop.create_future()
         self._adopt(attempt, connection.peer)
         for message in attempt.backlog:
-            self._message(connection, *message)
+            self._on_message(connection, *message)
 
-    def _closed(self, connection: Connection, error: Exception | None) -> None:
-        why = str(error) if error is not None else "the router closed the connection"
+    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
+        reason = str(error) if error is not None else "the router closed the connection"
         if connection in self._opening:
-            failure = Unavailable(why) if isinstance(error, HoldfastError) else self._not_greeted(why)
-            self._attempt_failed(self._opening.pop(connection), failure)
+            failure = Unavailable(reason) if isinstance(error, HoldfastError) else self._handshake_error(reason)
+            self._fail_attempt(self._opening.pop(connection), failure)
         elif connection is self._connection:
             self._connection = None
-            self._disconnected(connection.peer, why)
-            settle(self._broken)
+            self._on_disconnected(connection.peer, reason)
+            settle(self._connection_closed)
 
 
-def _keep_until_exit(link: Link) -> None:
+def _keep_until_exit(transport: AsyncTransport) -> None:
     earlier = [*_unclosed]
-    for at, each in enumerate(earlier):
-        if at <= len(earlier) - UNCLOSED_MAX or (each.loop.is_closed() and not each.core.keeps_alive):
-            _unclosed.pop(each, None)
-    _unclosed[link] = None
+    for index, other in enumerate(earlier):
+        if index <= len(earlier) - UNCLOSED_MAX or (other.loop.is_closed() and not other.core.keeps_alive):
+            _unclosed.pop(other, None)
+    _unclosed[transport] = None
 
 
 def _after_fork() -> None:
     """Disable all transports in a forked child, which must not use its parent's locks or connections."""
-    for link in list(_links):
-        link.forked()
+    for transport in list(_transports):
+        transport.forked()
 
 
-@at_end
-def _farewell() -> None:
+@at_exit
+def _release_at_exit() -> None:
     """Release the locks of asyncio clients that are still open at exit.
 
     Usually their loop has stopped, because ``asyncio.run`` has returned. A loop in a daemon thread is still running.
     """
-    left = [link for link in _links if link.says_farewell and not link.core.closed and link.core.keeps_alive]
-    running = [link for link in left if link.loop.is_running()]
-    ended = [link for link in left if link not in running]
-    said = [asyncio.run_coroutine_threadsafe(link.farewell(), link.loop) for link in running]
+    unclosed = [
+        transport
+        for transport in _transports
+        if transport.releases_at_exit and not transport.core.closed and transport.core.keeps_alive
+    ]
+    running = [transport for transport in unclosed if transport.loop.is_running()]
+    stopped = [transport for transport in unclosed if transport not in running]
+    releases = [asyncio.run_coroutine_threadsafe(transport.release_at_exit(), transport.loop) for transport in running]
 
-    async def farewell() -> None:
-        await asyncio.gather(*(link.farewell_after() for link in ended), return_exceptions=True)
+    async def release_stopped() -> None:
+        await asyncio.gather(*(transport.reconnect_and_release() for transport in stopped), return_exceptions=True)
 
-    if ended:
-        asyncio.run(farewell())
-    wait(said, FAREWELL_S)
+    if stopped:
+        asyncio.run(release_stopped())
+    wait(releases, CLOSE_TIMEOUT_S)
 
 
 after_fork_in_child(_after_fork)

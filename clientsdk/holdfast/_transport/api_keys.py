@@ -10,8 +10,8 @@ from typing import Final
 from holdfast._util.fork import delaying_forks
 from holdfast.core.key_source import KeySource
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.security.api_keys import split_key, typed_key
-from holdfast.protocol.text.values import file_text, typed_path
+from holdfast.protocol.security.api_keys import parse_api_key, split_key
+from holdfast.protocol.text.values import file_text, parse_path
 
 KEY_FILE_BYTES_MAX: Final = 4096
 """The maximum number of bytes read from a key file. A key has about 60 characters."""
@@ -24,7 +24,7 @@ class FileKey(str):
     source: KeySource
 
 
-def source_of(api_key: str) -> KeySource:
+def key_source_of(api_key: str) -> KeySource:
     """Return the source of the keys with which a transport connects."""
     return api_key.source if isinstance(api_key, FileKey) else KeySource(api_key)
 
@@ -32,7 +32,7 @@ def source_of(api_key: str) -> KeySource:
 def key_of_file(file: str, source: str) -> str:
     """Read an API key from a file. ``source`` is the setting that named the file, and appears in error messages."""
     try:
-        path = typed_path(file)
+        path = parse_path(file)
     except ValueError as error:
         raise InvalidArgument(f"{source} {error}") from None
     try:
@@ -40,7 +40,7 @@ def key_of_file(file: str, source: str) -> str:
             data = opened.read(KEY_FILE_BYTES_MAX)
     except OSError as error:
         raise InvalidArgument(f"{source} names {file}, which cannot be read: {error}") from None
-    key = typed_key(file_text(data, "replace"), f"{file}, named by {source},")
+    key = parse_api_key(file_text(data, "replace"), f"{file}, named by {source},")
     if not key:
         raise InvalidArgument(f"{source} names {file}, which is empty")
     return key
@@ -50,15 +50,15 @@ def follow_file(file: str, source: str) -> str:
     """Read a key like :func:`key_of_file`. Transports that get the result read the file again when they connect."""
     first = key_of_file(file, source)
     # The program may change its directory later. Do not resolve links, because they may be swapped.
-    path = typed_path(file).absolute()
+    path = parse_path(file).absolute()
     if path.is_fifo() or path.is_char_device():
         return first  # A pipe or a terminal can be read only once.
     key = FileKey(first)
-    key.source = KeySource(first, partial(_complete_key, path))
+    key.source = KeySource(first, partial(_read_complete_key, path))
     return key
 
 
-def _complete_key(path: Path) -> str:
+def _read_complete_key(path: Path) -> str:
     """Return the key in the file, or an empty string if the file is missing or only partly written."""
     with contextlib.suppress(InvalidArgument), delaying_forks("a read of the key file"):  # It may import a codec.
         if split_key(key := key_of_file(str(path), "the key file")) is not None:

@@ -12,7 +12,7 @@ from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._transport.dialer import Dialer
-from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.exit_handlers import install_exit_handlers
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast.core.call import Answer, Call
@@ -33,22 +33,22 @@ if TYPE_CHECKING:
     from holdfast._transport.origins import Origin
     from holdfast.otel import Reporter
 
-FAREWELL_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 1.0
 """The longest time that closing a client waits for the service to confirm its releases."""
-FAREWELL_LOOK_S: Final = 0.001
+CLOSE_POLL_S: Final = 0.001
 
 T = TypeVar("T")
 
 log = logging.getLogger("holdfast")
 
-all_links: Final[weakref.WeakSet[Connector]] = weakref.WeakSet()
+all_transports: Final[weakref.WeakSet[Transport]] = weakref.WeakSet()
 
 
-class Connector(Dialer):
+class Transport(Dialer):
     """The logic that all router transports share. Subclasses implement the I/O and the way in which callers wait.
 
-    The subclasses are :class:`holdfast._transport.aio.Link` for asyncio and
-    :class:`holdfast._transport.threaded.transport.BlockingLink` for threads.
+    The subclasses are :class:`holdfast._transport.aio.AsyncTransport` for asyncio and
+    :class:`holdfast._transport.threaded.transport.BlockingTransport` for threads.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Connector(Dialer):
         wall: Callable[[], float],
         rng: Random | None,
     ) -> None:
-        notice_end()
+        install_exit_handlers()
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
         self.wall_ms = wall
@@ -75,7 +75,7 @@ class Connector(Dialer):
         self.core.on_throttled.append(self.throttle_log.note)
         self._is_reported_connected = False
         self._listeners: list[Callable[[bool], object]] = []
-        all_links.add(self)
+        all_transports.add(self)
 
     reporter: Reporter | None = None
     """The telemetry reporter, or None if the application does not use telemetry."""
@@ -96,7 +96,7 @@ class Connector(Dialer):
     releases_on_close = True
     """Whether closing releases the locks. It must not while the threads of an interrupted leader can still work."""
 
-    says_farewell = True
+    releases_at_exit = True
     """Whether the client releases its locks at program exit if it was not closed."""
 
     owner: Callable[[], object] = staticmethod(lambda: None)
@@ -106,7 +106,7 @@ class Connector(Dialer):
     origin: Origin | None = None
     """The ``connect`` call that created this asyncio client."""
 
-    successor: Callable[[], Connector] | None = None
+    successor: Callable[[], Transport] | None = None
     """A function that returns the asyncio client's current transport. It is set when the test kit restarts the
     client."""
 
@@ -114,7 +114,7 @@ class Connector(Dialer):
         """Set the packed description of the client's process. Call this before connecting."""
         self.core.process = process
 
-    def latest(self) -> Connector:
+    def latest(self) -> Transport:
         """Return this transport, or the one that has replaced it."""
         return self if self.successor is None else self.successor()
 
@@ -153,16 +153,16 @@ class Connector(Dialer):
         """Run ``work``, and cancel it without an error if it takes longer than ``seconds``."""
         raise NotImplementedError
 
-    def soon(self, callback: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedule a callback that may use the core. This is safe to call from any thread and from ``__del__``."""
         raise NotImplementedError
 
-    def tell(self, callback: Callable[[T], object], what: T) -> None:
+    def notify(self, callback: Callable[[T], object], value: T) -> None:
         """Schedule ``callback(what)``. If the callback returns a coroutine, run that too."""
         raise NotImplementedError
 
-    def log(self, level: int, text: str, *what: object) -> None:
-        log.log(level, text, *what)
+    def log(self, level: int, text: str, *args: object) -> None:
+        log.log(level, text, *args)
 
     # The core's driver interface. The core sends nothing before there is a connection.
 
@@ -172,7 +172,7 @@ class Connector(Dialer):
     def wake(self, due_ms: float) -> None:
         raise NotImplementedError
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         raise NotImplementedError
 
     # Waiting.
@@ -194,19 +194,19 @@ class Connector(Dialer):
         if self.core.refusal is not None:
             self._check_keys()
         waiter = self.waiter()
-        self.core.awaiting[waiter] = None
+        self.core.ready_waiters[waiter] = None
         limit_s = min(limit_s, self._timeout_s)
-        self.core.after(limit_s * 1000, partial(self._too_late, waiter, limit_s))
+        self.core.after(limit_s * 1000, partial(self._on_ready_timeout, waiter, limit_s))
         try:
             await waiter
         finally:
-            self.core.awaiting.pop(waiter, None)
+            self.core.ready_waiters.pop(waiter, None)
 
-    def _too_late(self, waiter: Waiter, limit_s: float) -> None:
+    def _on_ready_timeout(self, waiter: Waiter, limit_s: float) -> None:
         if self.core.closing:
             fail(waiter, ClientClosed("the client was closed"))
         else:
-            fail(waiter, Unavailable(f"no router responded within {limit_s:g} s: {self.core.trouble}"))
+            fail(waiter, Unavailable(f"no router responded within {limit_s:g} s: {self.core.last_error}"))
 
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
@@ -232,28 +232,28 @@ class Connector(Dialer):
             settle(waiter)  # If the caller was cancelled, this stops further retries.
         return answer
 
-    async def farewell(self) -> None:
-        """Release or hand over all locks at the end of the program, within ``FAREWELL_S``."""
+    async def release_at_exit(self) -> None:
+        """Release or hand over all locks at the end of the program, within ``CLOSE_TIMEOUT_S``."""
         is_reconnecting = self.core.on_work is not None and self.core.holds_locks
         self.core.release_renewed()
-        await self._until_quiet(awaits_connection=is_reconnecting)
+        await self._wait_for_responses(awaits_connection=is_reconnecting)
 
     async def _release_all(self) -> None:
-        """Release all locks within ``FAREWELL_S``. A client that has locks uses that time to reconnect if necessary."""
+        """Release all locks within ``CLOSE_TIMEOUT_S``. A client that has locks uses that time to reconnect if necessary."""
         holds_locks = self.core.holds_locks
         if self.releases_on_close and (self.core.connected or holds_locks):
             self.core.release_all()
-            await self._until_quiet(awaits_connection=holds_locks)
+            await self._wait_for_responses(awaits_connection=holds_locks)
 
-    async def _until_quiet(self, *, awaits_connection: bool = False) -> None:
-        """Wait until the service has responded to all pending requests, but for at most ``FAREWELL_S``."""
+    async def _wait_for_responses(self, *, awaits_connection: bool = False) -> None:
+        """Wait until the service has responded to all pending requests, but for at most ``CLOSE_TIMEOUT_S``."""
         core = self.core
         core.flush_soon()
-        until_ms = self._clock_ms() + min(FAREWELL_S, self._timeout_s) * 1000
+        until_ms = self._clock_ms() + min(CLOSE_TIMEOUT_S, self._timeout_s) * 1000
         if core.local_refusals.send(core):
-            await self.pause(FAREWELL_LOOK_S)  # The report has no response, but must be written before the hang-up.
+            await self.pause(CLOSE_POLL_S)  # The report has no response, but must be written before the hang-up.
         while (core.busy if core.connected else awaits_connection and not core.closed) and self._clock_ms() < until_ms:
-            await self.pause(FAREWELL_LOOK_S)
+            await self.pause(CLOSE_POLL_S)
 
     # Listeners.
 
@@ -261,9 +261,9 @@ class Connector(Dialer):
         """Call ``callback(connected)`` whenever the connection is opened or lost."""
         self._listeners.append(callback)
 
-    def _tell_listeners(self, *, connected: bool) -> None:
+    def _notify_listeners(self, *, connected: bool) -> None:
         if connected == self._is_reported_connected:
             return  # The client has moved to another router without a gap.
         self._is_reported_connected = connected
         for callback in self._listeners:
-            self.tell(callback, connected)
+            self.notify(callback, connected)

@@ -17,7 +17,7 @@ import msgspec
 
 from holdfast._transport.url import Address
 from holdfast.errors import Forbidden, InvalidArgument
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
 NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
@@ -42,16 +42,16 @@ class Confinement(msgspec.Struct, frozen=True):
     """The Unix time at which the tests began."""
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key", "keys")
+        return redacted_repr(self, "api_key", "keys")
 
     def admits(self, address: Address, api_key: str) -> bool:
         """Return whether every router and agent in ``address`` belongs to the test."""
-        return all(way in self.routers or self._is_relay(way, api_key) for way in address.ways)
+        return all(endpoint in self.routers or self._is_relay(endpoint, api_key) for endpoint in address.endpoints)
 
-    def _is_relay(self, way: tuple[str, int], api_key: str) -> bool:
+    def _is_relay(self, endpoint: tuple[str, int], api_key: str) -> bool:
         """Return whether the endpoint could be a proxy or an agent that the test has put in front of its cluster."""
-        host, port = way
-        if api_key not in self.keys or way in self.real:
+        host, port = endpoint
+        if api_key not in self.keys or endpoint in self.real:
             return False
         try:
             if not port:
@@ -69,7 +69,7 @@ class Confinement(msgspec.Struct, frozen=True):
         os.environ[VARIABLE] = msgspec.json.encode(self).decode()
 
 
-def of_environment() -> Confinement | None:
+def from_environment() -> Confinement | None:
     """Return the confinement that a test has passed to this process."""
     text = os.environ.get(VARIABLE)
     try:
@@ -78,7 +78,7 @@ def of_environment() -> Confinement | None:
         raise InvalidArgument(f"{VARIABLE} must be unset, or set by the test kit, got another value: {error}") from None
 
 
-source: Callable[[], Confinement | None] = of_environment
+source: Callable[[], Confinement | None] = from_environment
 """The function that returns the confinement of the calling thread. The test kit replaces it in its own process."""
 _routers: set[tuple[str, int]] = set()
 _keys: set[str] = set()
@@ -86,8 +86,8 @@ _keys: set[str] = set()
 
 def current() -> Confinement | None:
     """Return the confinement of the calling thread, or None outside of tests."""
-    found = source()
-    return None if found is None else found.including(frozenset(_routers), frozenset(_keys))
+    rule = source()
+    return None if rule is None else rule.including(frozenset(_routers), frozenset(_keys))
 
 
 def admit(router: tuple[str, int], *keys: str) -> None:
@@ -96,7 +96,7 @@ def admit(router: tuple[str, int], *keys: str) -> None:
         _routers.add(router)
         _keys.update(keys)
         with contextlib.suppress(InvalidArgument):
-            if (exported := of_environment()) is not None:
+            if (exported := from_environment()) is not None:
                 exported.including(frozenset({router}), frozenset(keys)).export()
 
 
@@ -107,16 +107,16 @@ def check(address: Address, api_key: str) -> None:
             "the test kit has no cluster for this client: use it within a test that has the fixture holdfast_tenant, "
             "or in the process of a test that has holdfast_sim or holdfast_sync_sim"
         )
-    found = current()
-    if found is not None and not found.admits(address, api_key):
-        where = ", ".join(f"{host}:{port}" if port else host for host, port in address.ways)
+    rule = current()
+    if rule is not None and not rule.admits(address, api_key):
+        where = ", ".join(f"{host}:{port}" if port else host for host, port in address.endpoints)
         raise Forbidden(
             f"the test kit keeps tests, their threads and their child processes away from {where}, which is not a "
             "cluster of the tests: use the cluster of the fixture holdfast_tenant"
         )
 
 
-def held_elsewhere() -> Forbidden:
+def held_elsewhere_error() -> Forbidden:
     """Return the error for a new request of a lock or session that the test kit has left in its own cluster."""
     return Forbidden(
         "the test kit cannot redirect this lock or session, because it is held in another cluster: create a new one "

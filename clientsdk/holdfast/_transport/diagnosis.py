@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
-from holdfast.protocol.security.tls import CA_VARIABLE, Trust
+from holdfast.protocol.security.tls import CA_VARIABLE, TrustStore
 
 _OUTSIDE_VALIDITY: Final = (9, 10)
 """OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
@@ -13,15 +13,15 @@ _FOR_ANOTHER_HOST: Final = (62, 64)
 """OpenSSL's verification codes for a certificate that lacks the host name or the IP address."""
 
 
-def why_not_greeted(why: str, tls: Trust | None) -> str:
+def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
     """Describe a connection that closed before the router sent anything."""
     if tls is None:
         # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
-        return f"{why} without a response (if the router uses TLS, the URL must start with holdfasts://)"
-    return f"{why} without a response (the router may require a client certificate that it trusts)"
+        return f"{reason} without a response (if the router uses TLS, the URL must start with holdfasts://)"
+    return f"{reason} without a response (the router may require a client certificate that it trusts)"
 
 
-def why_not_connected(error: Exception, tls: Trust | None) -> str:
+def explain_dial_error(error: Exception, tls: TrustStore | None) -> str:
     """Describe a connection error, and point to TLS if that is the likely cause."""
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = f"set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls="
@@ -29,13 +29,13 @@ def why_not_connected(error: Exception, tls: Trust | None) -> str:
             fix = "renew the certificate, or correct this machine's clock"
         elif error.verify_code in _FOR_ANOTHER_HOST:
             fix = "use a host that the certificate names, or add this one with 'holdfast certs --host'"
-        elif tls is not None and tls.trouble:
-            fix = tls.trouble
+        elif tls is not None and tls.reload_error:
+            fix = tls.reload_error
         return f"TLS: the router's certificate cannot be verified: {error.verify_message} ({fix})"
     # A router without TLS may simply close the connection, even before its error message has been read.
     hung_up = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
     if isinstance(error, ssl.SSLError) or (tls is not None and hung_up):
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None)
-        what = reason or "the router closed the connection"
-        return f"TLS: {what} (if the router does not use TLS, the URL must start with holdfast://)"
+        detail = reason or "the router closed the connection"
+        return f"TLS: {detail} (if the router does not use TLS, the URL must start with holdfast://)"
     return str(error) or f"timed out while connecting{'' if tls is None else ' with TLS'}"

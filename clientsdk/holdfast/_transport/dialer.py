@@ -9,21 +9,21 @@ from math import inf
 from typing import Final
 
 from holdfast._transport import confinement
-from holdfast._transport.api_keys import source_of
-from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
+from holdfast._transport.api_keys import key_source_of
+from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import Attempt, DialPlan
-from holdfast._transport.logins import Logins, is_about_key
+from holdfast._transport.logins import Logins, is_key_error
 from holdfast._transport.opening import current_context
 from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast._transport.url import Address
-from holdfast.core._stalls import RESULT_MS, Probe, Stalls
+from holdfast.core._stalls import RESULT_TIMEOUT_MS, Probe, Stalls
 from holdfast.core.client import ClientCore
 from holdfast.core.key_source import KEY_POLL_MS
 from holdfast.errors import BadMessage, HoldfastError, Throttled, Unauthenticated, Unavailable
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
-from holdfast.protocol.security.tls import ClientTls, trust_of
+from holdfast.protocol.security.tls import ClientTls, as_trust_store
 
 RETRY_REFUSED_S: Final = 10.0
 """The pause before reconnecting after the API key was rejected.
@@ -33,12 +33,12 @@ The key may become valid later. But if the client retried often, routers would t
 CALL_GRACE_S: Final = 2.0
 WAIT_GRACE_S: Final = 10.0
 """How long queued acquires and watches wait for a key file to get a valid key. Other calls wait ``CALL_GRACE_S``."""
-RETURN_S: Final = 5.0
+FAILBACK_S: Final = 5.0
 """The average interval between attempts to return to a preferred router."""
 URGENT_MS: Final = 7000.0
 """The remaining lease time below which the client probes routers at full speed."""
-SPREAD_PART: Final = 16
-SPREAD_MS_MAX: Final = 2000.0
+JITTER_DIVISOR: Final = 16
+JITTER_MS_MAX: Final = 2000.0
 """The longest random pause before a client with nothing to send reconnects, so that a router's clients do not all
 arrive at the next one together. The pause is at most ``1 / SPREAD_PART`` of the shortest remaining lease."""
 BACKLOG_MAX: Final = 1024
@@ -54,18 +54,18 @@ class Dialer:
 
     def __init__(self, core: ClientCore, address: Address, api_key: str, tls: ClientTls) -> None:
         self.core = core
-        self._tls = trust_of(tls) if address.tls else None
+        self._tls = as_trust_store(tls) if address.tls else None
         self._check_confinement = partial(confinement.check, address, api_key)
         self._plan = DialPlan(address, core.rng)
         self._stalls = core.stalls = Stalls(self._wake_dialer)
-        self._logins = Logins(source_of(api_key), RETRY_REFUSED_S)
+        self._logins = Logins(key_source_of(api_key), RETRY_REFUSED_S)
         # This text is reported if the caller's timeout expires during the first connection attempt.
-        core.trouble = "{}:{}: {}".format(*self._plan.hosts[0], why_not_connected(TimeoutError(), self._tls))
+        core.last_error = "{}:{}: {}".format(*self._plan.hosts[0], explain_dial_error(TimeoutError(), self._tls))
         self._refused_since_s = inf
         """The time since which the client has had no key that the service accepts."""
         self._reported_refusal: HoldfastError | None = None
-        self._spread_until_s = -inf
-        self._is_return_scheduled = False
+        self._reconnect_at_s = -inf
+        self._is_failback_scheduled = False
         self._last_router: tuple[Attempt, str] | None = None
         """The attempt that opened the latest connection, and the address of its peer."""
 
@@ -75,14 +75,14 @@ class Dialer:
         """Call :meth:`_dial` soon, and from then on whenever it requests."""
         raise NotImplementedError
 
-    def _launch(self, attempt: Attempt) -> None:
-        """Resolve, connect and send HELLO in the background. Report to :meth:`_accepts` and :meth:`_attempt_failed`."""
+    def _launch_attempt(self, attempt: Attempt) -> None:
+        """Resolve, connect and send HELLO in the background. Report to :meth:`_on_attempt_message` and :meth:`_fail_attempt`."""
         raise NotImplementedError
 
-    def _tell_listeners(self, *, connected: bool) -> None:
+    def _notify_listeners(self, *, connected: bool) -> None:
         raise NotImplementedError
 
-    def log(self, level: int, text: str, *what: object) -> None:
+    def log(self, level: int, text: str, *args: object) -> None:
         raise NotImplementedError
 
     # Beginning and ending attempts.
@@ -94,25 +94,25 @@ class Dialer:
             self._cancel_attempts()
             return inf
         for attempt in [attempt for attempt in plan.attempts if attempt.deadline_s <= now_s]:
-            self._attempt_failed(attempt, TimeoutError())
+            self._fail_attempt(attempt, TimeoutError())
         if self._next_attempt_s() <= now_s:
             key = self._logins.next_key(now_s)
             if key is None and not self.core.connected:
                 return self._await_key(now_s)
-            self._launch_with(plan.begin(now_s), key)
+            self._launch_with_key(plan.start_attempt(now_s), key)
         due_s = self._next_attempt_s()
         if due_s == inf:
-            plan.settle()
+            plan.end_search()
         return max(min([due_s, *(attempt.deadline_s for attempt in plan.attempts)]) - now_s, 0.001)
 
-    def _launch_with(self, attempt: Attempt, key: str | None) -> None:
+    def _launch_with_key(self, attempt: Attempt, key: str | None) -> None:
         attempt.key = key or self._logins.keys.key
-        self._launch(attempt)
+        self._launch_attempt(attempt)
 
     def _next_attempt_s(self) -> float:
         core = self.core
         if not core.connected:
-            return max(self._plan.dial_due_s(), self._spread_until_s)
+            return max(self._plan.dial_due_s(), self._reconnect_at_s)
         stalled = self._stalls.stalled(core.clock())
         if not stalled:
             return inf
@@ -123,39 +123,39 @@ class Dialer:
         for attempt in list(self._plan.attempts):
             self._plan.cancel(attempt)
 
-    def _attempt_failed(self, attempt: Attempt, error: Exception) -> None:
+    def _fail_attempt(self, attempt: Attempt, error: Exception) -> None:
         if attempt not in self._plan.attempts:
             return
         if not self.core.connected and attempt.welcome is None:
-            self._end_spread()
-            self.core.trouble = "{}:{}: {}".format(*attempt.host, why_not_connected(error, self._tls))
-        if isinstance(error, HoldfastError) and is_about_key(error):
+            self._end_reconnect_delay()
+            self.core.last_error = "{}:{}: {}".format(*attempt.host, explain_dial_error(error, self._tls))
+        if isinstance(error, HoldfastError) and is_key_error(error):
             self._plan.cancel(attempt)  # The pause applies to the key, so that another key can be tried at once.
-            self._key_rejected(attempt.key, error)
+            self._on_key_rejected(attempt.key, error)
         else:
             pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S) if isinstance(error, Throttled) else 0.0
-            self._plan.failed(attempt, self.core.clock() / 1000, pause_s)
+            self._plan.on_failed(attempt, self.core.clock() / 1000, pause_s)
         self._wake_dialer()
 
-    def _schedule_return(self) -> None:
-        if not self._is_return_scheduled and self._plan.preferred():
-            self._is_return_scheduled = True
-            self.core.after(RETURN_S * 1000 * self.core.rng.uniform(0.5, 1.5), self._try_return)
+    def _schedule_failback(self) -> None:
+        if not self._is_failback_scheduled and self._plan.preferred():
+            self._is_failback_scheduled = True
+            self.core.after(FAILBACK_S * 1000 * self.core.rng.uniform(0.5, 1.5), self._try_failback)
 
-    def _try_return(self) -> None:
-        self._is_return_scheduled = False
+    def _try_failback(self) -> None:
+        self._is_failback_scheduled = False
         if self._plan.preferred() and not self.core.closing:
             now_s = self.core.clock() / 1000
-            self._launch_with(self._plan.begin_return(now_s), self._logins.next_key(now_s))
+            self._launch_with_key(self._plan.start_failback(now_s), self._logins.next_key(now_s))
             self._wake_dialer()
-            self._schedule_return()
+            self._schedule_failback()
 
     # Rejected API keys.
 
-    def _key_rejected(self, key: str, error: HoldfastError) -> None:
+    def _on_key_rejected(self, key: str, error: HoldfastError) -> None:
         if key != self._logins.keys.key:
             self.log(logging.WARNING, "cannot use the new key in the key file: %s", error)
-        self._logins.rejected(key, error, self.core.clock() / 1000)
+        self._logins.on_rejected(key, error, self.core.clock() / 1000)
 
     def _await_key(self, now_s: float) -> float:
         """Fail the pending calls, because no key is accepted. Return the seconds until the keys are checked again."""
@@ -166,16 +166,16 @@ class Dialer:
         if isinstance(error, Throttled | Unauthenticated) and isinstance(core.key_error, Unauthenticated):
             error = core.key_error  # It says that the key was revoked, which a later handshake does not.
         if not isinstance(error, Throttled):
-            core.refusal, core.trouble = error, str(error)
+            core.refusal, core.last_error = error, str(error)
             self._refused_since_s = min(self._refused_since_s, now_s)
             waited_s = now_s - self._refused_since_s if core.ready and logins.expects_new_key else inf
             if waited_s >= CALL_GRACE_S:
-                self._refused_for_good(error)
+                self._report_refusal(error)
             if waited_s >= WAIT_GRACE_S:
                 core.fail_waits(error)
         return max(min(logins.retry_s - now_s, KEY_POLL_MS / 1000 if logins.expects_new_key else inf), 0.001)
 
-    def _refused_for_good(self, error: HoldfastError) -> None:
+    def _report_refusal(self, error: HoldfastError) -> None:
         if error is not self._reported_refusal:
             self._reported_refusal = error
             self.log(logging.ERROR, "the service refuses this client: %s", error)
@@ -193,11 +193,13 @@ class Dialer:
         hello.process = self.core.process
         return encode(hello)
 
-    def _not_greeted(self, why: str) -> Unavailable:
+    def _handshake_error(self, reason: str) -> Unavailable:
         """Return the error for a connection that closed before the router sent anything."""
-        return Unavailable(why_not_greeted(why, self._tls))
+        return Unavailable(explain_handshake_failure(reason, self._tls))
 
-    def _accepts(self, attempt: Attempt, send: Send, kind: int, group: int, request: int, body: bytes) -> bool:
+    def _on_attempt_message(
+        self, attempt: Attempt, send: Send, kind: int, group: int, request: int, body: bytes
+    ) -> bool:
         """Handle a message on an attempt's connection. Return whether the client must now :meth:`_adopt` it."""
         if attempt not in self._plan.attempts or self.core.closed:
             return False
@@ -205,37 +207,37 @@ class Dialer:
             if kind == Msg.REFUSED and not (attempt.probe and request):
                 raise decode_refusal(body).error()
             if attempt.probe is None:
-                return self._greeted(attempt, send, kind, group, body)
+                return self._on_handshake_message(attempt, send, kind, group, body)
             if kind in (Msg.ANSWERS, Msg.PONG):
                 attempt.probe.receive(kind, group, body)
-                return self._has_passed(attempt, attempt.probe)
+                return self._has_passed_probe(attempt, attempt.probe)
             if len(attempt.backlog) >= BACKLOG_MAX:
                 raise Unavailable("the router sent too many messages during a probe")
             attempt.backlog.append((kind, group, request, body))
         except HoldfastError as error:
-            self._attempt_failed(attempt, error)
-        except (*UNREADABLE, ValueError) as error:
-            self._attempt_failed(attempt, BadMessage(f"the router sent an invalid message: {error}"))
+            self._fail_attempt(attempt, error)
+        except (*DECODE_ERRORS, ValueError) as error:
+            self._fail_attempt(attempt, BadMessage(f"the router sent an invalid message: {error}"))
         return False
 
-    def _greeted(self, attempt: Attempt, send: Send, kind: int, group: int, body: bytes) -> bool:
+    def _on_handshake_message(self, attempt: Attempt, send: Send, kind: int, group: int, body: bytes) -> bool:
         if kind == Msg.FALLBACK:
             attempt.agent_rank = group
         if kind != Msg.WELCOME:
             return False
         core, welcome = self.core, decode_welcome(body)
-        self._logins.accepted(attempt.key, welcome.tenant)
+        self._logins.on_accepted(attempt.key, welcome.tenant)
         attempt.welcome = welcome
         if not core.connected:
             return True
-        attempt.probe = Probe(core.groups_in_use() if attempt.is_return else self._stalls.suspects)
-        for message in attempt.probe.messages(welcome.role, core.unused_request(), int(attempt.limit_s * 1000)):
+        attempt.probe = Probe(core.groups_in_use() if attempt.is_failback else self._stalls.suspects)
+        for message in attempt.probe.messages(welcome.role, core.new_request_id(), int(attempt.limit_s * 1000)):
             send(*message)
         return False
 
-    def _has_passed(self, attempt: Attempt, probe: Probe) -> bool:
-        if attempt.is_return:
-            return probe.is_flawless and (attempt.host, attempt.agent_rank) in self._plan.preferred()
+    def _has_passed_probe(self, attempt: Attempt, probe: Probe) -> bool:
+        if attempt.is_failback:
+            return probe.serves_all_groups and (attempt.host, attempt.agent_rank) in self._plan.preferred()
         return not probe.served.isdisjoint(self._stalls.stalled(self.core.clock()))
 
     # The connection.
@@ -246,26 +248,26 @@ class Dialer:
         core = self.core
         stalled = list(self._stalls.stalled(core.clock()))
         if core.connected:
-            why = "it is preferred" if attempt.is_return else f"the last router did not serve the groups {stalled}"
-            self.log(logging.INFO if attempt.is_return else logging.WARNING, "moving to %s: %s", peer, why)
-            core.stop(f"moved to {peer}: {why}")
+            reason = "it is preferred" if attempt.is_failback else f"the last router did not serve the groups {stalled}"
+            self.log(logging.INFO if attempt.is_failback else logging.WARNING, "moving to %s: %s", peer, reason)
+            core.stop(f"moved to {peer}: {reason}")
             # A request that is still on its way through the last router makes its group send events there.
-            core.after(RESULT_MS, core.query_tickets)
-        self._plan.connected(attempt)
+            core.after(RESULT_TIMEOUT_MS, core.query_tickets)
+        self._plan.on_connected(attempt)
         self._last_router = attempt, peer
-        core.on_work, core.trouble = None, f"the router at {peer} has returned no result"
-        self._connected(attempt.welcome, peer)
+        core.on_work, core.last_error = None, f"the router at {peer} has returned no result"
+        self._on_connected(attempt.welcome, peer)
         if attempt.probe is not None:
-            self._stalls.moved(attempt.probe.served, core.clock())
+            self._stalls.on_router_changed(attempt.probe.served, core.clock())
         if not self._stalls.stalled(core.clock()):
-            self._plan.settle()
-        self._schedule_return()
+            self._plan.end_search()
+        self._schedule_failback()
         self._wake_dialer()
 
     def second_connection(self, limit_s: float) -> BlockingConnection:
         """Log in again at the latest router. Any thread may call this. Each step blocks for up to ``limit_s``."""
         if self._last_router is None:
-            raise Unavailable(self.core.trouble)
+            raise Unavailable(self.core.last_error)
         attempt, peer = self._last_router
         host, port = attempt.host
         context = current_context(self._tls) if self._tls is not None else None
@@ -280,7 +282,7 @@ class Dialer:
             raise
         return connection
 
-    def _connected(self, welcome: Welcome, peer: str) -> None:
+    def _on_connected(self, welcome: Welcome, peer: str) -> None:
         self.core.set_router_time(welcome.wall_ms)
         self.core.finds_deadlocks = welcome.finds_deadlocks
         self.core.local_refusals.is_accepted = welcome.counts_refusals
@@ -288,23 +290,23 @@ class Dialer:
         self.core.local_refusals.report(self.core)
         self._refused_since_s = inf
         self.log(logging.INFO, "connected to %s", peer)
-        self._tell_listeners(connected=True)
+        self._notify_listeners(connected=True)
 
-    def _disconnected(self, peer: str, why: str) -> None:
+    def _on_disconnected(self, peer: str, reason: str) -> None:
         core = self.core
         if not core.connected:
             return
-        core.stop(f"{peer}: {why}")
-        self.log(logging.WARNING, "lost the connection to %s: %s", peer, why)
-        self._tell_listeners(connected=False)
-        self._plan.disconnected(core.clock() / 1000)
-        spread_ms = 0.0
+        core.stop(f"{peer}: {reason}")
+        self.log(logging.WARNING, "lost the connection to %s: %s", peer, reason)
+        self._notify_listeners(connected=False)
+        self._plan.on_disconnected(core.clock() / 1000)
+        jitter_ms = 0.0
         if not core.needs_connection:
-            spread_ms = min(core.shortest_lease_ms(list(core.groups)) / SPREAD_PART, SPREAD_MS_MAX)
-            core.on_work = self._end_spread
-        self._spread_until_s = (core.clock() + spread_ms * core.rng.random()) / 1000
+            jitter_ms = min(core.shortest_lease_ms(list(core.groups)) / JITTER_DIVISOR, JITTER_MS_MAX)
+            core.on_work = self._end_reconnect_delay
+        self._reconnect_at_s = (core.clock() + jitter_ms * core.rng.random()) / 1000
         self._wake_dialer()
 
-    def _end_spread(self) -> None:
-        self.core.on_work, self._spread_until_s = None, -inf
+    def _end_reconnect_delay(self) -> None:
+        self.core.on_work, self._reconnect_at_s = None, -inf
         self._wake_dialer()

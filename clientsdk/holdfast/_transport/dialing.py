@@ -29,7 +29,7 @@ RETRY_S_MAX: Final = 1.0
 SEARCH_S: Final = 0.25
 SEARCH_S_MAX: Final = 15.0
 """The longest interval between probes for a stalled group. It starts at ``SEARCH_S``, so six probes begin in 3 s."""
-RELAXED: Final = 4
+SLOWDOWN: Final = 4
 """The factor by which probes slow down once every address has had one, unless a lease is about to expire."""
 ATTEMPTS_MAX: Final = 10
 
@@ -44,9 +44,9 @@ class Attempt:
     host: Host
     turn: int
     """See :attr:`holdfast.protocol.messages.Hello.turn`."""
-    begun_s: float
+    started_s: float
     limit_s: float
-    is_return: bool
+    is_failback: bool
     """Whether this is an attempt to return to a preferred router."""
     cancel: Callable[[], object] = lambda: None
     """The transport's function that ends the attempt and closes its connection."""
@@ -61,7 +61,7 @@ class Attempt:
 
     @property
     def deadline_s(self) -> float:
-        return self.begun_s + self.limit_s
+        return self.started_s + self.limit_s
 
 
 class DialPlan:
@@ -69,8 +69,8 @@ class DialPlan:
 
     def __init__(self, address: Address, rng: Random) -> None:
         self._rng = rng
-        self._ranking = address.ways if address.is_ordered else []
-        self.hosts = address.ways
+        self._ranking = address.endpoints if address.is_ordered else []
+        self.hosts = address.endpoints
         """The hosts in the order in which they will be tried."""
         if not address.is_ordered:
             rng.shuffle(self.hosts)
@@ -80,10 +80,10 @@ class DialPlan:
         self.attempts: list[Attempt] = []
         self._current: Attempt | None = None
         self._limit_s = DIAL_S
-        self._count = 0
+        self._attempt_count = 0
         """The number of attempts since the client last had a router that served it."""
-        self._returns = 0
-        self._begun_s = self._paused_until_s = -inf
+        self._failback_count = 0
+        self._last_started_s = self._paused_until_s = -inf
 
     # When to begin the next attempt.
 
@@ -97,49 +97,49 @@ class DialPlan:
             stagger_s *= 2  # A second attempt at one address helps only if that is a balancer.
         elif not pending[-1].host[1]:
             stagger_s = STAGGER_S_MAX  # The agent is trying the routers itself.
-        return max(pending[-1].begun_s + min(stagger_s, STAGGER_S_MAX), self._paused_until_s)
+        return max(pending[-1].started_s + min(stagger_s, STAGGER_S_MAX), self._paused_until_s)
 
     def search_due_s(self, stalled_s: float, *, is_urgent: bool) -> float:
         """Return when to probe the next router for a group that stalled at ``stalled_s``."""
-        if self._begun_s < stalled_s:
-            return self._begun_s + SEARCH_S
-        interval_s = SEARCH_S + (GROWTH - 1) * (self._begun_s - stalled_s)
+        if self._last_started_s < stalled_s:
+            return self._last_started_s + SEARCH_S
+        interval_s = SEARCH_S + (GROWTH - 1) * (self._last_started_s - stalled_s)
         if is_urgent:
-            return self._begun_s + min(interval_s, STAGGER_S_MAX)
-        return self._begun_s + min(interval_s * (RELAXED if self._has_tried_all() else 1), SEARCH_S_MAX)
+            return self._last_started_s + min(interval_s, STAGGER_S_MAX)
+        return self._last_started_s + min(interval_s * (SLOWDOWN if self._has_tried_all() else 1), SEARCH_S_MAX)
 
-    def _width(self, host: Host) -> int:
+    def _address_count(self, host: Host) -> int:
         return len(self._addresses.get(host, ())) or 1
 
     def _has_tried_all(self) -> bool:
-        return self._count >= sum(map(self._width, self.hosts))
+        return self._attempt_count >= sum(map(self._address_count, self.hosts))
 
     def _free_host(self) -> Host | None:
         """Return the first host that has an address without a recent, unfinished handshake.
 
         Probes and older attempts do not count. Until they end, a host that fails at once would get every attempt.
         """
-        since_s = self._begun_s - STAGGER_S_MAX
-        busy = [each.host for each in self.attempts if each.welcome is None and each.begun_s > since_s]
-        return next((host for host in self.hosts if busy.count(host) < self._width(host)), None)
+        since_s = self._last_started_s - STAGGER_S_MAX
+        busy = [each.host for each in self.attempts if each.welcome is None and each.started_s > since_s]
+        return next((host for host in self.hosts if busy.count(host) < self._address_count(host)), None)
 
     # Attempts.
 
-    def begin(self, now_s: float) -> Attempt:
+    def start_attempt(self, now_s: float) -> Attempt:
         """Add an attempt at the next host."""
         host = self._free_host() or self.hosts[0]
         self._move_last(host)
-        turn = self._count + (self._current is not None)
-        self._count += 1
-        self._begun_s = now_s
-        return self._add(Attempt(host, turn, now_s, self._limit_s, is_return=False))
+        turn = self._attempt_count + (self._current is not None)
+        self._attempt_count += 1
+        self._last_started_s = now_s
+        return self._add(Attempt(host, turn, now_s, self._limit_s, is_failback=False))
 
-    def begin_return(self, now_s: float) -> Attempt:
+    def start_failback(self, now_s: float) -> Attempt:
         """Add an attempt at the next of the :meth:`preferred` routers."""
         preferred = self.preferred()
-        host, turn = preferred[self._returns % len(preferred)]
-        self._returns += 1
-        return self._add(Attempt(host, turn, now_s, DIAL_S, is_return=True))
+        host, turn = preferred[self._failback_count % len(preferred)]
+        self._failback_count += 1
+        return self._add(Attempt(host, turn, now_s, DIAL_S, is_failback=True))
 
     def _add(self, attempt: Attempt) -> Attempt:
         if len(self.attempts) >= ATTEMPTS_MAX:
@@ -151,10 +151,10 @@ class DialPlan:
         self.hosts.remove(host)
         self.hosts.append(host)
 
-    def choose(self, host: Host, found: list[str]) -> str:
+    def choose_address(self, host: Host, resolved: list[str]) -> str:
         """Return the address to dial, given the result of a lookup: a new one, or the least recently tried."""
-        known = [address for address in self._addresses.get(host, ()) if address in found]
-        first, *others = [address for address in found if address not in known] + known
+        known = [address for address in self._addresses.get(host, ()) if address in resolved]
+        first, *others = [address for address in resolved if address not in known] + known
         self._addresses[host] = [*others, first]
         return first
 
@@ -162,39 +162,39 @@ class DialPlan:
         self.attempts.remove(attempt)
         attempt.cancel()
 
-    def failed(self, attempt: Attempt, now_s: float, pause_s: float) -> None:
+    def on_failed(self, attempt: Attempt, now_s: float, pause_s: float) -> None:
         """End an attempt. A client without a connection waits at least ``pause_s`` before it begins another."""
         self.cancel(attempt)
-        if now_s >= attempt.deadline_s and not attempt.is_return:
+        if now_s >= attempt.deadline_s and not attempt.is_failback:
             self._limit_s = max(self._limit_s, min(2 * attempt.limit_s, DIAL_S_MAX))
             for other in self.attempts:
                 if other.welcome is None and other.deadline_s > now_s:
                     other.limit_s = self._limit_s
         elif self._has_tried_all():
-            pause_s += min(RETRY_S * 2 ** min(self._count, 10), RETRY_S_MAX) * self._rng.random()
+            pause_s += min(RETRY_S * 2 ** min(self._attempt_count, 10), RETRY_S_MAX) * self._rng.random()
         self._paused_until_s = max(self._paused_until_s, now_s + pause_s)
 
     # The connection.
 
-    def connected(self, attempt: Attempt) -> None:
+    def on_connected(self, attempt: Attempt) -> None:
         self.attempts.remove(attempt)
-        self._current, self._returns = attempt, 0
-        for other in [other for other in self.attempts if other.is_return]:
+        self._current, self._failback_count = attempt, 0
+        for other in [other for other in self.attempts if other.is_failback]:
             self.cancel(other)
 
-    def settle(self) -> None:
+    def end_search(self) -> None:
         """End the search, because the connected router serves the client."""
-        for attempt in [attempt for attempt in self.attempts if not attempt.is_return]:
+        for attempt in [attempt for attempt in self.attempts if not attempt.is_failback]:
             self.cancel(attempt)
-        self._count, self._limit_s = 0, DIAL_S
+        self._attempt_count, self._limit_s = 0, DIAL_S
         self.hosts = list(self._ranking or self.hosts)
         if self._current is not None:
             self._move_last(self._current.host)
 
-    def disconnected(self, now_s: float) -> None:
+    def on_disconnected(self, now_s: float) -> None:
         self._current = None
         self._paused_until_s = now_s + RETRY_S * self._rng.random()
-        if not self._count:
+        if not self._attempt_count:
             self.hosts = list(self._ranking or self.hosts)
 
     def preferred(self) -> list[tuple[Host, int]]:

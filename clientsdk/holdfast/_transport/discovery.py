@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast.protocol.frames import UNREADABLE
-from holdfast.protocol.redact import redacted
-from holdfast.protocol.text.values import variable
+from holdfast.protocol.frames import DECODE_ERRORS
+from holdfast.protocol.redact import redacted_repr
+from holdfast.protocol.text.values import read_env
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -35,11 +35,11 @@ class Credentials(msgspec.Struct, frozen=True):
     authority: str = ""
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key", "operator_key")
+        return redacted_repr(self, "api_key", "operator_key")
 
 
 def state_directory(environment: Mapping[str, str] = os.environ) -> Path:
-    base = os.path.expanduser(variable("XDG_STATE_HOME", environment)) or str(Path.home() / ".local" / "state")
+    base = os.path.expanduser(read_env("XDG_STATE_HOME", environment)) or str(Path.home() / ".local" / "state")
     return Path(base) / "holdfast"
 
 
@@ -52,15 +52,15 @@ def announce(credentials: Credentials, listen: str) -> Path:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     stem = f"local-{listen.replace(':', '-')}"
     path = directory / f"{stem}.{credentials.pid}.json"
-    part = path.with_suffix(".part")
-    with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
+    temp_path = path.with_suffix(".part")
+    with os.fdopen(os.open(temp_path, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(credentials))
     # An earlier 'up' may still be running after its routers have left this address. File names of 0.4.0 have no process
     # id.
     for earlier in [directory / f"{stem}.json", *directory.glob(f"{glob.escape(stem)}.*.json")]:
         with contextlib.suppress(OSError):
             earlier.unlink()
-    part.replace(path)
+    temp_path.replace(path)
     return path
 
 
@@ -69,22 +69,22 @@ def clusters_here() -> list[Credentials]:
 
     Raise ``OSError`` if the state directory cannot be read, or ``RuntimeError`` if there is no home directory.
     """
-    found = []
+    clusters = []
     for path in sorted(state_directory().glob("local-*.json")):
         try:
             local = msgspec.json.decode(path.read_bytes(), type=Credentials)
-        except (OSError, *UNREADABLE):
+        except (OSError, *DECODE_ERRORS):
             continue
-        if _runs(local.pid):
-            found.append(local)
+        if _is_running(local.pid):
+            clusters.append(local)
         else:
             # This file is from an 'up' that was killed. Removing it fails if it belongs to another user.
             with contextlib.suppress(OSError):
                 path.unlink()
-    return found
+    return clusters
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

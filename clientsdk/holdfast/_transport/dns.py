@@ -13,44 +13,44 @@ from queue import Empty, SimpleQueue
 
 from holdfast._util.fork import delaying_forks
 
-Found = list[str] | OSError
+LookupResult = list[str] | OSError
 
 
 async def addresses_of(host: str, port: int) -> list[str]:
     """Return all addresses of the host, in the system's order. Raise ``OSError`` if the lookup fails."""
     loop = asyncio.get_running_loop()
-    waiter: asyncio.Future[Found] = loop.create_future()
+    waiter: asyncio.Future[LookupResult] = loop.create_future()
 
-    def settle(found: Found) -> None:
+    def settle(result: LookupResult) -> None:
         if not waiter.done():
-            waiter.set_result(found)
+            waiter.set_result(result)
 
-    def tell(found: Found) -> None:
+    def on_result(result: LookupResult) -> None:
         with contextlib.suppress(RuntimeError):  # The loop is closed, so no caller is waiting.
-            loop.call_soon_threadsafe(settle, found)
+            loop.call_soon_threadsafe(settle, result)
 
-    _look_up(host, port, tell)
-    return _addresses(await waiter)
+    _start_lookup(host, port, on_result)
+    return _addresses_or_raise(await waiter)
 
 
 def addresses_within(host: str, port: int, limit_s: float) -> list[str]:
     """Return all addresses of the host, blocking for up to ``limit_s``. Raise ``OSError`` or ``TimeoutError`` on
     failure."""
-    queue: SimpleQueue[Found] = SimpleQueue()
-    _look_up(host, port, queue.put)
+    queue: SimpleQueue[LookupResult] = SimpleQueue()
+    _start_lookup(host, port, queue.put)
     try:
-        return _addresses(queue.get(timeout=limit_s))
+        return _addresses_or_raise(queue.get(timeout=limit_s))
     except Empty:
         raise TimeoutError from None
 
 
-def _addresses(found: Found) -> list[str]:
-    if isinstance(found, OSError):
-        raise found
-    return found
+def _addresses_or_raise(result: LookupResult) -> list[str]:
+    if isinstance(result, OSError):
+        raise result
+    return result
 
 
-def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
+def _start_lookup(host: str, port: int, on_result: Callable[[LookupResult], object]) -> None:
     """Resolve the host in a new thread, and pass the addresses or the error to the callback.
 
     The lookup may be slow, and the event loop's executor may be full of jobs that are waiting for a lock.
@@ -58,20 +58,20 @@ def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
     with contextlib.suppress(ValueError):
         if port:  # With port 0 the host is a socket path.
             ip_address(host)
-        tell([host])
+        on_result([host])
         return
 
-    def look() -> None:
+    def resolve() -> None:
         try:
             with delaying_forks(f"a lookup of {host}"):
-                known = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            tell(list(dict.fromkeys(str(where[0]) for *_, where in known)))
+                records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            on_result(list(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in records)))
         except OSError as error:
-            tell(error)
+            on_result(error)
         except UnicodeError as error:
-            tell(OSError(f"{host} is not a valid host name: {error}"))
+            on_result(OSError(f"{host} is not a valid host name: {error}"))
 
     try:
-        threading.Thread(target=look, name="holdfast lookup", daemon=True).start()
+        threading.Thread(target=resolve, name="holdfast lookup", daemon=True).start()
     except RuntimeError as error:
-        tell(OSError(f"cannot resolve {host}: {error}"))
+        on_result(OSError(f"cannot resolve {host}: {error}"))

@@ -14,7 +14,7 @@ RETRY_SUSPENDED_S: Final = 1.0
 """The shortest interval at which calls make the client check whether its tenant has been resumed."""
 
 
-def is_about_key(error: HoldfastError) -> bool:
+def is_key_error(error: HoldfastError) -> bool:
     """Return whether a handshake failed in a way that another router would repeat for the same key."""
     if isinstance(error, Throttled):
         return error.quota == "failed_logins"
@@ -44,17 +44,17 @@ class Logins:
             (key for key in candidates if key not in known or known[key].at_s + known[key].pause_s <= now_s), None
         )
 
-    def accepted(self, key: str, tenant: int) -> None:
+    def on_accepted(self, key: str, tenant: int) -> None:
         """Record a WELCOME. Raise :class:`Forbidden` if the key belongs to another tenant than the earlier ones."""
         self.keys.accept(key, tenant)
         self._rejections.pop(key, None)
 
-    def rejected(self, key: str, error: HoldfastError, now_s: float) -> None:
-        before, pause_s = self._rejections.get(key), self._pause_s_max
+    def on_rejected(self, key: str, error: HoldfastError, now_s: float) -> None:
+        previous, pause_s = self._rejections.get(key), self._pause_s_max
         if isinstance(error, Throttled):
-            pause_s, error = error.retry_after_ms / 1000, before.error if before else error
+            pause_s, error = error.retry_after_ms / 1000, previous.error if previous else error
         elif self.keys.is_replacement(key):
-            pause_s = 2 * before.pause_s if before else RETRY_NEW_KEY_S
+            pause_s = 2 * previous.pause_s if previous else RETRY_NEW_KEY_S
         self._rejections[key] = Rejection(error, now_s, min(pause_s, self._pause_s_max))
 
     def retry_if_suspended(self, now_s: float) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from holdfast._util.fork import delaying_forks
-from holdfast.protocol.security.tls import Trust
+from holdfast.protocol.security.tls import TrustStore
 from holdfast.protocol.stream import open_connection, open_socket
 
 TLS_SETUP: Final = "the setup of TLS"
@@ -17,7 +17,7 @@ TLS_SETUP: Final = "the setup of TLS"
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.Protocol)
 
 
-def current_context(trust: Trust) -> ssl.SSLContext:
+def current_context(trust: TrustStore) -> ssl.SSLContext:
     """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
     with delaying_forks(TLS_SETUP):
         return trust.current()
@@ -28,23 +28,23 @@ def connect_socket(address: str, port: int, limit_s: float) -> socket.socket:
     if not port:
         return open_socket(address, port, limit_s)
     with delaying_forks(f"a lookup of {address}"):
-        family, kind, protocol, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-    opened = socket.socket(family, kind, protocol)
+        family, kind, protocol, _, sockaddr = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+    sock = socket.socket(family, kind, protocol)
     try:
-        opened.settimeout(limit_s)
-        opened.connect(place)
+        sock.settimeout(limit_s)
+        sock.connect(sockaddr)
     except BaseException:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock
 
 
 async def connect_protocol(
-    make: Callable[[], AnyProtocol], address: str, port: int, trust: Trust | None, host: str
+    factory: Callable[[], AnyProtocol], address: str, port: int, trust: TrustStore | None, host: str
 ) -> AnyProtocol:
     """Connect like :func:`connect_socket`, with asyncio. An IP address needs no thread of the loop's executor."""
     if trust is None:
-        return await open_connection(make, address, port, None, host)
+        return await open_connection(factory, address, port, None, host)
     # The event loop runs the steps of the handshake, so a fork in another thread has to wait for all of it.
     with delaying_forks(f"a TLS handshake with {address}:{port}"):
-        return await open_connection(make, address, port, trust.current(), host)
+        return await open_connection(factory, address, port, trust.current(), host)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol
 
 from holdfast._transport.url import Address
 from holdfast.protocol.process_info import ProcessInfo, local_process
-from holdfast.protocol.security.tls import ClientTls, Trust, trust_of
+from holdfast.protocol.security.tls import ClientTls, TrustStore, as_trust_store
 
 from . import confinement
 from .confinement import Confinement
@@ -18,7 +18,7 @@ from .confinement import Confinement
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
-Way = tuple[Address, str, float, ClientTls]
+ConnectionSettings = tuple[Address, str, float, ClientTls]
 """The settings of a connection: the address, the API key, the timeout in seconds and the TLS settings."""
 
 _numbers: Final = count()
@@ -28,7 +28,7 @@ _origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDic
 class Kit(Protocol):
     """The methods of the test kit that ``connect`` calls."""
 
-    def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way: ...
+    def settings_for(self, resolve: Callable[[], ConnectionSettings], timeout_s: float) -> ConnectionSettings: ...
     def adopt(self, origin: Origin) -> None: ...
 
 
@@ -40,7 +40,7 @@ class Origin:
 
     def __init__(
         self,
-        resolve: Callable[[], Way],
+        resolve: Callable[[], ConnectionSettings],
         timeout_s: float,
         telemetry: Telemetry | bool,
         process: ProcessInfo | bool | None,
@@ -49,10 +49,12 @@ class Origin:
         self._process, self._pid = process, os.getpid()
         self._packed = local_process(process).pack()
         kit = Origin.kit
-        self.way = confined(resolve(), confinement.current()) if kit is None else kit.way_of(resolve, timeout_s)
-        if kit is None and self.way[0].tls:
+        self.settings = (
+            confine(resolve(), confinement.current()) if kit is None else kit.settings_for(resolve, timeout_s)
+        )
+        if kit is None and self.settings[0].tls:
             # Load the CAs now, so that a forked child follows the same file and inherits its last usable contents.
-            self.way = (*self.way[:3], trust_of(self.way[3]))
+            self.settings = (*self.settings[:3], as_trust_store(self.settings[3]))
         self.telemetry = telemetry
         self.on_deadlock: Literal["warn", "raise"] = "warn"
         self.number = next(_numbers)
@@ -81,16 +83,16 @@ class Origin:
 
 def all_origins() -> list[Origin]:
     """Return the origins of all clients of this process, oldest first."""
-    return [origin for known in _origins.valuerefs() if (origin := known()) is not None]
+    return [origin for ref in _origins.valuerefs() if (origin := ref()) is not None]
 
 
-def confined(way: Way, rule: Confinement | None) -> Way:
-    """Return ``way`` if the rule admits it, and otherwise the connection settings of the test's own cluster."""
-    address, api_key, timeout_s, _ = way
-    return way if rule is None or rule.admits(address, api_key) else way_within(rule, timeout_s)
+def confine(settings: ConnectionSettings, rule: Confinement | None) -> ConnectionSettings:
+    """Return ``settings`` if the rule admits it, and otherwise the connection settings of the test's own cluster."""
+    address, api_key, timeout_s, _ = settings
+    return settings if rule is None or rule.admits(address, api_key) else confined_settings(rule, timeout_s)
 
 
-def way_within(rule: Confinement, timeout_s: float) -> Way:
+def confined_settings(rule: Confinement, timeout_s: float) -> ConnectionSettings:
     """Return the connection settings of the test's own cluster."""
-    tls = Trust(rule.authority) if rule.authority else None
+    tls = TrustStore(rule.authority) if rule.authority else None
     return rule.address, rule.api_key, timeout_s, tls

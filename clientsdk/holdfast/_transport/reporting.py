@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from holdfast.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from holdfast._transport.base import Connector
+    from holdfast._transport.base import Transport
     from holdfast.otel import Reporter, Telemetry
 
 
@@ -42,7 +42,7 @@ def reporter_of(
         return None
 
 
-def add_reporter(link: Connector, telemetry: Telemetry | bool, *, defers: bool = False) -> None:
-    link.reporter = reporter_of(telemetry, link.core.clock, link.log, defers=defers)
-    if link.reporter is not None:
-        link.core.on_retry = link.reporter.retried
+def add_reporter(transport: Transport, telemetry: Telemetry | bool, *, defers: bool = False) -> None:
+    transport.reporter = reporter_of(telemetry, transport.core.clock, transport.log, defers=defers)
+    if transport.reporter is not None:
+        transport.core.on_retry = transport.reporter.retried

@@ -21,7 +21,7 @@ from math import inf
 from threading import get_ident, get_native_id
 from typing import Final
 
-COUNTED_MS: Final = 5.0
+COUNT_CACHE_MS: Final = 5.0
 """How long the count of the program's threads is cached. It is refreshed earlier if a Python thread starts or ends."""
 
 START_S: Final = 0.1
@@ -40,48 +40,48 @@ _SIGNALS: Final = [
 """The signals for which programs commonly install handlers."""
 _BLOCK, _UNBLOCK, _SET = (int(getattr(signal, name, 0)) for name in ("SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"))
 # ``signal.pthread_sigmask`` converts each returned signal to an enum, which would take a tenth of a lock call's time.
-_mask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
+_sigmask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
 _CAN_BLOCK: Final = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
 
 _TASKS: Final = "/proc/self/task"
 
-_ours: Final[set[int]] = set()
+_sdk_threads: Final[set[int]] = set()
 """The native ids of the SDK's threads that block these signals."""
-_ending: Final[set[int]] = set()
+_exiting_threads: Final[set[int]] = set()
 """The native ids of SDK threads that are exiting. The system may still list them."""
 
 
-class _Main:
+class _MainThread:
     """The cached state of the main thread and the program's other threads."""
 
     is_alone = False
     counted_ms = -inf
-    counted = 0
+    thread_count = 0
     """The number of Python threads at the last count."""
-    blocks: Iterable[int] = ()
+    blocked_signals: Iterable[int] = ()
     """The signals that the program itself had blocked when the threads were last counted."""
 
 
 def signals_can_be_blocked(now_ms: float) -> bool:
     """Return whether blocking signals in the main thread is enough, because no other thread could receive them."""
-    is_recent = now_ms <= _Main.counted_ms + COUNTED_MS and _Main.counted == _thread._count()
+    is_recent = now_ms <= _MainThread.counted_ms + COUNT_CACHE_MS and _MainThread.thread_count == _thread._count()
     if not is_recent and _CAN_BLOCK:
-        _Main.counted_ms, _Main.counted = now_ms, _thread._count()
-        blocks = set(_mask(_BLOCK, ()))
-        if not blocks.issuperset(_SIGNALS):  # Otherwise this is a signal handler that runs inside block_signals.
-            _Main.blocks = blocks
+        _MainThread.counted_ms, _MainThread.thread_count = now_ms, _thread._count()
+        blocked = set(_sigmask(_BLOCK, ()))
+        if not blocked.issuperset(_SIGNALS):  # Otherwise this is a signal handler that runs inside block_signals.
+            _MainThread.blocked_signals = blocked
         try:
-            _Main.is_alone = os.stat(_TASKS).st_nlink - 2 == 1 + len(_ours) or not _others()
+            _MainThread.is_alone = os.stat(_TASKS).st_nlink - 2 == 1 + len(_sdk_threads) or not _other_threads()
         except OSError:
             pass  # Without /proc, the previous result stands.
-    return _Main.is_alone
+    return _MainThread.is_alone
 
 
-def _others() -> set[int]:
+def _other_threads() -> set[int]:
     """Return the native ids of all threads except the main thread and the SDK's own."""
     threads = {int(task) for task in os.listdir(_TASKS)}
-    _ending.intersection_update(threads)
-    return threads - _ours - _ending - {os.getpid()}
+    _exiting_threads.intersection_update(threads)
+    return threads - _sdk_threads - _exiting_threads - {os.getpid()}
 
 
 def block_signals() -> Iterable[int]:
@@ -89,7 +89,7 @@ def block_signals() -> Iterable[int]:
 
     Handlers of signals that have already arrived run during this call, and may raise.
     """
-    return _mask(_BLOCK, _SIGNALS)
+    return _sigmask(_BLOCK, _SIGNALS)
 
 
 def unblock_signals(blocked: Iterable[int] | None) -> None:
@@ -97,7 +97,7 @@ def unblock_signals(blocked: Iterable[int] | None) -> None:
 
     Handlers of signals that arrived in the meantime run during this call.
     """
-    _mask(_SET, _Main.blocks if blocked is None else blocked)
+    _sigmask(_SET, _MainThread.blocked_signals if blocked is None else blocked)
 
 
 def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None:
@@ -105,25 +105,25 @@ def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None
     starter = get_native_id()
 
     def run() -> None:
-        me = get_native_id()
-        if me == starter:  # gevent runs all its threads in one system thread, which must keep receiving signals.
+        thread_id = get_native_id()
+        if thread_id == starter:  # gevent runs all its threads in one system thread, which must keep receiving signals.
             work()
             return
-        _mask(_BLOCK, _SIGNALS)
-        _ours.add(me)
-        _Main.counted_ms = -inf
+        _sigmask(_BLOCK, _SIGNALS)
+        _sdk_threads.add(thread_id)
+        _MainThread.counted_ms = -inf
         try:
             work()
         finally:
-            _ending.add(me)
-            _ours.discard(me)
+            _exiting_threads.add(thread_id)
+            _sdk_threads.discard(thread_id)
 
     thread = threading.Thread(target=run, name=name, daemon=True)
     try:
-        if sys.version_info >= (3, 12) or starter in _ours or get_ident() == threading.main_thread().ident:
+        if sys.version_info >= (3, 12) or starter in _sdk_threads or get_ident() == threading.main_thread().ident:
             thread.start()
         else:
-            _start_by_another(thread)
+            _start_from_helper(thread)
     except RuntimeError as error:
         log.error("cannot start a background thread, so locks may not be renewed: %s", error)
         return None
@@ -144,7 +144,7 @@ def start_thread_from_finalizer(name: str, work: Callable[[], None]) -> None:
         unblock_signals(blocked)
 
 
-def _start_by_another(thread: threading.Thread) -> None:
+def _start_from_helper(thread: threading.Thread) -> None:
     """Start a thread from a temporary thread, to avoid a hang in Python 3.11 and earlier.
 
     In those versions a new thread has its starter's identifier until it first runs. An exception that a timeout library
@@ -154,7 +154,7 @@ def _start_by_another(thread: threading.Thread) -> None:
     """
     is_first, is_started = threading.Lock(), threading.Lock()
     is_started.acquire()
-    failed: list[RuntimeError] = []
+    errors: list[RuntimeError] = []
 
     def start() -> None:
         if not is_first.acquire(blocking=False):
@@ -162,60 +162,60 @@ def _start_by_another(thread: threading.Thread) -> None:
         try:
             thread.start()
         except RuntimeError as error:
-            failed.append(error)
+            errors.append(error)
         is_started.release()
 
     _thread.start_new_thread(start, ())
     while not is_started.acquire(timeout=START_S):
         _thread.start_new_thread(start, ())
-    if failed:
-        raise failed[0]
+    if errors:
+        raise errors[0]
 
 
-class Teller:
+class CallbackThread:
     """A queue of callbacks. They run in order, in a thread that exists only while the queue is not empty."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self.calls: deque[Callable[[], object]] = deque()
-        self._is_telling = False
+        self._is_running = False
 
-    def tell(self, call: Callable[[], object]) -> None:
+    def submit(self, call: Callable[[], object]) -> None:
         self.calls.append(call)
         self.start()
 
     def start(self) -> None:
         """Start the thread if callbacks are queued. Call this again if the system could not start the thread before."""
-        if self.calls and not self._is_telling:
-            self._is_telling = True
-            if start_thread(self._name, self._tell_all) is None:
-                self._is_telling = False
+        if self.calls and not self._is_running:
+            self._is_running = True
+            if start_thread(self._name, self._run_all) is None:
+                self._is_running = False
 
-    def _tell_all(self) -> None:
+    def _run_all(self) -> None:
         while self.calls:
             self.calls.popleft()()
-        self._is_telling = False
+        self._is_running = False
         self.start()  # A callback may have been added just now.
 
 
 @contextlib.contextmanager
-def as_any_thread() -> Iterator[None]:
+def signals_unblocked() -> Iterator[None]:
     """Unblock signals while an SDK thread runs the program's code, because child processes inherit the signal mask."""
-    me = get_native_id()
-    if me not in _ours:
+    thread_id = get_native_id()
+    if thread_id not in _sdk_threads:
         yield
         return
-    _ours.discard(me)
-    _Main.counted_ms = -inf
-    _mask(_UNBLOCK, _SIGNALS)
+    _sdk_threads.discard(thread_id)
+    _MainThread.counted_ms = -inf
+    _sigmask(_UNBLOCK, _SIGNALS)
     try:
         yield
     finally:
-        _mask(_BLOCK, _SIGNALS)
-        _ours.add(me)
+        _sigmask(_BLOCK, _SIGNALS)
+        _sdk_threads.add(thread_id)
 
 
 def after_fork() -> None:
     """Forget the parent's threads in a forked child."""
-    _ours.clear()
-    _Main.counted_ms = -inf
+    _sdk_threads.clear()
+    _MainThread.counted_ms = -inf

@@ -16,10 +16,10 @@ from holdfast._transport.api_keys import FileKey, follow_file, key_of_file  # no
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.redact import has_key, quoted
-from holdfast.protocol.security.api_keys import split_key, typed_key
-from holdfast.protocol.text.addresses import SET_BY_KUBERNETES, typed_address
-from holdfast.protocol.text.values import cleaned, typed_path, variable
+from holdfast.protocol.redact import contains_api_key, quoted
+from holdfast.protocol.security.api_keys import parse_api_key, split_key
+from holdfast.protocol.text.addresses import SET_BY_KUBERNETES, parse_host_port
+from holdfast.protocol.text.values import clean_input, parse_path, read_env
 
 PORT_DEFAULT: Final = 8420
 SOCKET_PATH_BYTES_MAX: Final = 107
@@ -44,7 +44,7 @@ VARIABLES: Final = frozenset(
     }
 )
 """The environment variables that any part of Holdfast reads or sets."""
-_OF_OTHERS: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
+_IGNORED_VARIABLES: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_.+|{SET_BY_KUBERNETES})")
 """The environment variables that never cause an "unknown variable" warning.
 
 These are the variables of tests, those set by Kubernetes, and the settings that servers check themselves.
@@ -63,7 +63,7 @@ class Address:
     """Whether clients prefer the routers in the order of ``hosts``. Otherwise each client shuffles them."""
 
     @property
-    def ways(self) -> list[tuple[str, int]]:
+    def endpoints(self) -> list[tuple[str, int]]:
         """Every address that a client may connect to, the agent first. Port 0 means that the host is a socket path."""
         return [*([(self.agent, 0)] if self.agent else []), *self.hosts]
 
@@ -78,7 +78,7 @@ def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]
         api_key = key_of_environment()
         local = _local_cluster(url) if not api_key and url != "" else None
         if local is not None:
-            return parse_url(local.url), local.api_key, "" if variable("HOLDFAST_CA") else local.authority
+            return parse_url(local.url), local.api_key, "" if read_env("HOLDFAST_CA") else local.authority
     address = parse_url(url)
     if address.agent and not api_key:
         return address, "", ""  # The agent may have a key file for this user.
@@ -88,7 +88,7 @@ def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]
 def _local_cluster(url: str | None) -> Credentials | None:
     """Return the local ``holdfast up`` cluster, if there is one. It must match ``url`` or ``HOLDFAST_URL`` if either is
     set."""
-    wanted = parse_url(url) if url or variable("HOLDFAST_URL") else None
+    wanted = parse_url(url) if url or read_env("HOLDFAST_URL") else None
     try:
         running = [local for local in clusters_here() if wanted in (None, parse_url(local.url))]
     except (OSError, RuntimeError):
@@ -103,7 +103,7 @@ def parse_url(url: str | None) -> Address:
     """Parse ``url``, or ``HOLDFAST_URL`` if it is None. Raise :class:`InvalidArgument` if the URL is invalid."""
     if not isinstance(url, str | None):
         raise InvalidArgument(f"url must be a string, got {type(url).__name__}")
-    text = (cleaned(url) if url is not None else variable("HOLDFAST_URL")).strip("\"' ")
+    text = (clean_input(url) if url is not None else read_env("HOLDFAST_URL")).strip("\"' ")
     if not text:
         raise InvalidArgument(
             "pass a url such as holdfast://127.0.0.1:8420, or set HOLDFAST_URL; a cluster that 'holdfast up' runs on "
@@ -113,7 +113,7 @@ def parse_url(url: str | None) -> Address:
         raise InvalidArgument("the service URL looks like an API key: are url and api_key swapped?")
     scheme, _, rest = text.partition("://")
     scheme = scheme.lower()
-    if "@" in text or has_key(text):
+    if "@" in text or contains_api_key(text):
         # Do not include the URL in the message, because it may contain a secret.
         raise InvalidArgument("the service URL must not contain a key: set HOLDFAST_API_KEY, or pass api_key")
     if scheme in ("http", "https", "grpc", "grpcs"):
@@ -122,7 +122,7 @@ def parse_url(url: str | None) -> Address:
             "write holdfast://host:port"
         )
     if scheme == "holdfast+unix":
-        return _agent(rest, text)
+        return _parse_agent_url(rest, text)
     if scheme not in ("holdfast", "holdfasts") or not rest:
         raise InvalidArgument(f"{quoted(text)} is not a service URL: write holdfast://host:port[,host:port]")
     rest, has_query, query = rest.partition("?")
@@ -130,18 +130,18 @@ def parse_url(url: str | None) -> Address:
         raise InvalidArgument(
             f"the query after host:port[,host:port] must be order=fixed or order=random, got {quoted(text)}"
         )
-    hosts = tuple(_host(part.strip(), text) for part in rest.rstrip("/").split(","))
+    hosts = tuple(_parse_host(part.strip(), text) for part in rest.rstrip("/").split(","))
     return Address(hosts, scheme == "holdfasts", is_ordered=query == "order=fixed")
 
 
-def _agent(rest: str, url: str) -> Address:
+def _parse_agent_url(rest: str, url: str) -> Address:
     """Parse the rest of an agent URL, which is ``/path`` or ``/path,holdfast://host:port``."""
     path, _, routers = rest.partition(",")
     path = unquote(path, errors="surrogateescape")
     if not path.startswith("/"):
         raise InvalidArgument(f"{quoted(url)} has no absolute socket path: write holdfast+unix:///run/agent.sock")
     try:
-        typed_path(path)
+        parse_path(path)
     except ValueError as error:
         raise InvalidArgument(f"the agent's socket {error}") from None
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
@@ -156,7 +156,7 @@ def _agent(rest: str, url: str) -> Address:
 
 def is_held_by_agent(held_by: object) -> bool:
     """Interpret the ``held_by`` argument of ``connect``, or ``HOLDFAST_HELD_BY`` if it is None."""
-    source, value = ("held_by", held_by) if held_by is not None else (HELD_BY, variable(HELD_BY) or "client")
+    source, value = ("held_by", held_by) if held_by is not None else (HELD_BY, read_env(HELD_BY) or "client")
     if value not in ("client", "agent"):
         raise InvalidArgument(f"{source} must be 'client' or 'agent', got {quoted(str(value))}")
     return value == "agent"
@@ -165,22 +165,27 @@ def is_held_by_agent(held_by: object) -> bool:
 def warn_of_unknown_variables() -> None:
     """Warn once per process about each unknown ``HOLDFAST_…`` variable, which is most likely a typo."""
     for name in os.environ:
-        if not name.startswith("HOLDFAST_") or name in VARIABLES or name in _warned or _OF_OTHERS.fullmatch(name):
+        if (
+            not name.startswith("HOLDFAST_")
+            or name in VARIABLES
+            or name in _warned
+            or _IGNORED_VARIABLES.fullmatch(name)
+        ):
             continue
         _warned.add(name)
         from difflib import get_close_matches  # noqa: PLC0415 - rarely needed
 
         # Compare without the common prefix, which would make all names look similar.
         known = [variable.removeprefix("HOLDFAST_") for variable in sorted(VARIABLES)]
-        meant = get_close_matches(name.removeprefix("HOLDFAST_"), known, 1)
-        warn(f"Holdfast has no variable {name}" + (f": did you mean HOLDFAST_{meant[0]}?" if meant else ""))
+        matches = get_close_matches(name.removeprefix("HOLDFAST_"), known, 1)
+        warn(f"Holdfast has no variable {name}" + (f": did you mean HOLDFAST_{matches[0]}?" if matches else ""))
 
 
-def _host(part: str, url: str) -> tuple[str, int]:
+def _parse_host(part: str, url: str) -> tuple[str, int]:
     if re.search(r"[/?#]", part):
         raise InvalidArgument(f"{quoted(url)} is not host:port[,host:port] after one scheme: it has a path or a query")
     try:
-        host, port = typed_address(part, port_default=PORT_DEFAULT)
+        host, port = parse_host_port(part, port_default=PORT_DEFAULT)
     except ValueError as error:
         raise InvalidArgument(f"in {quoted(url)}, {error}".replace("HOST:PORT", "host:port")) from None
     if part.startswith("[") and ":" not in host:
@@ -193,7 +198,7 @@ def key_of(api_key: str | None) -> str:
     key."""
     if isinstance(api_key, FileKey):
         return api_key
-    key = typed_key(api_key, "api_key") if api_key is not None else key_of_environment()
+    key = parse_api_key(api_key, "api_key") if api_key is not None else key_of_environment()
     if not key:
         raise InvalidArgument(f"no API key: pass api_key, or set {KEY} or {KEY_FILE}")
     return key
@@ -201,9 +206,9 @@ def key_of(api_key: str | None) -> str:
 
 def key_of_environment() -> str:
     """Return ``HOLDFAST_API_KEY``, or else the key in ``HOLDFAST_API_KEY_FILE``, or else an empty string."""
-    key, file = typed_key(os.environ.get(KEY, ""), KEY), variable(KEY_FILE)
+    key, file = parse_api_key(os.environ.get(KEY, ""), KEY), read_env(KEY_FILE)
     if key or not file:
         return key
-    if has_key(file) and not os.path.lexists(file):
+    if contains_api_key(file) and not os.path.lexists(file):
         raise InvalidArgument(f"{KEY_FILE} must be a file path, got an API key: set {KEY} instead")
     return follow_file(file, KEY_FILE)

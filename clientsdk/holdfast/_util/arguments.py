@@ -148,23 +148,25 @@ def admin_timeout_s_of(timeout: Seconds) -> float:
     return float(min(_seconds_of(timeout, "timeout", 0.001, float("inf")), sys.float_info.max))
 
 
-def _seconds_of(value: Seconds, what: str, least: float, most: float, also: str = "") -> float:
+def _seconds_of(value: Seconds, parameter: str, min_s: float, max_s: float, alternative: str = "") -> float:
     """Check that a duration is in range, and return it in seconds.
 
     Any comparable number is accepted. The check comes before rounding, which would fail for NaN and infinity.
     """
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     try:
-        if least <= seconds <= most:
+        if min_s <= seconds <= max_s:
             return seconds
     except (TypeError, ValueError, ArithmeticError):
         raise InvalidArgument(
-            f"{what} must be {also}a number of seconds or a datetime.timedelta, got {quoted(value):.40}"
+            f"{parameter} must be {alternative}a number of seconds or a datetime.timedelta, got {quoted(value):.40}"
         ) from None
-    raise InvalidArgument(f"{what} must be {also}between {least:g} and {most:.0f} seconds, got {_shown(value)}")
+    raise InvalidArgument(
+        f"{parameter} must be {alternative}between {min_s:g} and {max_s:.0f} seconds, got {_format_duration(value)}"
+    )
 
 
-def _shown(value: Seconds) -> str:
+def _format_duration(value: Seconds) -> str:
     return quoted(value) if isinstance(value, int) else str(value)
 
 
@@ -183,12 +185,12 @@ def token_of(token: int) -> int:
     return token
 
 
-def whole_of(value: int, what: str) -> int:
+def integer_of(value: int, parameter: str) -> int:
     """Convert any integer type, such as numpy's, to a plain ``int`` that can be encoded."""
     try:
         return int(index(value))
     except TypeError:
-        raise InvalidArgument(f"{what} must be an integer, got {quoted(value):.40}") from None
+        raise InvalidArgument(f"{parameter} must be an integer, got {quoted(value):.40}") from None
 
 
 def prefix_of(prefix: str) -> str:
@@ -197,13 +199,13 @@ def prefix_of(prefix: str) -> str:
     return prefix
 
 
-def _utf8(text: str, what: str) -> bytes:
+def _utf8(text: str, parameter: str) -> bytes:
     if not isinstance(text, str):
-        raise InvalidArgument(f"{what} must be a string, got {type(text).__name__}")
+        raise InvalidArgument(f"{parameter} must be a string, got {type(text).__name__}")
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"{what} must be encodable as UTF-8: {error.reason}") from None
+        raise InvalidArgument(f"{parameter} must be encodable as UTF-8: {error.reason}") from None
 
 
 def reason_of(reason: str) -> str:
@@ -230,7 +232,7 @@ def options_of(
         return None
     options = Options(metadata=metadata_of(metadata), lock_delay_ms=round(delay_s * 1000), reentrant=bool(reentrant))
     if capacity is not None:
-        permits = whole_of(permits, "permits")
+        permits = integer_of(permits, "permits")
         if capacity < 1:
             raise InvalidArgument(f"capacity must be at least 1, got {capacity}")
         if not 1 <= permits <= capacity <= PERMITS_MAX:

@@ -57,7 +57,7 @@ class _WatchedExit:
         bound = partial(self._exit, manager)
         frame = get_frame(1)
         if starts_with_statement(frame):
-            block = Block(bound, _statement_ended)
+            block = Block(bound, _on_statement_end)
             block.frame_id = id(frame)
             _thread.block = block
         return bound
@@ -83,7 +83,7 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
     return block
 
 
-def _statement_ended(block: Block) -> None:
+def _on_statement_end(block: Block) -> None:
     # The garbage collector clears weak references before it closes a generator, whose block has not ended yet.
     if hasattr(block, "clean_up") and id(get_frame().f_back) == block.frame_id:
         block.clean_up()

@@ -13,21 +13,21 @@ from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, FileFinder,
 from types import ModuleType
 from typing import Final
 
-from holdfast.protocol.text.values import typed_flag, variable
+from holdfast.protocol.text.values import parse_bool, read_env
 
 PURE_VARIABLE: Final = "HOLDFAST_PURE_PYTHON"
 """The environment variable that makes this process run the sources, if it is set to any non-empty value."""
 PACKAGES: Final = frozenset({"holdfast", "holdfast_router", "holdfast_shard"})
 
 
-class _Sources(MetaPathFinder):
+class _SourceFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if path is None or fullname.partition(".")[0] not in PACKAGES:
             return None
-        found = (FileFinder(folder, (SourceFileLoader, SOURCE_SUFFIXES)).find_spec(fullname) for folder in path)
-        return next(filter(None, found), None)
+        specs = (FileFinder(folder, (SourceFileLoader, SOURCE_SUFFIXES)).find_spec(fullname) for folder in path)
+        return next(filter(None, specs), None)
 
 
 def is_extension(module: str) -> bool:
@@ -37,11 +37,11 @@ def is_extension(module: str) -> bool:
 
 def _is_pure() -> bool:
     try:
-        return typed_flag(variable(PURE_VARIABLE) or "no")
+        return parse_bool(read_env(PURE_VARIABLE) or "no")
     except ValueError:
         return True  # Any other word has always selected the sources.
 
 
 if _is_pure():
     # The hook in ``renamed`` is installed later and so takes precedence. This one would load an old name a second time.
-    sys.meta_path.insert(0, _Sources())
+    sys.meta_path.insert(0, _SourceFinder())

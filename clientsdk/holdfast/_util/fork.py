@@ -42,13 +42,13 @@ def delaying_forks(subject: str) -> Iterator[None]:
     Imports, the resolver and OpenSSL take process-wide mutexes, which would stay locked forever in the child.
     ``subject`` names the work. While one block is overdue, forks do not wait for others with the same subject.
     """
-    me, section = threading.get_ident(), object()
+    thread_id, section = threading.get_ident(), object()
     until_s = time.monotonic() + 2 * FORK_WAIT_S
     # A pending fork is already waiting for this thread's other sections, which could not end while it sleeps here.
-    may_wait = me not in _forking and all(thread != me for thread, _, _ in _sections.copy().values())
+    may_wait = thread_id not in _forking and all(thread != thread_id for thread, _, _ in _sections.copy().values())
     try:
         while True:
-            _sections[section] = me, subject, time.monotonic()
+            _sections[section] = thread_id, subject, time.monotonic()
             if not (_forking and may_wait and time.monotonic() < until_s):
                 break
             _sections.pop(section, None)
@@ -59,11 +59,13 @@ def delaying_forks(subject: str) -> Iterator[None]:
 
 
 def _wait_for_sections() -> None:
-    me, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
-    _forking.add(me)
-    while sections := [(subject, begun_s) for thread, subject, begun_s in _sections.copy().values() if thread != me]:
+    thread_id, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
+    _forking.add(thread_id)
+    while sections := [
+        (subject, start_s) for thread, subject, start_s in _sections.copy().values() if thread != thread_id
+    ]:
         now_s = time.monotonic()
-        overdue = {subject for subject, begun_s in sections if now_s >= min(begun_s + FORK_WAIT_S, until_s)}
+        overdue = {subject for subject, start_s in sections if now_s >= min(start_s + FORK_WAIT_S, until_s)}
         if all(subject in overdue for subject, _ in sections):
             log.warning("forking during %s, which has taken over %g s", " and ".join(sorted(overdue)), FORK_WAIT_S)
             return

@@ -61,14 +61,14 @@ def program_stack_level() -> int:
 
 def _stack(frame: FrameType | None, task: Task | None = None) -> list[FrameType]:
     """Return the frames from the start of the task, or else of the thread, to ``frame``."""
-    frames, root = [], _root_of(task)
+    frames, root = [], _root_frame(task)
     while frame is not None:
         frames.append(frame)
         frame = None if frame is root else frame.f_back
     return frames[::-1]
 
 
-def _root_of(task: Task | None) -> FrameType | None:
+def _root_frame(task: Task | None) -> FrameType | None:
     return None if task is None else getattr(task.get_coro(), "cr_frame", None)
 
 
@@ -84,12 +84,12 @@ def _parameters(frame: FrameType) -> list[str]:
 
 def _contains(values: Iterable[object], wanted: Iterable[object]) -> bool:
     """Return whether a wanted object is among the values, or directly inside one that is a built-in container."""
-    found = set()
+    object_ids = set()
     for value in values:
-        found.add(id(value))
+        object_ids.add(id(value))
         if type(value) in (list, tuple, set, dict):
-            found.update(map(id, gc.get_referents(value)))
-    return not found.isdisjoint(map(id, wanted))
+            object_ids.update(map(id, gc.get_referents(value)))
+    return not object_ids.isdisjoint(map(id, wanted))
 
 
 def caller_refers_to(wanted: object, task: Task) -> bool:
@@ -114,7 +114,7 @@ def was_started_with(task: Task, wanted: Iterable[object]) -> bool:
 
 def calls_release(task: Task) -> bool:
     """Return whether the task's main function mentions a method named ``release``."""
-    return (root := _root_of(task)) is not None and "release" in root.f_code.co_names
+    return (root := _root_frame(task)) is not None and "release" in root.f_code.co_names
 
 
 # Calls.
@@ -136,7 +136,7 @@ def call_path(frame: Any, task: Task | None = None) -> CallPath:
         marker = frame.f_trace = frame.f_trace or (lambda *_: None)
     else:
         marker = frame
-    sites, root = [], _root_of(task)
+    sites, root = [], _root_frame(task)
     while frame is not None:
         sites.append((frame.f_code, frame.f_lasti))
         frame = None if frame is root else frame.f_back

@@ -16,13 +16,13 @@ _WIPE_ON_FORK: Final = 18
 
 
 class _Page(Protocol):
-    def __getitem__(self, at: int, /) -> int: ...
+    def __getitem__(self, index: int, /) -> int: ...
 
 
 class _Pid:
     """The fallback for systems that cannot clear a page on fork. It calls ``getpid``."""
 
-    def __getitem__(self, at: int, /) -> int:
+    def __getitem__(self, index: int, /) -> int:
         return os.getpid()
 
 

@@ -41,24 +41,24 @@ class Sample:
 
     def __init__(self, rate: float) -> None:
         self._rate = rate
-        self._began_s = 0.0
-        self._seen = 0.0
-        self._before = 0.0
-        """The rate of events per second in the interval before ``_began_s``."""
-        self._passed = 0
+        self._started_s = 0.0
+        self._event_count = 0.0
+        self._previous_rate = 0.0
+        """The rate of events per second in the interval before ``_started_s``."""
+        self._skipped = 0
         self._stride = 1
         """The sampling stride: only one in this many events is considered, and that event stands for all of them."""
 
     def picks(self) -> bool:
-        self._passed += 1
-        if self._passed < self._stride:
+        self._skipped += 1
+        if self._skipped < self._stride:
             return False
-        passed_s, weight = monotonic() - self._began_s, self._stride
-        if passed_s > 1.0:
-            self._before, self._seen, self._began_s = self._seen / passed_s, 0.0, monotonic()
-        self._seen += weight
-        per_second = max(self._seen, self._before)
-        self._passed = 0
+        elapsed_s, weight = monotonic() - self._started_s, self._stride
+        if elapsed_s > 1.0:
+            self._previous_rate, self._event_count, self._started_s = self._event_count / elapsed_s, 0.0, monotonic()
+        self._event_count += weight
+        per_second = max(self._event_count, self._previous_rate)
+        self._skipped = 0
         self._stride = 1 + int(_random() * SKIPS_MAX) if per_second > self._rate * SKIPS_MAX else 1
         return _random() * per_second < self._rate * weight
 

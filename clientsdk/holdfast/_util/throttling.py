@@ -11,7 +11,7 @@ from holdfast.protocol.errors import Throttled
 T = TypeVar("T")
 
 
-async def when_admitted(call: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+async def retry_throttled(call: Callable[[], Awaitable[T]], timeout_s: float) -> T:
     """Return the result of ``call``, repeating it after the delay that each :class:`Throttled` names.
 
     Raises that error if it names no delay, or if the delay would end more than ``timeout_s`` after the first call.

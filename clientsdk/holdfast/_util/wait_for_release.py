@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from holdfast.errors import HoldfastError
 
-CONFIRMED_S: Final = 0.25
+CONFIRM_TIMEOUT_S: Final = 0.25
 """The longest wait for the holder. A reachable holder responds within a round trip. Waiting for a busy or dead holder
 would be slow for a caller that releases many locks of a crashed program in a row."""
 FIRST_PAUSE_S: Final = 0.002
@@ -22,14 +22,14 @@ async def within(seconds: float, work: Coroutine[Any, Any, None]) -> None:
             await work
 
 
-async def until_let_go(
+async def wait_until_released(
     is_held: Callable[[], Awaitable[bool]],
     left_ms: object,
     *,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
     within: Callable[[float, Coroutine[Any, Any, None]], Awaitable[None]] = within,
 ) -> None:
-    """Poll ``is_held`` until the lock is free, for at most ``CONFIRMED_S``.
+    """Poll ``is_held`` until the lock is free, for at most ``CONFIRM_TIMEOUT_S``.
 
     ``left_ms`` is the time until the holder's last deadline as reported by the group, or None if the name was freed at
     once.
@@ -37,7 +37,7 @@ async def until_let_go(
     if not isinstance(left_ms, int):
         return
 
-    async def look() -> None:
+    async def poll() -> None:
         pause_s = FIRST_PAUSE_S
         # Ignore errors. The release has succeeded, and the name is free by the holder's deadline at the latest.
         with suppress(HoldfastError):
@@ -45,4 +45,4 @@ async def until_let_go(
                 await pause(pause_s)
                 pause_s *= 2
 
-    await within(min(CONFIRMED_S, left_ms / 1000), look())
+    await within(min(CONFIRM_TIMEOUT_S, left_ms / 1000), poll())

@@ -9,7 +9,7 @@ from typing import Final
 
 from holdfast._util.introspection import is_pool_loop, is_raw_thread, pool_queues, thread_frames
 
-SECOND_LOOK_S: Final = 0.01
+RECHECK_S: Final = 0.01
 """The pause before a second check. A pool worker that has just taken a job looks idle until it runs again."""
 
 
@@ -18,10 +18,10 @@ def working_threads(besides: Collection[int | None] = ()) -> set[int]:
 
     That excludes the main thread, the SDK's own threads, idle workers of a ``ThreadPoolExecutor`` and ``besides``.
     """
-    working = _look().difference(besides)
+    working = _scan_threads().difference(besides)
     if not working and pool_queues():
-        time.sleep(SECOND_LOOK_S)
-        working = _look().difference(besides)
+        time.sleep(RECHECK_S)
+        working = _scan_threads().difference(besides)
     return working
 
 
@@ -30,16 +30,16 @@ def queued_jobs() -> int:
     return sum(queue.qsize() for queue in set(pool_queues().values()))
 
 
-def _look() -> set[int]:
+def _scan_threads() -> set[int]:
     # Use both sources: the frames include threads that ``threading`` did not start, and ``threading`` includes gevent's
     # threads, which have no frames.
     threads, frames = threading.enumerate(), thread_frames()
-    found = {thread.ident or 0 for thread in threads if thread.name.partition(" ")[0] != "holdfast"}
+    thread_ids = {thread.ident or 0 for thread in threads if thread.name.partition(" ")[0] != "holdfast"}
     if threading.get_ident() in frames:  # Otherwise gevent assigns the ids, and the main thread would look raw.
-        found |= {ident for ident, frame in frames.items() if is_raw_thread(frame)}
+        thread_ids |= {ident for ident, frame in frames.items() if is_raw_thread(frame)}
     idle = {
         thread.ident
         for thread, queue in pool_queues().items()
         if thread.ident in frames and is_pool_loop(frames[thread.ident]) and queue.empty()
     }
-    return found - idle - {threading.main_thread().ident}
+    return thread_ids - idle - {threading.main_thread().ident}

@@ -23,20 +23,20 @@ class CallerEnded(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class PeerCredentials:
     pid: int
     """The process id, or 0 if the process is in a PID namespace that the agent cannot see."""
     uid: int
 
 
-def caller_of(stream: socket.socket) -> Caller:
+def peer_credentials(stream: socket.socket) -> PeerCredentials:
     """Return the process id and user id that the peer had when it connected."""
     option = socket.SO_PEERCRED  # type: ignore[attr-defined, unused-ignore]  # Linux only
     pid, uid, _ = _CREDENTIALS.unpack(stream.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size))
-    return Caller(pid, uid)
+    return PeerCredentials(pid, uid)
 
 
-def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int | None:
+def pidfd_of(stream: socket.socket, caller: PeerCredentials, accepted_ms: float) -> int | None:
     """Return a descriptor that becomes readable when the caller's process exits, or None if the system has no pidfds.
 
     ``accepted_ms`` is the time at which the connection was accepted. Raise :class:`CallerEnded` if the process has
@@ -63,7 +63,7 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
     return pidfd
 
 
-def memory_of(pidfd: int | None) -> int | None:
+def open_pagemap(pidfd: int | None) -> int | None:
     """Open the process's ``pagemap`` for :func:`is_memory_gone`. Return None if the agent may not inspect the process.
 
     An open ``pagemap`` stays bound to the address space that the process had when the file was opened. An exec destroys
@@ -74,22 +74,22 @@ def memory_of(pidfd: int | None) -> int | None:
     try:
         # Use the process's id in /proc, which may belong to a different PID namespace than the agent.
         pid = int(Path(f"/proc/self/fdinfo/{pidfd}").read_text().partition("\nPid:")[2].split()[0])
-        memory = os.open(f"/proc/{pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
+        pagemap_fd = os.open(f"/proc/{pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError, IndexError):
         return None
-    if is_memory_gone(memory):  # This happens, for example, if only the main thread has exited.
-        os.close(memory)
+    if is_memory_gone(pagemap_fd):  # This happens, for example, if only the main thread has exited.
+        os.close(pagemap_fd)
         return None
-    return memory
+    return pagemap_fd
 
 
-def is_memory_gone(memory: int) -> bool:
+def is_memory_gone(pagemap_fd: int) -> bool:
     """Return whether the process's address space is gone, which proves that no thread of its program is still
     running."""
     try:
         # While the address space exists, Linux rejects a partial read of an entry. So this call neither reads the
         # process's memory nor waits for the process.
-        return not os.pread(memory, 1, 0)
+        return not os.pread(pagemap_fd, 1, 0)
     except OSError:
         return False
 

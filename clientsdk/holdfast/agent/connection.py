@@ -13,10 +13,10 @@ from holdfast.errors import BadMessage, TooLarge
 from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.stream import Connection, Splitter
 
-from .callers import Caller
+from .callers import PeerCredentials
 from .core import Process
 from .saved import SavedConnection
-from .upstream import KeyLink
+from .upstream import KeyTransport
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 """The size limit for a message from a process. It is large enough for a CLAIM of ``CLAIMS_MAX`` locks."""
@@ -33,31 +33,33 @@ class Server(Protocol):
     is_paused: bool
     is_closing: bool
 
-    def notice_exec(self, process: Process) -> None: ...
+    def check_exec(self, process: Process) -> None: ...
     def disconnected(self, connection: ProcessConnection) -> None: ...
 
 
 class ProcessConnection:
     """An authenticated connection of a process."""
 
-    def __init__(self, server: Server, caller: Caller, process: Process | None, link: KeyLink) -> None:
+    def __init__(
+        self, server: Server, caller: PeerCredentials, process: Process | None, key_transport: KeyTransport
+    ) -> None:
         """Create the connection. If ``process`` is None, set it later; messages are buffered until
         :meth:`replay_buffered`."""
         self._server = server
-        self._held_back: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
+        self._buffered: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
         self.process = process
-        self.link = link
+        self.key_transport = key_transport
         self.caller = caller
         self._is_reset = False
         """Whether a read outside the transport has consumed the error that shows that the process left data unread."""
         self.stream = Connection(
-            self._message, self._closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
+            self._on_message, self._on_closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
             on_flow=lambda stream: self.update_flow_control(), patient=False, prompt=True,
         )  # fmt: skip
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        self.link.gathering.answered(self)
-        self.stream.send(kind, group, request, body)
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
+        self.key_transport.flush_delay.on_response(self)
+        self.stream.send(kind, group, request_id, body)
 
     def update_flow_control(self) -> None:
         """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
@@ -65,19 +67,19 @@ class ProcessConnection:
         if transport is not None and not self.stream.closed:
             (transport.pause_reading if self.stream.paused or self._server.is_paused else transport.resume_reading)()
 
-    def _message(self, stream: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if self._held_back is not None:
-            self._held_back.append((kind, request, body))
+    def _on_message(self, stream: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
+        if self._buffered is not None:
+            self._buffered.append((kind, request_id, body))
         elif kind == _QUIET_RELEASE:  # The process's next request is still to come, so batches keep waiting for it.
             assert self.process is not None
-            self.process.message(self, kind, request, body)
+            self.process.message(self, kind, request_id, body)
         elif not self._server.is_closing:
             assert self.process is not None
-            self.link.gathering.asked(self)
-            self.process.message(self, kind, request, body)
+            self.key_transport.flush_delay.on_request(self)
+            self.process.message(self, kind, request_id, body)
 
-    async def attend(self, then: Callable[[], None]) -> None:
-        """Write ATTEND, handle the messages that have arrived, and call ``then``."""
+    async def attend(self, callback: Callable[[], None]) -> None:
+        """Write ATTEND, handle the messages that have arrived, and call ``callback``."""
         try:
             self.stream.send_now(AgentMsg.ATTEND, 0, 0, b"")
             # uvloop writes later in the turn. If the socket is full, its contents warn the process as ATTEND would.
@@ -87,7 +89,7 @@ class ProcessConnection:
             if not self.stream.closed:
                 self.stream.data_received(self._read())
         finally:
-            then()
+            callback()
 
     def _read(self, *, is_last: bool = False) -> bytes:
         """Return the data that has arrived, even if the transport has stopped reading.
@@ -96,7 +98,7 @@ class ProcessConnection:
         """
         assert self.stream.transport is not None
         try:
-            with _borrowed(self.stream.transport) as stream:
+            with _borrow_socket(self.stream.transport) as stream:
                 if is_last:
                     stream.shutdown(socket.SHUT_RD)
                 return stream.recv(REQUEST_BYTES_MAX, socket.MSG_DONTWAIT)
@@ -106,35 +108,37 @@ class ProcessConnection:
 
     def _read_quiet_releases(self, process: Process) -> None:
         """Handle the quiet releases that a closed connection still holds, for example after a failed write."""
-        unfinished = self.stream.unfinished
+        unfinished = self.stream.partial_message
         if unfinished is not None:
             with contextlib.suppress(BadMessage, TooLarge):
-                for kind, _, request, body in Splitter(REQUEST_BYTES_MAX).feed(unfinished + self._read(is_last=True)):
+                for kind, _, request_id, body in Splitter(REQUEST_BYTES_MAX).feed(
+                    unfinished + self._read(is_last=True)
+                ):
                     if kind == _QUIET_RELEASE:
-                        process.message(self, kind, request, body)
+                        process.message(self, kind, request_id, body)
 
     def replay_buffered(self) -> None:
-        held_back, self._held_back = self._held_back or (), None
-        for kind, request, body in held_back:
-            self._message(self.stream, kind, 0, request, body)
+        buffered, self._buffered = self._buffered or (), None
+        for kind, request_id, body in buffered:
+            self._on_message(self.stream, kind, 0, request_id, body)
 
     def save(self) -> SavedConnection:
         assert self.stream.transport is not None
         descriptor = self.stream.transport.get_extra_info("socket").fileno()
-        return SavedConnection(descriptor, self.stream.unfinished or b"")
+        return SavedConnection(descriptor, self.stream.partial_message or b"")
 
-    def _closed(self, stream: Connection, error: Exception | None) -> None:
+    def _on_closed(self, stream: Connection, error: Exception | None) -> None:
         if self.process is not None:
             self._read_quiet_releases(self.process)
-            self.link.gathering.asked(self)
+            self.key_transport.flush_delay.on_request(self)
             # Linux reports a ConnectionError if the peer closed its socket with data unread.
             self.process.disconnected(self, unread=self._is_reset or isinstance(error, ConnectionError))
-            self._server.notice_exec(self.process)
+            self._server.check_exec(self.process)
         self._server.disconnected(self)
 
 
 @contextlib.contextmanager
-def _borrowed(transport: asyncio.Transport) -> Iterator[socket.socket]:
+def _borrow_socket(transport: asyncio.Transport) -> Iterator[socket.socket]:
     """Provide a socket object for the transport's descriptor. Unlike a duplicate, it needs no new one."""
     descriptor = transport.get_extra_info("socket").fileno()
     if descriptor < 0:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.core.call import Nobody
+from holdfast.core.call import NullWaiter
 from holdfast.core.grant import LOST
 from holdfast.errors import (
     BadMessage,
@@ -34,7 +34,7 @@ from holdfast.protocol.agent import (
     Claim,
     Claimed,
     ClaimedHold,
-    Look,
+    LeaseQuery,
     Lost,
     Release,
     decode_acquire,
@@ -43,11 +43,11 @@ from holdfast.protocol.agent import (
     decode_get,
     decode_hand_over,
     decode_key,
+    decode_lease_query,
     decode_listen,
-    decode_look,
     decode_release,
 )
-from holdfast.protocol.frames import UNREADABLE, Mode, Options, Reason, encode
+from holdfast.protocol.frames import DECODE_ERRORS, Mode, Options, Reason, encode
 from holdfast.protocol.limits import (
     LOCK_DELAY_MS_MAX,
     METADATA_BYTES_MAX,
@@ -67,7 +67,7 @@ from .pending import PendingByGroup
 from .quiet import Attend, QuietGrants
 from .reads import get
 from .saved import SavedProcess
-from .tracing import Tracer, context_in, with_hop
+from .tracing import Tracer, decode_context, with_hop
 
 REQUESTS_MAX: Final = 10_000
 """The maximum number of locks that one process may wait for at a time in one shard group."""
@@ -88,17 +88,17 @@ _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
 _PING: Final = int(Msg.PING)
 
 
-class _Gathering(Nobody):
+class _CountdownWaiter(NullWaiter):
     """A waiter that responds to a request once all its operations have finished. It reports the last error, if any."""
 
     def __init__(self, reply: Reply, parts: int) -> None:
         self._reply = reply
         self._error: BaseException | None = None
-        self.left = parts
+        self.remaining = parts
 
     def set_result(self, result: Any, /) -> None:
-        self.left -= 1
-        if self.left:
+        self.remaining -= 1
+        if self.remaining:
             return
         if self._error is not None:
             self._reply.set_exception(self._error)
@@ -113,7 +113,7 @@ class _Gathering(Nobody):
         self._reply.set_result(None)
 
 
-class _Reclaiming(_Gathering):
+class _ReclaimWaiter(_CountdownWaiter):
     """A waiter that responds to a CLAIM when the service has reported the state of every lock.
 
     A partial CLAIM gets its response after ``CLAIM_WAIT_MS`` at the latest, so that a shard group that is down does not
@@ -124,7 +124,7 @@ class _Reclaiming(_Gathering):
         super().__init__(reply, 1)
         self._locks = locks
         self._is_partial = is_partial
-        self._is_answered = False
+        self._has_responded = False
 
     def set_exception(self, exception: BaseException, /) -> None:
         if self._is_partial:
@@ -133,17 +133,17 @@ class _Reclaiming(_Gathering):
             super().set_exception(exception)
 
     def limit_wait(self) -> None:
-        if self._is_partial and self.left:
+        if self._is_partial and self.remaining:
             self._reply.upstream.core.after(CLAIM_WAIT_MS, self._succeed)
 
     def _succeed(self) -> None:
-        if self._is_answered:
+        if self._has_responded:
             return
-        self._is_answered = True
-        told = [self._told(lock) for lock in self._locks]
-        self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.number, encode(told))
+        self._has_responded = True
+        results = [self._report_lock(lock) for lock in self._locks]
+        self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.request_id, encode(results))
 
-    def _told(self, lock: HeldLock | None) -> Claimed:
+    def _report_lock(self, lock: HeldLock | None) -> Claimed:
         if lock is None:
             return Claimed(0, Reason.EXPIRED, "the agent has no record of this lock")
         if lock.is_released:
@@ -155,7 +155,7 @@ class _Reclaiming(_Gathering):
         if self._is_partial and lock.in_doubt:
             return Claimed(0)
         remaining_ms = max(int(until_ms - self._reply.arrived_ms), 0)
-        lock.told_ms = self._reply.arrived_ms + remaining_ms
+        lock.reported_until_ms = self._reply.arrived_ms + remaining_ms
         return Claimed(remaining_ms, Reason.NONE if remaining_ms else Reason.EXPIRED)
 
 
@@ -166,27 +166,27 @@ class Process(Holder):
         super().__init__(upstream)
         self._agent = agent
         self.key = key
-        self._end_is_seen = end_is_seen
+        self._is_exit_detectable = end_is_seen
         self.hides_exec = False
-        """Whether the process could call exec without the agent noticing. :meth:`replaced` would then not be called."""
+        """Whether the process could call exec without the agent noticing. :meth:`on_exec` would then not be called."""
         self.is_replaced = False
         self.predecessors: list[Process] = []
         """The earlier clients with the same process id that still held locks when this client connected."""
         self._revocation: HoldfastError | None = None
         """The reason why the process has no valid API key, if it has none."""
         self._reconnects = False
-        self._hears_throttling = False
+        self._wants_throttle_notices = False
         self._throttled_ms = -inf
         self.outlets: dict[Outlet, None] = {}
-        self._asked_by_group = PendingByGroup()
+        self._acquires_by_group = PendingByGroup()
         self._cancelled: dict[int, None] = {}
-        self._latest: dict[Outlet, int] = {}
+        self._last_request_ids: dict[Outlet, int] = {}
         """The number of the last request received on each connection."""
         self._handlers: dict[int, Callable[[Reply, bytes], None]] = {
             AgentMsg.ACQUIRE: self._acquire,
             AgentMsg.RELEASE: self._release,
             AgentMsg.CANCEL: self._cancel,
-            AgentMsg.LOOK: self._look,
+            AgentMsg.LOOK: self._query_lease,
             AgentMsg.LISTEN: self._listen,
             AgentMsg.CLAIM: self._reclaim,
             AgentMsg.GET: self._get,
@@ -204,9 +204,9 @@ class Process(Holder):
     def _renew_for(self, duration_ms: float) -> None:
         """Renew the locks of the process for ``duration_ms`` from now, and then let them expire."""
         now_ms = self.upstream.core.clock()
-        self.deserted_ms = now_ms + (duration_ms if self._revocation is None else 0.0)
+        self.renew_until_ms = now_ms + (duration_ms if self._revocation is None else 0.0)
         for lock in self.held.values():
-            lock.heed_silence(now_ms)
+            lock.update_silence(now_ms)
 
     def set_revocation(self, error: HoldfastError | None) -> None:
         """Stop renewing the locks because the process has no valid API key, or with None resume renewing them."""
@@ -216,8 +216,8 @@ class Process(Holder):
 
     def fail_waits(self, error: HoldfastError) -> None:
         """Cancel the pending acquires, and respond to them with ``error``."""
-        while self.asked:
-            _, lock = self.asked.popitem()
+        while self.acquiring:
+            _, lock = self.acquiring.popitem()
             failure, options = copy(error), lock.hold.options
             failure.definite = options is None or not options.steal
             lock.cancel()
@@ -234,24 +234,24 @@ class Process(Holder):
         ``unread`` means that the process left a message unread. That message may have been the grant for its last
         acquire.
         """
-        latest = self._latest.pop(outlet, None)
+        last_id = self._last_request_ids.pop(outlet, None)
         if unread:
             for held in self.held.values():
-                if isinstance(held, OwnLock) and held.reply.outlet is outlet and held.reply.number == latest:
-                    held.may_be_unknown = True
+                if isinstance(held, OwnLock) and held.reply.outlet is outlet and held.reply.request_id == last_id:
+                    held.may_be_unread = True
         self.outlets.pop(outlet, None)
         self.listeners.pop(outlet, None)
         self.quiet.pop(outlet, None)
-        for lock in [lock for lock in self.asked.values() if lock.reply.outlet is outlet]:
-            del self.asked[lock.id]
+        for lock in [lock for lock in self.acquiring.values() if lock.reply.outlet is outlet]:
+            del self.acquiring[lock.id]
             lock.cancel()
         if not self.outlets:
             # A closed connection may be the only sign of an exec. A client that reconnects in time loses nothing.
-            may_be_gone = self.is_replaced or not self._end_is_seen or (self.hides_exec and self._reconnects)
+            may_be_gone = self.is_replaced or not self._is_exit_detectable or (self.hides_exec and self._reconnects)
             self._renew_for(0.0 if may_be_gone else DETACHED_MS)
             self._agent.forget_idle(self)
 
-    def replaced(self) -> None:
+    def on_exec(self) -> None:
         """Let the locks expire, because the process has executed another program.
 
         The locks are not released: the new program may rely on them until their leases end, as it could without an
@@ -267,19 +267,19 @@ class Process(Holder):
                 continue
             if self.is_replaced:
                 del self.held[key]
-                lock.abandon()
+                lock.on_process_exit()
             elif self.hides_exec and not self.outlets:
                 self._renew_for(0.0)
 
-    def ended(self) -> None:
+    def on_exit(self) -> None:
         """Handle the exit of the process: release its locks and cancel its waiting acquires."""
-        asked, held = [*self.asked.values()], [*self.held.values()]
-        self.asked.clear()
+        acquiring, held = [*self.acquiring.values()], [*self.held.values()]
+        self.acquiring.clear()
         self.held.clear()
-        for request in asked:
+        for request in acquiring:
             request.cancel()
         for lock in held:
-            lock.abandon()
+            lock.on_process_exit()
         self._agent.forget(self)
 
     def stop_quiet_grants(self) -> list[QuietGrants]:
@@ -288,60 +288,60 @@ class Process(Holder):
         self.quiet.clear()
         return grants
 
-    def leave(self) -> None:
+    def on_agent_shutdown(self) -> None:
         """Prepare for the agent's shutdown. The process keeps its locks and reclaims them from the next agent."""
-        for asked in [*self.asked.values()]:
-            asked.cancel()
+        for pending in [*self.acquiring.values()]:
+            pending.cancel()
         for lock in self.held.values():
-            lock.leave()
-        self.asked.clear()
+            lock.disown_for_reclaim()
+        self.acquiring.clear()
         self.held.clear()
 
     @property
     def is_settled(self) -> bool:
         """Whether the process can be saved, which requires all its pending acquires to be queued in the service."""
-        return all(lock.is_settled for lock in self.asked.values())
+        return all(lock.is_settled for lock in self.acquiring.values())
 
     def uses(self, upstream: Upstream) -> bool:
         """Return whether the process needs this upstream client, either for new requests or for a lock it holds or
         awaits."""
-        locks = chain(self.asked.values(), self.held.values())
+        locks = chain(self.acquiring.values(), self.held.values())
         return upstream is self.upstream or any(lock.upstream is upstream for lock in locks)
 
     def save(self, upstreams: Sequence[Upstream] = ()) -> SavedProcess:
         """Return the state for the next run. ``upstreams`` are the clients of all API keys, in the saved order."""
 
-        def key_of(lock: HeldLock) -> int | None:
+        def key_index(lock: HeldLock) -> int | None:
             return None if lock.upstream is self.upstream else upstreams.index(lock.upstream)
 
         outlets, held = [*self.outlets], self.held.values()
         own = [lock for lock in held if isinstance(lock, OwnLock) and (lock.until_ms or lock.hold.state is LOST)]
         return SavedProcess(
-            [lock.save(outlets, key_of(lock)) for lock in (*self.asked.values(), *own)],
-            [lock.save(key_of(lock)) for lock in held if isinstance(lock, AdoptedLock) and lock.until_ms],
+            [lock.save(outlets, key_index(lock)) for lock in (*self.acquiring.values(), *own)],
+            [lock.save(key_index(lock)) for lock in held if isinstance(lock, AdoptedLock) and lock.until_ms],
             [*self._cancelled],
-            self.deserted_ms,
-            [(outlets.index(outlet), number) for outlet, number in self.listeners.items()],
+            self.renew_until_ms,
+            [(outlets.index(outlet), request_id) for outlet, request_id in self.listeners.items()],
             self.hands_over,
             self._reconnects,
-            self._hears_throttling,
+            self._wants_throttle_notices,
             self.process_info,
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
         """Restore the saved state. ``outlets`` are the connections of the process, in their saved order."""
         self.outlets = dict.fromkeys(outlets)
-        self.listeners = {outlets[at]: number for at, number in saved.listeners}
+        self.listeners = {outlets[index]: request_id for index, request_id in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
-        self.deserted_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
-        self._hears_throttling = saved.throttling
+        self.renew_until_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
+        self._wants_throttle_notices = saved.throttling
         self.describe(saved.process_info)
         for own in saved.own:
             lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:
                 self.held[lock.name, lock.token] = lock
             else:
-                self.asked[lock.id] = lock
+                self.acquiring[lock.id] = lock
         for adopted in saved.adopted:
             upstream = self.upstream if adopted.key is None else upstreams[adopted.key]
             claimed = AdoptedLock.resume(self, upstream, adopted)
@@ -362,29 +362,29 @@ class Process(Holder):
 
     # Messages.
 
-    def message(self, outlet: Outlet, kind: int, request: int, body: bytes | None) -> None:
+    def message(self, outlet: Outlet, kind: int, request_id: int, body: bytes | None) -> None:
         """Handle a message from the process. ``body`` is None if the message was too large."""
         if kind == _QUIET_RELEASE:
             self._release_quietly(body or b"")
             return
-        reply = Reply(outlet, request, self.upstream)
-        self._latest[outlet] = request
+        reply = Reply(outlet, request_id, self.upstream)
+        self._last_request_ids[outlet] = request_id
         try:
             if kind == _PING:
-                outlet.send(Msg.PONG, 0, request, b"")
+                outlet.send(Msg.PONG, 0, request_id, b"")
             elif kind not in self._handlers:
                 raise BadMessage(f"the agent does not accept messages of kind {kind} from a process")
             elif body is None:
                 raise TooLarge("this message is too large for the agent")
             else:
                 self._handlers[kind](reply, body)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             reply.set_exception(BadMessage(f"cannot decode the request: {error}"))
         except HoldfastError as error:
             reply.set_exception(error)
 
     def _trace(self, operation: str, name: str, traced: msgspec.Raw, reply: Reply) -> None:
-        parent = context_in(traced, reply.arrived_ms)
+        parent = decode_context(traced, reply.arrived_ms)
         if parent is None:
             return
         if self._agent.tracer is not None:
@@ -392,76 +392,76 @@ class Process(Holder):
         reply.trace = reply.span.context if reply.span is not None else with_hop(parent, operation)
 
     def _acquire(self, reply: Reply, body: bytes) -> None:
-        asked = decode_acquire(body)
-        check_acquire(asked)
-        if asked.traced:
-            self._trace("acquire", asked.name, asked.traced, reply)
-        if asked.id in self._cancelled:
-            del self._cancelled[asked.id]
-            raise _cancellation()
-        if asked.id in self.asked:
-            raise InvalidArgument(f"id {asked.id} is in use: each ACQUIRE of a process needs a unique id")
-        if len(self.asked) >= REQUESTS_MAX:
-            pending = map(attrgetter("name"), self.asked.values())  # mypyc would evaluate a generator at once.
-            if not self._asked_by_group.admit(self.upstream.core, asked.name, pending, REQUESTS_MAX):
+        request = decode_acquire(body)
+        check_acquire(request)
+        if request.traced:
+            self._trace("acquire", request.name, request.traced, reply)
+        if request.id in self._cancelled:
+            del self._cancelled[request.id]
+            raise _cancelled_error()
+        if request.id in self.acquiring:
+            raise InvalidArgument(f"id {request.id} is in use: each ACQUIRE of a process needs a unique id")
+        if len(self.acquiring) >= REQUESTS_MAX:
+            pending = map(attrgetter("name"), self.acquiring.values())  # mypyc would evaluate a generator at once.
+            if not self._acquires_by_group.admit(self.upstream.core, request.name, pending, REQUESTS_MAX):
                 text = f"too many pending acquires for this process in one group (limit: {REQUESTS_MAX})"
                 self.upstream.core.local_refusals.add(self.upstream.core, "overloaded")
                 raise Overloaded(text, 1000)
-        self.upstream.check_acquire(asked.name, asked.options)
+        self.upstream.check_acquire(request.name, request.options)
         for predecessor in self.predecessors:
-            predecessor._yield_to_successor(asked.name, self.upstream.core.tenant)
-        OwnLock.acquire(self, asked, reply)
+            predecessor._yield_to_successor(request.name, self.upstream.core.tenant)
+        OwnLock.acquire(self, request, reply)
 
     def _release(self, reply: Reply, body: bytes) -> None:
-        asked = decode_release(body)
-        lock = self._held(asked)
-        if asked.traced:
-            self._trace("release", asked.name, asked.traced, reply)
-        del self.held[asked.name, asked.token]
+        request = decode_release(body)
+        lock = self._find_held(request)
+        if request.traced:
+            self._trace("release", request.name, request.traced, reply)
+        del self.held[request.name, request.token]
         lock.release(reply)
 
     def _release_quietly(self, body: bytes) -> None:
         try:
-            asked = decode_release(body)
-        except UNREADABLE:
+            request = decode_release(body)
+        except DECODE_ERRORS:
             return  # This message never gets a response.
-        lock = self.held.get((asked.name, asked.token))
+        lock = self.held.get((request.name, request.token))
         if isinstance(lock, OwnLock):
             lock.release_quietly()
 
-    def _held(self, asked: Release | Look) -> HeldLock:
-        lock = self.held.get((asked.name, asked.token))
+    def _find_held(self, request: Release | LeaseQuery) -> HeldLock:
+        lock = self.held.get((request.name, request.token))
         if lock is None:
-            raise NotHeld(f"lock {asked.name!r} is not held by this process with token {asked.token}")
+            raise NotHeld(f"lock {request.name!r} is not held by this process with token {request.token}")
         return lock
 
     def _cancel(self, reply: Reply, body: bytes) -> None:
-        number = decode_cancel(body)
-        asked = self.asked.pop(number, None)
-        held = next((lock for lock in self.held.values() if isinstance(lock, OwnLock) and lock.id == number), None)
-        if asked is not None:
-            asked.cancel()
-            asked.reply.set_exception(_cancellation())
+        request_id = decode_cancel(body)
+        pending = self.acquiring.pop(request_id, None)
+        held = next((lock for lock in self.held.values() if isinstance(lock, OwnLock) and lock.id == request_id), None)
+        if pending is not None:
+            pending.cancel()
+            pending.reply.set_exception(_cancelled_error())
         elif held is not None:
             del self.held[held.name, held.token]
             held.cancel()
         else:
             # The ACQUIRE may still arrive over another connection.
-            self._cancelled[number] = None
+            self._cancelled[request_id] = None
             if len(self._cancelled) > CANCELLED_MAX:
                 del self._cancelled[next(iter(self._cancelled))]
-        reply.outlet.send(_DONE, 0, reply.number, b"")
+        reply.outlet.send(_DONE, 0, reply.request_id, b"")
 
-    def _look(self, reply: Reply, body: bytes) -> None:
-        asked = decode_look(body)
-        if asked.ttl_ms:
-            _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
-        lock = self._held(asked)
-        if asked.renew or asked.ttl_ms:
+    def _query_lease(self, reply: Reply, body: bytes) -> None:
+        request = decode_lease_query(body)
+        if request.ttl_ms:
+            _check_range("ttl_ms", request.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
+        lock = self._find_held(request)
+        if request.renew or request.ttl_ms:
             self._check_key()
-            if asked.traced:
-                self._trace("renew", asked.name, asked.traced, reply)
-        lock.look(reply, renew=asked.renew, ttl_ms=asked.ttl_ms)
+            if request.traced:
+                self._trace("renew", request.name, request.traced, reply)
+        lock.query_lease(reply, renew=request.renew, ttl_ms=request.ttl_ms)
 
     def _get(self, reply: Reply, body: bytes) -> None:
         name = decode_get(body)
@@ -472,36 +472,36 @@ class Process(Holder):
         self._agent.on_new_key(self, decode_key(body), reply)
 
     def _hand_over(self, reply: Reply, body: bytes) -> None:
-        asked = decode_hand_over(body)
-        if len(asked) > CLAIMS_MAX:
-            raise TooLarge(f"HAND_OVER must name at most {CLAIMS_MAX} locks, got {len(asked)}")
-        locks = [lock for each in asked if (lock := self.held.pop((each.name, each.token), None)) is not None]
-        gathering = _Gathering(reply, len(locks) + 1)
+        releases = decode_hand_over(body)
+        if len(releases) > CLAIMS_MAX:
+            raise TooLarge(f"HAND_OVER must name at most {CLAIMS_MAX} locks, got {len(releases)}")
+        locks = [lock for each in releases if (lock := self.held.pop((each.name, each.token), None)) is not None]
+        waiter = _CountdownWaiter(reply, len(locks) + 1)
         for lock in locks:
-            lock.hand_over(gathering)
-        gathering.set_result(None)
+            lock.hand_over(waiter)
+        waiter.set_result(None)
 
     def _listen(self, reply: Reply, body: bytes) -> None:
         if body:
-            asked = decode_listen(body)
-            self.hands_over, self._reconnects = asked.hands_over, asked.reconnects
-            self._hears_throttling = asked.throttling
-            if asked.quiet and reply.outlet not in self.quiet and (attend := self._agent.attend_of(reply.outlet)):
+            request = decode_listen(body)
+            self.hands_over, self._reconnects = request.hands_over, request.reconnects
+            self._wants_throttle_notices = request.throttling
+            if request.quiet and reply.outlet not in self.quiet and (attend := self._agent.attend_of(reply.outlet)):
                 self.quiet[reply.outlet] = QuietGrants(attend)
-        reply.outlet.send(_DONE, 0, reply.number, b"")
-        self.listeners[reply.outlet] = reply.number
+        reply.outlet.send(_DONE, 0, reply.request_id, b"")
+        self.listeners[reply.outlet] = reply.request_id
         for lock in self.held.values():
             if not lock.until_ms:
                 loss = lock.loss()
                 lost = Lost(lock.name, lock.token, int(loss.reason), loss.text)
-                reply.outlet.send(AgentMsg.LOST, 0, reply.number, encode(lost))
+                reply.outlet.send(AgentMsg.LOST, 0, reply.request_id, encode(lost))
 
-    def note_throttled(self, refusal: Refusal, reading: set[Outlet], now_ms: float) -> None:
-        """Send THROTTLED if the process waits for an acquire, or for a read on one of the connections ``reading``."""
-        if not self._hears_throttling or now_ms < self._throttled_ms + THROTTLED_AGAIN_MS:
+    def note_throttled(self, refusal: Refusal, readers: set[Outlet], now_ms: float) -> None:
+        """Send THROTTLED if the process waits for an acquire, or for a read on one of the connections ``readers``."""
+        if not self._wants_throttle_notices or now_ms < self._throttled_ms + THROTTLED_AGAIN_MS:
             return
-        waiting = [lock.reply.outlet for lock in self.asked.values()] or [
-            outlet for outlet in self.outlets if outlet in reading
+        waiting = [lock.reply.outlet for lock in self.acquiring.values()] or [
+            outlet for outlet in self.outlets if outlet in readers
         ]
         if waiting:
             self._throttled_ms = now_ms
@@ -518,23 +518,28 @@ class Process(Holder):
             _check_range("max_hold_ms", claimed.max_hold_ms, 0, MAX_HOLD_MS_MAX)
             _check_range("lock_delay_ms", claimed.lock_delay_ms, 0, LOCK_DELAY_MS_MAX)
         locks = [self._reclaimed_lock(claim, claimed) for claimed in claim.holds]
-        reclaiming = _Reclaiming(reply, locks, is_partial=claim.partial)
+        waiter = _ReclaimWaiter(reply, locks, is_partial=claim.partial)
         for lock in locks:
             if lock is not None:
-                lock.may_be_unknown = False
+                lock.may_be_unread = False
                 if not claim.passive:
-                    lock.alive_ms = reply.arrived_ms
+                    lock.last_heartbeat_ms = reply.arrived_ms
                 if lock.until_ms and lock.in_doubt and not lock.is_released:
-                    reclaiming.left += 1
-                    lock.renew(reclaiming, 0)
-        reclaiming.set_result(None)
-        reclaiming.limit_wait()
+                    waiter.remaining += 1
+                    lock.renew(waiter, 0)
+        waiter.set_result(None)
+        waiter.limit_wait()
 
     def _reclaimed_lock(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
         key = (claimed.name, claimed.token)
-        known = self.held.get(key)
-        if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:
-            return known
+        existing = self.held.get(key)
+        if (
+            existing is not None
+            or claim.passive
+            or claim.instance == self._agent.instance
+            or key in self.upstream.adopted
+        ):
+            return existing
         self._check_key()
         lock = self.held[key] = AdoptedLock(self, self.upstream, claimed)
         self.upstream.adopted.add(key)
@@ -556,24 +561,24 @@ class Agent:
     def process(self, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> Process:
         """Find or create the process identified by ``key``.
 
-        ``end_is_seen`` says whether the server can detect the exit of the process and call :meth:`Process.ended`.
+        ``end_is_seen`` says whether the server can detect the exit of the process and call :meth:`Process.on_exit`.
         """
         if not upstream.is_observed:
             upstream.is_observed = True
             upstream.core.on_throttled.append(partial(self._note_throttled, upstream))
-        found = self.processes.get(key)
-        if found is None:
-            found = self.processes[key] = Process(self, key, upstream, end_is_seen=end_is_seen)
-        return found
+        process = self.processes.get(key)
+        if process is None:
+            process = self.processes[key] = Process(self, key, upstream, end_is_seen=end_is_seen)
+        return process
 
     def _note_throttled(self, upstream: Upstream, refusal: Refusal) -> None:
         now_ms = upstream.core.clock()
         if now_ms >= upstream.scanned_ms + THROTTLED_SCAN_MS:
             upstream.scanned_ms = now_ms
-            reading = {reply.outlet for reply in upstream.reads}
+            readers = {reply.outlet for reply in upstream.reads}
             for process in [*self.processes.values()]:
                 if process.upstream is upstream:
-                    process.note_throttled(refusal, reading, now_ms)
+                    process.note_throttled(refusal, readers, now_ms)
 
     def forget(self, process: Process) -> None:
         if self.processes.get(process.key) is process:
@@ -591,14 +596,14 @@ class Agent:
             process.sweep(process.upstream.core.clock())
 
 
-def check_acquire(asked: Acquire) -> None:
+def check_acquire(request: Acquire) -> None:
     """Raise :class:`InvalidArgument` if the acquire is invalid. Otherwise a router would reject its whole batch."""
-    check_name(asked.name)
-    _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
-    _check_range("wait_ms", asked.wait_ms, 0, WAIT_MS_MAX)
-    _check_range("max_hold_ms", asked.max_hold_ms, 0, MAX_HOLD_MS_MAX)
-    if asked.options is not None:
-        _check_options(asked.options)
+    check_name(request.name)
+    _check_range("ttl_ms", request.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
+    _check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
+    _check_range("max_hold_ms", request.max_hold_ms, 0, MAX_HOLD_MS_MAX)
+    if request.options is not None:
+        _check_options(request.options)
 
 
 def _check_options(options: Options) -> None:
@@ -621,14 +626,14 @@ def _check_options(options: Options) -> None:
         raise InvalidArgument(f"the agent does not support {' or '.join(extra)}: use an SDK client connection instead")
 
 
-def _check_range(what: str, value: int, least: int, most: int) -> None:
-    if not least <= value <= most:
-        raise InvalidArgument(f"{what} must be between {least} and {most}, got {value}")
+def _check_range(field: str, value: int, minimum: int, maximum: int) -> None:
+    if not minimum <= value <= maximum:
+        raise InvalidArgument(f"{field} must be between {minimum} and {maximum}, got {value}")
 
 
 def _refuse_key(process: Process, key: str, reply: Reply) -> None:
     raise BadMessage("this agent cannot change the API key of a process")
 
 
-def _cancellation() -> Rejected:
+def _cancelled_error() -> Rejected:
     return Rejected("the process cancelled this request")

@@ -14,7 +14,7 @@ busy processes, the delay raises throughput by a factor of 1.6.
 """
 
 
-class Gathering:
+class FlushDelay:
     """Delays a flush for up to ``GATHER_S``, until the processes that just got a response have sent their next
     request."""
 
@@ -22,32 +22,32 @@ class Gathering:
         self._flush_soon = flush_soon
         self._clock_ms = clock_ms
         self._loop = asyncio.get_running_loop()
-        self._away: dict[object, float] = {}
+        self._responded_ms: dict[object, float] = {}
         """The connections that have sent nothing since their last response, each with the time of that response.
 
         The oldest comes first.
         """
         self._timer: asyncio.TimerHandle | None = None
 
-    def answered(self, who: object) -> None:
-        self._away.pop(who, None)
-        self._away[who] = self._clock_ms()
+    def on_response(self, connection: object) -> None:
+        self._responded_ms.pop(connection, None)
+        self._responded_ms[connection] = self._clock_ms()
 
-    def asked(self, who: object) -> None:
+    def on_request(self, connection: object) -> None:
         """Record that a connection has sent a request or has closed."""
-        if self._away.pop(who, None) is not None and not self._away and self._timer is not None:
-            self._end()
+        if self._responded_ms.pop(connection, None) is not None and not self._responded_ms and self._timer is not None:
+            self._end_delay()
 
     def flush_soon(self) -> None:
-        away, since = self._away, self._clock_ms() - GATHER_S * 1000
-        while away and away[first := next(iter(away))] <= since:
-            del away[first]
-        if not away:
+        responded_ms, cutoff_ms = self._responded_ms, self._clock_ms() - GATHER_S * 1000
+        while responded_ms and responded_ms[first := next(iter(responded_ms))] <= cutoff_ms:
+            del responded_ms[first]
+        if not responded_ms:
             self._flush_soon()
         elif self._timer is None:
-            self._timer = self._loop.call_later(GATHER_S, self._end)
+            self._timer = self._loop.call_later(GATHER_S, self._end_delay)
 
-    def _end(self) -> None:
+    def _end_delay(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
-from holdfast.core.call import Nobody
+from holdfast.core.call import NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.confirmations import CONFIRMED_MS, Confirmations
 from holdfast.core.delegated import DelegatedHold
@@ -24,14 +24,14 @@ from holdfast.protocol.agent import IDLE_LOCKS, Acquire
 from holdfast.protocol.frames import Options, Reason
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
-VALID_SHARE: Final = 0.5
+MIN_TTL_FRACTION: Final = 0.5
 """The fraction of the TTL that must remain for the agent to grant an idle lock by itself.
 
 If the service goes down, this remaining time is all that the process has.
 """
-UNRENEWED_SHARE: Final = 0.95
-"""Like ``VALID_SHARE``, but for an acquire with ``renew=False``, whose caller relies on getting the whole TTL."""
-RELEASED_SHARE: Final = 0.1
+FULL_TTL_FRACTION: Final = 0.95
+"""Like ``MIN_TTL_FRACTION``, but for an acquire with ``renew=False``, whose caller relies on getting the whole TTL."""
+EVICTED_FRACTION: Final = 0.1
 """The fraction of the idle locks that is released at once when there are too many."""
 RELEASE_WITHIN_MS: Final = 50.0
 """How long the release of a lock that cannot be reused waits to share a log entry with the next acquire in its group.
@@ -43,14 +43,14 @@ QUOTA_SHARE: Final = 0.75
 
 The rest stays free for other acquires. If another group needs quota, the service can move it there.
 """
-TOKENS_AGAIN: Final = 64
+TOKENS_ON_REUSE: Final = 64
 """The number of fencing tokens that the agent requests when a lock is acquired for the second time."""
 TOKENS_GROWTH: Final = 4
 RECALLED_MS: Final = 30_000.0
 """How long the agent refrains from requesting delegation of a lock after a recall for another machine."""
 NAMES_MAX: Final = 20_000
 """The maximum number of lock names that the agent remembers as recently used, and likewise as recalled."""
-LOOK_MS: Final = 800.0
+SWEEP_MS: Final = 800.0
 """The interval between sweeps, and so between the confirmations from a group."""
 
 T = TypeVar("T")
@@ -65,15 +65,15 @@ class IdleHold:
         self._locks = locks
         self.group = group
         self.hold = hold
-        self.until_ms = hold.until_ms - hold.ttl_ms * VALID_SHARE
+        self.until_ms = hold.until_ms - hold.ttl_ms * MIN_TTL_FRACTION
         """The time after which too little of the lease remains for a local grant."""
         hold.renews, hold.is_idle = False, True
 
     def is_usable(self, now_ms: float) -> bool:
         """Return whether the lock can still be granted locally."""
         if now_ms >= self.until_ms:  # The response to a renewal may have arrived since the release.
-            self.until_ms = self.hold.until_ms - self.hold.ttl_ms * VALID_SHARE
-        return now_ms < self.until_ms and self.hold.has_next_at(now_ms)
+            self.until_ms = self.hold.until_ms - self.hold.ttl_ms * MIN_TTL_FRACTION
+        return now_ms < self.until_ms and self.hold.can_grant_at(now_ms)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         self._locks.forget(self)
@@ -85,7 +85,7 @@ class IdleHold:
         self.hold.release(None)
 
 
-class _Delayed:
+class _LockDelayListener:
     """The listener of a resumed lock that waits for its lock delay. Such a lock is never delegated."""
 
     def __init__(self, hold: DelegatedHold) -> None:
@@ -110,7 +110,7 @@ class IdleGroup:
 
     def is_worth_confirming(self, now_ms: float) -> bool:
         """Return whether the confirmations since the last use have cost less than one operation per idle lock."""
-        return now_ms - self.used_ms < max(self.count, 1) * LOOK_MS
+        return now_ms - self.used_ms < max(self.count, 1) * SWEEP_MS
 
     def _check_quota(self, held: int, share: int) -> None:
         excess = held - int(share * QUOTA_SHARE)
@@ -130,14 +130,14 @@ class IdleLocks:
         self._holds: dict[str, IdleHold] = {}
         """The idle locks by name, longest idle first."""
         self._groups: dict[GroupClient, IdleGroup] = {}
-        self._awaited: dict[str, int] = {}
+        self._pending_acquires: dict[str, int] = {}
         """The number of acquires pending in the service, by name."""
         self._tokens: OrderedDict[str, int] = OrderedDict()
         """The number of fencing tokens that the agent last requested, by lock name."""
         self._recalled: OrderedDict[str, float] = OrderedDict()
         """For each recalled lock, the time until which the agent does not request its delegation again."""
         self.recalls = 0
-        self._is_timed = False
+        self._is_sweep_scheduled = False
         self._delayed: set[DelegatedHold] = set()
         """The locks of exited processes that are waiting for their lock delay to pass."""
 
@@ -146,27 +146,27 @@ class IdleLocks:
 
     # Acquires that go to the service.
 
-    def asks(self, name: str) -> int:
+    def start_acquire(self, name: str) -> int:
         """Record that an acquire of this lock is being sent to the service, and return how many fencing tokens to
         request."""
-        self._awaited[name] = self._awaited.get(name, 0) + 1
+        self._pending_acquires[name] = self._pending_acquires.get(name, 0) + 1
         if not self.limit or self._recalled.get(name, 0.0) > self._core.clock():
             return 0
-        before = self._tokens.pop(name, 0)
-        tokens = min(max(before * TOKENS_GROWTH, TOKENS_AGAIN), DELEGATED_TOKENS_MAX) if before else 1
+        previous = self._tokens.pop(name, 0)
+        tokens = min(max(previous * TOKENS_GROWTH, TOKENS_ON_REUSE), DELEGATED_TOKENS_MAX) if previous else 1
         _remember(self._tokens, name, tokens)
         return tokens
 
-    def answered(self, name: str) -> None:
+    def finish_acquire(self, name: str) -> None:
         """Record that an acquire of this lock got its response or was cancelled."""
-        left = self._awaited.pop(name) - 1
-        if left:
-            self._awaited[name] = left
+        remaining = self._pending_acquires.pop(name) - 1
+        if remaining:
+            self._pending_acquires[name] = remaining
 
     def note_recall(self, name: str) -> None:
         self.recalls += 1
         self._tokens.pop(name, None)
-        if name in self._awaited:
+        if name in self._pending_acquires:
             # A local process is waiting, so the lock is still used here. It waits in the service's queue like any other
             # client, and the service delegates the lock again only once that queue is empty.
             _remember(self._tokens, name, 1)
@@ -190,32 +190,32 @@ class IdleLocks:
     def add(self, hold: DelegatedHold) -> None:
         """Keep a lock for reuse after a process has released it. If it cannot be reused, release it in the service."""
         now_ms = self._core.clock()
-        if hold.name in self._awaited or not self.is_open:
+        if hold.name in self._pending_acquires or not self.is_open:
             hold.release(None)
-        elif not hold.has_next_at(now_ms):
+        elif not hold.can_grant_at(now_ms):
             hold.release_lazily(RELEASE_WITHIN_MS)
         else:
-            self._keep(hold, now_ms)
+            self._store_idle(hold, now_ms)
             if len(self._holds) > self.limit:
-                self._release_oldest(int(self.limit * RELEASED_SHARE) + 1)
+                self._release_oldest(int(self.limit * EVICTED_FRACTION) + 1)
 
-    def _keep(self, hold: DelegatedHold, now_ms: float) -> None:
+    def _store_idle(self, hold: DelegatedHold, now_ms: float) -> None:
         group = self._group_of(hold)
         group.used_ms = now_ms
         idle = self._holds[hold.name] = IdleHold(self, group, hold)
         hold.listen(idle)
-        if not self._is_timed:
+        if not self._is_sweep_scheduled:
             self._schedule_sweep()
 
-    def take(self, asked: Acquire) -> DelegatedHold | None:
+    def take(self, request: Acquire) -> DelegatedHold | None:
         """Return the idle lock for this acquire, or None. An idle lock that does not suit the acquire is released."""
-        idle = self._holds.pop(asked.name, None)
+        idle = self._holds.pop(request.name, None)
         if idle is None:
             return None
         hold, now_ms = idle.hold, self._core.clock()
-        is_plain = asked.options is None or asked.options == Options(metadata=asked.options.metadata)
-        lasts = asked.renews or hold.until_ms >= now_ms + hold.ttl_ms * UNRENEWED_SHARE
-        if is_plain and hold.ttl_ms == asked.ttl_ms and lasts and idle.is_usable(now_ms) and not hold.in_doubt:
+        is_plain = request.options is None or request.options == Options(metadata=request.options.metadata)
+        has_time = request.renews or hold.until_ms >= now_ms + hold.ttl_ms * FULL_TTL_FRACTION
+        if is_plain and hold.ttl_ms == request.ttl_ms and has_time and idle.is_usable(now_ms) and not hold.in_doubt:
             return hold
         hold.release(None)
         return None
@@ -229,7 +229,7 @@ class IdleLocks:
     def _end_delay(self, hold: DelegatedHold) -> None:
         if hold in self._delayed:
             self._delayed.discard(hold)
-            hold.give_up()
+            hold.cancel_or_release()
 
     def forget(self, idle: IdleHold) -> None:
         if self._holds.get(idle.hold.name) is idle:
@@ -240,14 +240,14 @@ class IdleLocks:
         if name in self._holds:
             self._holds.pop(name).hold.release(None)
 
-    def _release_oldest(self, number: int) -> None:
+    def _release_oldest(self, count: int) -> None:
         """Release the locks that have been idle longest. The releases share a batch."""
-        for name in [*self._holds][:number]:
+        for name in [*self._holds][:count]:
             self.release(name)
 
-    def release_in(self, group: IdleGroup, number: int) -> None:
+    def release_in(self, group: IdleGroup, count: int) -> None:
         """Release the locks that have been idle longest in one shard group."""
-        for name in [name for name, idle in self._holds.items() if idle.group is group][:number]:
+        for name in [name for name, idle in self._holds.items() if idle.group is group][:count]:
             self.release(name)
 
     def close(self) -> None:
@@ -257,15 +257,15 @@ class IdleLocks:
         delayed, self._delayed = self._delayed, set()
         for hold in delayed:
             if hold.state is HELD:
-                hold.leave_to_its_caller()  # The service lets the lease expire and then applies the lock delay.
+                hold.disown()  # The service lets the lease expire and then applies the lock delay.
 
     def _schedule_sweep(self) -> None:
-        self._is_timed = True
-        self._core.after(LOOK_MS, self._sweep)
+        self._is_sweep_scheduled = True
+        self._core.after(SWEEP_MS, self._sweep)
 
     def _sweep(self) -> None:
         """Release the locks that can no longer be granted, and request the confirmations for the others."""
-        self._is_timed = False
+        self._is_sweep_scheduled = False
         now_ms = self._core.clock()
         for group in self._groups.values():
             group.count = 0
@@ -277,10 +277,10 @@ class IdleLocks:
                 group.count += 1
             else:
                 self.release(idle.hold.name)
-        wanted = [group for group in self._groups.values() if self.is_open and group.is_worth_confirming(now_ms)]
-        for group in wanted:
+        to_confirm = [group for group in self._groups.values() if self.is_open and group.is_worth_confirming(now_ms)]
+        for group in to_confirm:
             group.confirmations.request()
-        if self._holds or wanted:
+        if self._holds or to_confirm:
             self._schedule_sweep()
 
     # Saving and resuming across a reload.
@@ -290,19 +290,19 @@ class IdleLocks:
         return [hold.save() for hold in (*(idle.hold for idle in self._holds.values()), *delayed)]
 
     def resume(self, saved: list[SavedHold]) -> None:
-        for each in saved:
-            delay_ms = each.options.lock_delay_ms if each.options is not None else 0
-            options = each.options if delay_ms else None
-            hold = DelegatedHold(self._core, each.name, each.ttl_ms, 0, options, renews=each.renews, tokens=0)
-            hold.resume(each, Nobody(), _Delayed(hold))
+        for state in saved:
+            delay_ms = state.options.lock_delay_ms if state.options is not None else 0
+            options = state.options if delay_ms else None
+            hold = DelegatedHold(self._core, state.name, state.ttl_ms, 0, options, renews=state.renews, tokens=0)
+            hold.resume(state, NullWaiter(), _LockDelayListener(hold))
             if delay_ms:
                 self.release_later(hold, delay_ms)  # Restart the delay, because the elapsed part was not saved.
             else:
                 self.confirm_with_group(hold)
-                self._keep(hold, self._core.clock())
+                self._store_idle(hold, self._core.clock())
 
 
-def _remember(names: OrderedDict[str, T], name: str, what: T) -> None:
-    names[name] = what
+def _remember(names: OrderedDict[str, T], name: str, value: T) -> None:
+    names[name] = value
     if len(names) > NAMES_MAX:
         names.popitem(last=False)

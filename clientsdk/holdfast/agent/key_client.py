@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from holdfast._client.negative_cache import NegativeCache
 from holdfast.core.agent_refusals import lock_refusal_of
-from holdfast.core.call import Call, Nobody
+from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, Unavailable
@@ -32,7 +32,7 @@ _REFUSED: Final = int(Msg.REFUSED)
 class Outlet(Protocol):
     """A connection to a process."""
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None: ...
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +70,8 @@ class Upstream:
         """The number of operations whose response arrived in the same message as another one."""
         self.events: Counter[str] = Counter()
         """Event counts for metrics. A key is the metric name, optionally followed by a dot and a label value."""
-        self._answered_ms = 0.0
-        self._alone = False
+        self._last_response_ms = 0.0
+        self._was_unmerged = False
         self.scanned_ms = -inf
         """The last time at which the agent looked for processes whose requests are throttled."""
         self.is_observed = False
@@ -93,9 +93,9 @@ class Upstream:
             raise copy(self.refusal)
         self.core.check_acquire(name, options)
 
-    def knows_free(self, name: str) -> bool:
+    def is_cached_free(self, name: str) -> bool:
         """Return whether the negative cache shows the lock as free. Return False if the API key has been rejected."""
-        return self.idle.is_open and self.cache.knows(name)
+        return self.idle.is_open and self.cache.is_cached_free(name)
 
     def release_when_due(self, release: SavedRelease) -> None:
         self._releases[release] = None
@@ -103,13 +103,13 @@ class Upstream:
 
     def _release(self, release: SavedRelease) -> None:
         self._releases.pop(release, None)
-        Call(self.core, Nobody(), int(Kind.RELEASE), release.name, release.token)
+        Call(self.core, NullWaiter(), int(Kind.RELEASE), release.name, release.token)
 
     @property
     def is_settled(self) -> bool:
         """Whether the client's state can be saved. Retries with a rejected API key are ignored, as they never
         finish."""
-        return self.core.is_settled and not self.reads and not (self.core.repeats and self.idle.is_open)
+        return self.core.is_settled and not self.reads and not (self.core.pending_retries and self.idle.is_open)
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
         counts = {**self.counts(), **self.events}
@@ -120,7 +120,7 @@ class Upstream:
         self.core.resume(saved.client)
         if saved.welcome is not None:
             # Requests may arrive before a router is connected, and one forbidden name would fail their whole batch.
-            self.core.restrict(saved.welcome.role, saved.welcome.prefix)
+            self.core.set_permissions(saved.welcome.role, saved.welcome.prefix)
         self.idle.resume(saved.idle)
         for release in saved.releases:
             self.release_when_due(release)
@@ -130,24 +130,24 @@ class Upstream:
         self.idle.recalls = counts.get("recalls", 0)
         self.events.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
 
-    def count(self) -> None:
+    def count_operation(self) -> None:
         """Count a completed operation. Operations that complete at the same ``now_ms`` arrived in the same message."""
         self.operations += 1
-        if self.core.now_ms != self._answered_ms:
-            self._answered_ms, self._alone = self.core.now_ms, True
+        if self.core.now_ms != self._last_response_ms:
+            self._last_response_ms, self._was_unmerged = self.core.now_ms, True
         else:
-            self.merged += 2 if self._alone else 1
-            self._alone = False
+            self.merged += 2 if self._was_unmerged else 1
+            self._was_unmerged = False
 
 
 class Reply:
     """A pending response to a process. When used as a waiter, it sends DONE on success and REFUSED on failure."""
 
-    __slots__ = ("arrived_ms", "number", "outlet", "span", "trace", "upstream")
+    __slots__ = ("arrived_ms", "outlet", "request_id", "span", "trace", "upstream")
 
-    def __init__(self, outlet: Outlet, number: int, upstream: Upstream) -> None:
+    def __init__(self, outlet: Outlet, request_id: int, upstream: Upstream) -> None:
         self.outlet = outlet
-        self.number = number
+        self.request_id = request_id
         self.upstream = upstream
         self.arrived_ms = upstream.core.clock()
         self.trace: TraceContext | None = None
@@ -158,8 +158,8 @@ class Reply:
         return False
 
     def set_result(self, result: object, /) -> None:
-        self.upstream.count()
-        self.outlet.send(_DONE, 0, self.number, b"")
+        self.upstream.count_operation()
+        self.outlet.send(_DONE, 0, self.request_id, b"")
         if self.span is not None:
             self.span.end()
 
@@ -169,17 +169,17 @@ class Reply:
             # No router was available because the API key has been rejected, so report that instead.
             definite, exception = exception.definite, copy(self.upstream.refusal)
             exception.definite = definite
-        self.outlet.send(_REFUSED, 0, self.number, encode(lock_refusal_of(exception)))
+        self.outlet.send(_REFUSED, 0, self.request_id, encode(lock_refusal_of(exception)))
         if self.span is not None:
             self.span.end(exception)
 
-    def done_here(self) -> None:
+    def send_local_done(self) -> None:
         """Send DONE for a request that the agent handled without contacting the service."""
-        self.outlet.send(_DONE, 0, self.number, b"")
+        self.outlet.send(_DONE, 0, self.request_id, b"")
         if self.span is not None:
             self.span.end(local=True)
 
-    def held(self, token: int, until_ms: float, quiet_until_ms: float | None = None) -> float:
+    def send_held(self, token: int, until_ms: float, quiet_until_ms: float | None = None) -> float:
         """Send HELD, and return the latest time until which the process may rely on the lock.
 
         The process's own deadline is earlier, because it counts the remaining time from just before it sent the
@@ -190,7 +190,7 @@ class Reply:
             held = Held(token, remaining_ms)
         else:
             held = Granted(token, remaining_ms, max(int(quiet_until_ms - self.arrived_ms), 0))
-        self.outlet.send(_HELD, 0, self.number, encode(held))
+        self.outlet.send(_HELD, 0, self.request_id, encode(held))
         if self.span is not None:
             self.span.end(token=token)
         return self.arrived_ms + remaining_ms

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Final, Self
 
 from holdfast.errors import InvalidArgument, Unavailable
-from holdfast.protocol.text.values import variable
+from holdfast.protocol.text.values import read_env
 from holdfast.servers.connections import BACKLOG
 
-from .callers import caller_of
+from .callers import peer_credentials
 
 CHECK_S: Final = 1.0
-"""The interval at which the agent calls :meth:`Listening.restore`."""
+"""The interval at which the agent calls :meth:`ListeningSockets.restore`."""
 FAILURES_MAX: Final = 5
 """The number of consecutive failures to restore the socket file after which the agent exits."""
 PATH_BYTES_MAX: Final = 107
@@ -30,18 +30,18 @@ _FOLDER_MODE: Final = 0o755
 
 The mode of the socket itself decides who may connect.
 """
-_FIRST_PASSED: Final = 3
+_SD_LISTEN_FDS_START: Final = 3
 """The number of the first descriptor that systemd passes to a service."""
 
 log = logging.getLogger("holdfast.agent")
 
 
 def default_path() -> Path:
-    directory = variable("XDG_RUNTIME_DIR")
+    directory = read_env("XDG_RUNTIME_DIR")
     return Path(directory) / "holdfast-agent.sock" if directory else Path("/run/holdfast/agent.sock")
 
 
-class Listening:
+class ListeningSockets:
     """The sockets on which the agent accepts connections, and the file lock on their path.
 
     The file lock is held until the process exits. Otherwise an agent that was suspended could resume and find that
@@ -75,23 +75,23 @@ class Listening:
             )
         try:
             _check_replaceable(path)
-            found = cls(path, mode, _lock(path))
+            listening_sockets = cls(path, mode, _acquire_lock_file(path))
             if activated is not None:
-                found._adopt(activated, is_own=False)
+                listening_sockets._adopt(activated, is_own=False)
             else:
-                found._bind()
+                listening_sockets._bind()
         except OSError as error:
-            raise _cannot_listen(path, error) from None
-        return found
+            raise _listen_error(path, error) from None
+        return listening_sockets
 
     @classmethod
     def resumed(cls, lock: int, listening: int, mode: int, *, is_own: bool) -> Self:
         """Continue with the descriptors that the previous run passed on during a reload."""
         stream = socket.socket(fileno=listening)
-        found = cls(Path(stream.getsockname()), mode, lock)
+        listening_sockets = cls(Path(stream.getsockname()), mode, lock)
         os.set_inheritable(lock, False)
-        found._adopt(stream, is_own=is_own)
-        return found
+        listening_sockets._adopt(stream, is_own=is_own)
+        return listening_sockets
 
     def _adopt(self, stream: socket.socket, *, is_own: bool) -> None:
         """Use a socket that is already listening, and check whether the file at the path still leads to it."""
@@ -99,7 +99,7 @@ class Listening:
         stream.set_inheritable(False)
         self.own, self.activated = (stream, None) if is_own else (None, stream)
         with contextlib.suppress(OSError):
-            file, pid = self.path.stat(), _listener_at(self.path)
+            file, pid = self.path.stat(), _listener_pid(self.path)
             if pid == os.getpid() or (pid is not None and not (is_own and pid) and self._has_lock_file):
                 self._file, self._mode = file, stat.S_IMODE(file.st_mode)
 
@@ -113,11 +113,11 @@ class Listening:
 
     @property
     def _has_lock_file(self) -> bool:
-        return _is_at(_lock_path(self.path), os.fstat(self.lock))
+        return _is_same_file(_lock_path(self.path), os.fstat(self.lock))
 
     @property
     def _has_socket_file(self) -> bool:
-        return self._file is not None and _is_at(self.path, self._file)
+        return self._file is not None and _is_same_file(self.path, self._file)
 
     def restore(self, accept_from: Callable[[list[socket.socket]], None]) -> None:
         """Recreate the directory, the lock file and the socket if they were removed or replaced.
@@ -127,7 +127,7 @@ class Listening:
         """
         try:
             if not self._has_lock_file:
-                removed, self.lock = self.lock, _lock(self.path)
+                removed, self.lock = self.lock, _acquire_lock_file(self.path)
                 os.close(removed)
             if not self._has_socket_file:
                 unreachable = self.own
@@ -142,20 +142,20 @@ class Listening:
         except OSError as error:
             self._failures = 0 if self._has_socket_file else self._failures + 1
             if self._failures >= FAILURES_MAX:
-                raise _cannot_listen(self.path, error) from None
+                raise _listen_error(self.path, error) from None
         else:
             self._failures = 0
 
     def _bind(self) -> None:
         """Create the socket, replacing a stale socket file if there is one."""
         _check_replaceable(self.path)
-        pid = _listener_at(self.path)
+        pid = _listener_pid(self.path)
         if pid is not None:
-            raise _taken(self.path, pid)
+            raise _path_in_use_error(self.path, pid)
         self.path.unlink(missing_ok=True)
         stream = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            with _creating_with(self._mode):
+            with _creation_mode(self._mode):
                 stream.bind(str(self.path))
             stream.listen(BACKLOG)
             stream.setblocking(False)
@@ -171,7 +171,7 @@ class Listening:
                 self.path.unlink()
 
 
-def _is_at(path: Path, file: os.stat_result) -> bool:
+def _is_same_file(path: Path, file: os.stat_result) -> bool:
     """Return whether the path still leads to this file. If that cannot be determined, return True."""
     try:
         return os.path.samestat(path.stat(), file)
@@ -184,7 +184,7 @@ def _check_replaceable(path: Path) -> None:
         raise FileExistsError(errno.EEXIST, "it exists and is not a socket")
 
 
-def _listener_at(path: Path) -> int | None:
+def _listener_pid(path: Path) -> int | None:
     """Return the id of the process that listens at the path: 0 if that is not known, None if there is none."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -194,23 +194,23 @@ def _listener_at(path: Path) -> int | None:
             return None
         except BlockingIOError:  # Its backlog is full.
             return 0
-        return caller_of(probe).pid
+        return peer_credentials(probe).pid
 
 
 def _lock_path(path: Path) -> Path:
     return path.with_name(path.name + ".lock")
 
 
-def _lock(path: Path) -> int:
+def _acquire_lock_file(path: Path) -> int:
     """Create the socket's directory and lock file, and return the descriptor that holds the file lock."""
-    with _creating_with(_FOLDER_MODE):
+    with _creation_mode(_FOLDER_MODE):
         path.parent.mkdir(parents=True, exist_ok=True)
     lock = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise _taken(path, os.read(lock, 20).decode(errors="replace").strip()) from None
+            raise _path_in_use_error(path, os.read(lock, 20).decode(errors="replace").strip()) from None
         os.ftruncate(lock, 0)
         os.write(lock, f"{os.getpid()}\n".encode())
     except BaseException:
@@ -220,19 +220,19 @@ def _lock(path: Path) -> int:
 
 
 @contextlib.contextmanager
-def _creating_with(mode: int) -> Iterator[None]:
-    before = os.umask(0o777 & ~mode)
+def _creation_mode(mode: int) -> Iterator[None]:
+    old_umask = os.umask(0o777 & ~mode)
     try:
         yield
     finally:
-        os.umask(before)
+        os.umask(old_umask)
 
 
-def _taken(path: Path, pid: int | str) -> Unavailable:
+def _path_in_use_error(path: Path, pid: int | str) -> Unavailable:
     return Unavailable(f"another agent serves {path}: process {pid or 'unknown'}")
 
 
-def _cannot_listen(path: Path, error: OSError) -> InvalidArgument:
+def _listen_error(path: Path, error: OSError) -> InvalidArgument:
     where = f" ({error.filename})" if error.filename else ""
     return InvalidArgument(f"cannot listen at {path}: {error.strerror or error}{where}; --listen sets another path")
 
@@ -243,7 +243,7 @@ def _activated_socket() -> socket.socket | None:
         return None
     if os.environ.get("LISTEN_FDS") != "1":
         raise InvalidArgument("the agent's systemd socket unit must have exactly one ListenStream=")
-    passed = socket.socket(fileno=_FIRST_PASSED)
+    passed = socket.socket(fileno=_SD_LISTEN_FDS_START)
     if passed.family != socket.AF_UNIX or passed.type != socket.SOCK_STREAM or isinstance(passed.getsockname(), bytes):
         raise InvalidArgument("ListenStream= must be a file path, because the agent listens on a Unix socket")
     return passed

@@ -12,7 +12,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
+from holdfast.core.call import Call, LeaseAnswer, LeaseCall, NullWaiter
 from holdfast.core.confirmations import CONFIRMED_MS
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.grant import HELD, LOST
@@ -22,12 +22,12 @@ from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Lost
-from holdfast.protocol.frames import LEFT, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
+from holdfast.protocol.frames import LEFT_TO_USER, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING, HARDENED
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 from holdfast.protocol.process_info import unpack_process
 
-from .idle import UNRENEWED_SHARE
+from .idle import FULL_TTL_FRACTION
 from .key_client import Outlet, Reply, Upstream
 from .quiet import QuietGrants
 from .saved import SavedAdoptedLock, SavedOwnLock, SavedRelease, SavedReply
@@ -41,12 +41,12 @@ DESCRIBED_MS: Final = 10_000.0
 """How long the agent relies on a group to remember the description of a process. A group keeps only the latest ones."""
 
 
-class _Nowhere:
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+class _NullOutlet:
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Discard the message."""
 
 
-_NOWHERE: Final = _Nowhere()
+_NULL_OUTLET: Final = _NullOutlet()
 
 
 class Holder:
@@ -59,34 +59,34 @@ class Holder:
         """The connections that get loss notifications, each with the request number of its LISTEN."""
         self.quiet: dict[Outlet, QuietGrants] = {}
         """The connections that have asked for quiet grants."""
-        self.asked: dict[int, OwnLock] = {}
+        self.acquiring: dict[int, OwnLock] = {}
         """The pending acquires, by id."""
         self.held: dict[tuple[str, int], HeldLock] = {}
         """The held locks, by name and token. The token alone is not unique across shard groups."""
-        self.deserted_ms = inf
+        self.renew_until_ms = inf
         """The time at which renewals stop because the process has no connection left."""
         self.hands_over = False
         """Whether the process has promised to send HAND_OVER before it exits. An exit without that message is then a
         crash."""
         self.process_info = b""
         """The packed description that the process has sent."""
-        self._number = 0
+        self._process_number = 0
         self._described: dict[GroupClient, tuple[int, float]] = {}
         """For each group that knows the description, the agent's client number there and when to send it again."""
 
     def describe(self, packed: bytes) -> None:
         info = unpack_process(packed)
         self.process_info = b"" if info is None else info.pack()
-        self._number = (crc32(self.process_info) >> 1 or 1) << PROCESS_SHIFT
+        self._process_number = (crc32(self.process_info) >> 1 or 1) << PROCESS_SHIFT
 
-    def attribute(self, hold: DelegatedHold) -> None:
+    def attach_process_info(self, hold: DelegatedHold) -> None:
         """Make an acquire name this process. It carries only a number if the group already knows the description."""
         group = hold.core.group_of(hold.name)
         hold.process = self.process_info
         if group.level >= HARDENED:
-            hold.process_number = self._number
-            known = self._described.get(group)
-            if known is None or known[0] != group.writes.client or known[1] < hold.core.now_ms:
+            hold.process_number = self._process_number
+            described = self._described.get(group)
+            if described is None or described[0] != group.writes.client or described[1] < hold.core.now_ms:
                 hold.options = replace(hold.options or Options(), change=self.process_info)
 
     def note_grant(self, hold: DelegatedHold) -> None:
@@ -98,8 +98,17 @@ class HeldLock:
     """A lock that a process holds, or has lost but not yet released."""
 
     __slots__ = (
-        "alive_ms", "is_silent", "lost_ms", "max_hold_ms", "may_be_unknown", "name", "process", "renews", "token",
-        "told_ms", "upstream",
+        "is_silent",
+        "last_heartbeat_ms",
+        "lost_ms",
+        "max_hold_ms",
+        "may_be_unread",
+        "name",
+        "process",
+        "renews",
+        "reported_until_ms",
+        "token",
+        "upstream",
     )  # fmt: skip
     is_released = False
     """Whether the process sent a release that the previous agent may or may not have received."""
@@ -113,14 +122,14 @@ class HeldLock:
         self.token = 0
         limit_ms = upstream.settings.max_hold_ms
         self.max_hold_ms = min(max_hold_ms or limit_ms, limit_ms)
-        self.alive_ms = 0.0
+        self.last_heartbeat_ms = 0.0
         """The time at which the process last sent a sign of life for this lock."""
-        self.told_ms = 0.0
+        self.reported_until_ms = 0.0
         """The latest deadline that was reported to the process."""
         self.lost_ms = inf
         self.is_silent = False
         """Whether renewal has stopped because the process was silent for too long."""
-        self.may_be_unknown = False
+        self.may_be_unread = False
         """Whether the process may not have read the response that granted the lock."""
 
     @property
@@ -143,15 +152,15 @@ class HeldLock:
     def release(self, reply: Reply) -> None:
         raise NotImplementedError
 
-    def abandon(self) -> None:
+    def on_process_exit(self) -> None:
         """Handle the exit of the process. A lock with ``renew=False`` is left to expire instead of being released."""
         raise NotImplementedError
 
-    def leave(self) -> None:
+    def disown_for_reclaim(self) -> None:
         """Stop managing the lock, so that the process can reclaim it through the next agent."""
         raise NotImplementedError
 
-    def drop(self) -> bytes:
+    def disown(self) -> bytes:
         """Stop renewing the lock without releasing it, and return its metadata."""
         raise NotImplementedError
 
@@ -164,11 +173,11 @@ class HeldLock:
             self.release_if_lost()
             waiter.set_result(None)
             return
-        core, options = self.upstream.core, Options(metadata=self.drop())
+        core, options = self.upstream.core, Options(metadata=self.disown())
         if core.group_of(self.name).level < DELEGATING:
             waiter.set_result(None)
         else:  # drop() may also send a SETTLE, but that one does not report its result.
-            Call(core, _HandingOver(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
+            Call(core, _HandOverWaiter(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
 
     def renewal_changed(self) -> None:
         """Handle a change of ``is_silent``."""
@@ -182,17 +191,17 @@ class HeldLock:
         return False
 
     @property
-    def is_short(self) -> bool:
+    def is_lease_short(self) -> bool:
         """Whether the remaining lease time is much shorter than the TTL."""
         return False
 
-    def look(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
+    def query_lease(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
         if self.until_ms:
-            self.alive_ms = self.upstream.core.clock()
-            self.may_be_unknown = False
-            self.heed_silence(self.alive_ms)
+            self.last_heartbeat_ms = self.upstream.core.clock()
+            self.may_be_unread = False
+            self.update_silence(self.last_heartbeat_ms)
             if renew or ttl_ms or self.in_doubt:
-                self.renew(_Renewed(self, reply), ttl_ms, reply.trace)
+                self.renew(_RenewalWaiter(self, reply), ttl_ms, reply.trace)
                 return
         self.report_deadline(reply)
 
@@ -200,13 +209,13 @@ class HeldLock:
         """Respond with the time until which the process may rely on the lock, or with the reason why it was lost."""
         until_ms = self.until_ms
         if until_ms:
-            self.told_ms = max(self.told_ms, reply.held(self.token, until_ms))
+            self.reported_until_ms = max(self.reported_until_ms, reply.send_held(self.token, until_ms))
         else:
             reply.set_exception(self.loss())
 
-    def heed_silence(self, now_ms: float) -> None:
-        max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.may_be_unknown else self.max_hold_ms
-        silent = now_ms - self.alive_ms > max_hold_ms or now_ms >= self.process.deserted_ms
+    def update_silence(self, now_ms: float) -> None:
+        max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.may_be_unread else self.max_hold_ms
+        silent = now_ms - self.last_heartbeat_ms > max_hold_ms or now_ms >= self.process.renew_until_ms
         if silent is not self.is_silent and self.until_ms:
             self.is_silent = silent
             self.renewal_changed()
@@ -214,9 +223,9 @@ class HeldLock:
     def sweep(self, now_ms: float) -> bool:
         """Do the periodic checks for this lock, and return whether it was lost long enough ago to be forgotten."""
         if self.until_ms:
-            self.heed_silence(now_ms)
+            self.update_silence(now_ms)
             return False
-        if now_ms >= self.told_ms:
+        if now_ms >= self.reported_until_ms:
             self.release_if_lost()
         return now_ms > self.lost_ms + ENDED_REASON_MS
 
@@ -225,11 +234,11 @@ class HeldLock:
         loss = self.loss()
         self.upstream.events[f"losses.{loss.reason.name.lower()}"] += 1
         body = encode(Lost(self.name, self.token, int(loss.reason), loss.text))
-        for outlet, number in self.process.listeners.items():
-            outlet.send(AgentMsg.LOST, 0, number, body)
+        for outlet, request_id in self.process.listeners.items():
+            outlet.send(AgentMsg.LOST, 0, request_id, body)
 
 
-class _Renewed:
+class _RenewalWaiter:
     """The waiter for a renewal that a process requested."""
 
     __slots__ = ("_is_repeated", "_lock", "_reply")
@@ -243,7 +252,7 @@ class _Renewed:
         return False
 
     def set_result(self, result: object, /) -> None:
-        if self._lock.is_short and not self._is_repeated:
+        if self._lock.is_lease_short and not self._is_repeated:
             # The hold had just been recalled, and the service does not extend a recalled hold until it is settled.
             self._is_repeated = True
             self._lock.renew(self, 0)
@@ -254,7 +263,7 @@ class _Renewed:
         self._reply.set_exception(exception)
 
 
-class _HandingOver(Nobody):
+class _HandOverWaiter(NullWaiter):
     """The waiter for the SETTLE that hands a lock over."""
 
     def __init__(self, lock: HeldLock, waiter: Waiter) -> None:
@@ -280,45 +289,45 @@ class OwnLock(HeldLock):
 
     __slots__ = ("hold", "id", "quiet", "reply")
 
-    def __init__(self, process: Holder, asked: Acquire, reply: Reply, hold: DelegatedHold) -> None:
-        super().__init__(process, reply.upstream, asked.name, asked.max_hold_ms, asked.renews)
-        self.id = asked.id
+    def __init__(self, process: Holder, request: Acquire, reply: Reply, hold: DelegatedHold) -> None:
+        super().__init__(process, reply.upstream, request.name, request.max_hold_ms, request.renews)
+        self.id = request.id
         self.reply = reply
         self.hold = hold
         self.quiet: QuietGrants | None = None
         """The quiet grants that this grant belongs to, if the process may release it without a response."""
 
     @staticmethod
-    def acquire(process: Holder, asked: Acquire, reply: Reply) -> None:
+    def acquire(process: Holder, request: Acquire, reply: Reply) -> None:
         """Grant an idle lock if a suitable one exists, and otherwise request the lock from the service."""
         upstream = process.upstream
-        hold = upstream.idle.take(asked)
+        hold = upstream.idle.take(request)
         if hold is not None:
-            OwnLock(process, asked, reply, hold)._take_over(asked)
+            OwnLock(process, request, reply, hold)._grant_locally(request)
             return
-        upstream.cache.give_back(asked.name)  # Otherwise the service would have to recall the cache entry first.
+        upstream.cache.release(request.name)  # Otherwise the service would have to recall the cache entry first.
         hold = DelegatedHold(
-            upstream.core, asked.name, asked.ttl_ms, asked.wait_ms, asked.options, asked.renews,
-            upstream.idle.asks(asked.name),
+            upstream.core, request.name, request.ttl_ms, request.wait_ms, request.options, request.renews,
+            upstream.idle.start_acquire(request.name),
         )  # fmt: skip
-        lock = process.asked[asked.id] = OwnLock(process, asked, reply, hold)
+        lock = process.acquiring[request.id] = OwnLock(process, request, reply, hold)
         hold.trace = reply.trace
         if process.process_info and upstream.core.ready:
-            process.attribute(hold)
+            process.attach_process_info(hold)
         hold.acquire(lock, lock)
 
-    def _take_over(self, asked: Acquire) -> None:
+    def _grant_locally(self, request: Acquire) -> None:
         """Grant an idle lock to the process, with the next fencing token of the delegated range."""
         hold, process = self.hold, self.process
-        hold.keep(self.renews)
+        hold.end_idle(self.renews)
         self.token = hold.grant_next()
         hold.listen(self)
-        hold.options, hold.metadata = asked.options, asked.options.metadata if asked.options is not None else b""
+        hold.options, hold.metadata = request.options, request.options.metadata if request.options is not None else b""
         hold.process = process.process_info
         process.held[self.name, self.token] = self
         self.upstream.granted += 1
         self.upstream.granted_here += 1
-        self.alive_ms = self.reply.arrived_ms
+        self.last_heartbeat_ms = self.reply.arrived_ms
         if self.reply.span is not None:
             self.reply.span.end(token=self.token, local=True)
         self._send_grant()
@@ -334,7 +343,7 @@ class OwnLock(HeldLock):
                     grants = self.process.quiet[reply.outlet] = QuietGrants(grants.attend)
                 # After this time the lock may be taken, which only the response to a release would show.
                 self.quiet, quiet_until_ms = grants, hold.confirmed_ms + CONFIRMED_MS
-        self.told_ms = reply.held(self.token, hold.until_ms, quiet_until_ms)
+        self.reported_until_ms = reply.send_held(self.token, hold.until_ms, quiet_until_ms)
 
     # The hold's waiter.
 
@@ -343,27 +352,27 @@ class OwnLock(HeldLock):
 
     def set_result(self, result: object, /) -> None:
         process, self.token = self.process, self.hold.token
-        self._is_answered()
+        self._finish_acquire()
         process.note_grant(self.hold)
         self.upstream.idle.confirm_with_group(self.hold)
         self.upstream.granted += 1
         process.held[self.name, self.token] = self
-        self.upstream.count()
+        self.upstream.count_operation()
         if self.hold.in_doubt:
-            self.look(self.reply)
+            self.query_lease(self.reply)
         else:
-            self.alive_ms = self.upstream.core.now_ms
+            self.last_heartbeat_ms = self.upstream.core.now_ms
             self._send_grant()
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._is_answered()
-        self.upstream.count()
+        self._finish_acquire()
+        self.upstream.count_operation()
         self.reply.set_exception(exception)
 
-    def _is_answered(self) -> None:
+    def _finish_acquire(self) -> None:
         self.hold.trace = None
-        del self.process.asked[self.id]
-        self.upstream.idle.answered(self.name)
+        del self.process.acquiring[self.id]
+        self.upstream.idle.finish_acquire(self.name)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         self.note_loss()
@@ -391,8 +400,8 @@ class OwnLock(HeldLock):
         return self.hold.in_doubt
 
     @property
-    def is_short(self) -> bool:
-        return 0 < self.until_ms < self.upstream.core.clock() + self.hold.ttl_ms * UNRENEWED_SHARE
+    def is_lease_short(self) -> bool:
+        return 0 < self.until_ms < self.upstream.core.clock() + self.hold.ttl_ms * FULL_TTL_FRACTION
 
     def loss(self) -> LockLost:
         text = self.hold.text
@@ -450,9 +459,9 @@ class OwnLock(HeldLock):
         if hold.state is not HELD or not hold.is_delegated or hold.is_recalled:
             return False
         if reply is not None:
-            if hold.may_be_taken:
+            if hold.may_be_stolen:
                 return False  # Only the response to a release shows whether the process has lost the lock.
-            reply.done_here()
+            reply.send_local_done()
         self.upstream.idle.add(hold)
         return True
 
@@ -465,31 +474,31 @@ class OwnLock(HeldLock):
         if self.reply.span is not None:
             self.reply.span.abandon("cancelled")
         if not self.token:
-            self.upstream.idle.answered(self.name)
+            self.upstream.idle.finish_acquire(self.name)
         if not self._release_locally():
-            self.hold.give_up()
+            self.hold.cancel_or_release()
 
-    def abandon(self) -> None:
+    def on_process_exit(self) -> None:
         options = self.hold.options
         # The process may have settled the lock through another agent, which only a renewal of this lease reveals.
         self.hold.confirmations = None
         if not self.renews and self.hold.state is HELD:
             if self.process.hands_over:
-                self.hold.leave_to_its_user()
+                self.hold.disown_for_reclaim()
             else:
-                self.hand_over(Nobody())
+                self.hand_over(NullWaiter())
         elif options is not None and options.lock_delay_ms and self.hold.state is HELD:
             self.upstream.idle.release_later(self.hold, options.lock_delay_ms)
         elif not self._release_locally():
-            self.hold.give_up()
+            self.hold.cancel_or_release()
 
-    def drop(self) -> bytes:
-        self.hold.leave_to_its_caller()
+    def disown(self) -> bytes:
+        self.hold.disown()
         return self.hold.metadata
 
-    def leave(self) -> None:
+    def disown_for_reclaim(self) -> None:
         if self.hold.state is HELD:
-            self.hold.leave_to_its_user()
+            self.hold.disown_for_reclaim()
 
     @property
     def is_settled(self) -> bool:
@@ -499,26 +508,37 @@ class OwnLock(HeldLock):
     def save(self, outlets: list[Outlet], key: int | None) -> SavedOwnLock:
         reply = None
         if not self.token:
-            reply = SavedReply(outlets.index(self.reply.outlet), self.reply.number, self.reply.arrived_ms)
+            reply = SavedReply(outlets.index(self.reply.outlet), self.reply.request_id, self.reply.arrived_ms)
         return SavedOwnLock(
-            self.id, self.max_hold_ms, self.renews, self.alive_ms, self.told_ms, self.hold.save(), reply, key
+            self.id,
+            self.max_hold_ms,
+            self.renews,
+            self.last_heartbeat_ms,
+            self.reported_until_ms,
+            self.hold.save(),
+            reply,
+            key,
         )
 
     @staticmethod
     def resume(process: Holder, upstream: Upstream, saved: SavedOwnLock, outlets: list[Outlet]) -> OwnLock:
-        hold, waiting = saved.hold, saved.reply
-        asked = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, saved.max_hold_ms, hold.options, saved.renews)
-        reply = Reply(_NOWHERE, 0, upstream)
-        if waiting is not None:
-            reply.outlet, reply.number, reply.arrived_ms = outlets[waiting.outlet], waiting.number, waiting.arrived_ms
+        hold, saved_reply = saved.hold, saved.reply
+        request = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, saved.max_hold_ms, hold.options, saved.renews)
+        reply = Reply(_NULL_OUTLET, 0, upstream)
+        if saved_reply is not None:
+            reply.outlet, reply.request_id, reply.arrived_ms = (
+                outlets[saved_reply.outlet],
+                saved_reply.number,
+                saved_reply.arrived_ms,
+            )
         core = upstream.core
         lock = OwnLock(
-            process, asked, reply,
+            process, request, reply,
             DelegatedHold(core, hold.name, hold.ttl_ms, hold.wait_ms, hold.options, hold.renews, tokens=0),
         )  # fmt: skip
-        if waiting is not None:
-            upstream.idle.asks(hold.name)
-        lock.token, lock.alive_ms, lock.told_ms = hold.token, saved.alive_ms, saved.told_ms
+        if saved_reply is not None:
+            upstream.idle.start_acquire(hold.name)
+        lock.token, lock.last_heartbeat_ms, lock.reported_until_ms = hold.token, saved.alive_ms, saved.told_ms
         lock.is_silent = saved.renews and not hold.renews
         lock.hold.process = process.process_info
         lock.hold.resume(hold, lock, lock)
@@ -545,13 +565,13 @@ class AdoptedLock(HeldLock):
         self.is_released = claimed.is_released
         self._until_ms = inf
         """The end of the lease, or infinity until the service has confirmed the lock."""
-        self._asked_ms = 0.0
+        self._sent_ms = 0.0
         """The send time of the last renewal that succeeded."""
-        self._is_timed = False
+        self._is_renewal_scheduled = False
         """Whether the next renewal is scheduled."""
         self._waiters: list[Waiter] = []
         self._reason, self._text = Reason.NONE, ""
-        self._is_over = False
+        self._has_ended = False
         """Whether the lock has been released or lost."""
 
     @property
@@ -560,14 +580,14 @@ class AdoptedLock(HeldLock):
 
     @property
     def until_ms(self) -> float:
-        if not self._is_over and self._until_ms <= self.upstream.core.clock():
+        if not self._has_ended and self._until_ms <= self.upstream.core.clock():
             self._lose(Reason.EXPIRED, "the lease could not be renewed in time")
-        return 0.0 if self._is_over else self._until_ms
+        return 0.0 if self._has_ended else self._until_ms
 
     @property
     def in_doubt(self) -> bool:
         core = self.upstream.core
-        return not self.is_confirmed or core.has_jumped or self._asked_ms < core.jumped_ms
+        return not self.is_confirmed or core.has_jumped or self._sent_ms < core.jumped_ms
 
     def loss(self) -> LockLost:
         return LockLost(self.name, self.token, self._reason, self._text)
@@ -578,7 +598,7 @@ class AdoptedLock(HeldLock):
         self.note_loss()
 
     def _end(self) -> None:
-        self._is_over = True
+        self._has_ended = True
         self.upstream.adopted.discard((self.name, self.token))
 
     # Renewing.
@@ -594,28 +614,28 @@ class AdoptedLock(HeldLock):
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
             # previous agent left it to the process, no other client relies on it, and a release frees it at once.
             options = Options(metadata=self._metadata, change=self.process.process_info)
-            Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
-        extending = _Extending(self, core.clock())
-        LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)
+            Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
+        waiter = _AdoptedRenewalWaiter(self, core.clock())
+        LeaseCall(core, waiter, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)
 
     def _renew_after(self, delay_ms: float) -> None:
-        if not self._is_timed:
-            self._is_timed = True
-            self.upstream.core.after(delay_ms, self._due)
+        if not self._is_renewal_scheduled:
+            self._is_renewal_scheduled = True
+            self.upstream.core.after(delay_ms, self._on_renewal_timer)
 
-    def _due(self) -> None:
-        self._is_timed = False
-        if self.renews and not self.is_silent and not self._is_over:
+    def _on_renewal_timer(self) -> None:
+        self._is_renewal_scheduled = False
+        if self.renews and not self.is_silent and not self._has_ended:
             self._send_renewal()
 
     def renewal_changed(self) -> None:
         self._renew_after(0.0)
 
-    def extended(self, answer: LeaseAnswer, asked_ms: float) -> None:
-        if not self._is_over:
+    def on_renewal_response(self, answer: LeaseAnswer, sent_ms: float) -> None:
+        if not self._has_ended:
             if answer.status == Status.OK:
                 self._until_ms = max(self._until_ms if self.is_confirmed else 0.0, answer.until_ms)
-                self._asked_ms = asked_ms
+                self._sent_ms = sent_ms
                 self._renew_after(self._ttl_ms / RENEWALS_PER_TTL)
             elif answer.status == Status.CHANGED:
                 reason, text = answer.detail
@@ -626,7 +646,7 @@ class AdoptedLock(HeldLock):
         for waiter in waiters:
             waiter.set_result(None)
 
-    def not_extended(self, error: BaseException) -> None:
+    def on_renewal_error(self, error: BaseException) -> None:
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.set_exception(error)
@@ -639,23 +659,25 @@ class AdoptedLock(HeldLock):
             self.name, self.token, self._ttl_ms, self.max_hold_ms, self._lock_delay_ms, self.renews, self._metadata,
             self.is_released,
         )  # fmt: skip
-        return SavedAdoptedLock(claimed, self.alive_ms, self.told_ms, self._until_ms, self._asked_ms, key)
+        return SavedAdoptedLock(
+            claimed, self.last_heartbeat_ms, self.reported_until_ms, self._until_ms, self._sent_ms, key
+        )
 
     @staticmethod
     def resume(process: Holder, upstream: Upstream, saved: SavedAdoptedLock) -> AdoptedLock:
         lock = AdoptedLock(process, upstream, saved.claimed)
-        lock.alive_ms, lock.told_ms = saved.alive_ms, saved.told_ms
-        lock._until_ms, lock._asked_ms = saved.until_ms, saved.asked_ms
+        lock.last_heartbeat_ms, lock.reported_until_ms = saved.alive_ms, saved.told_ms
+        lock._until_ms, lock._sent_ms = saved.until_ms, saved.asked_ms
         return lock
 
     # Releasing.
 
-    def leave(self) -> None:
+    def disown_for_reclaim(self) -> None:
         core = self.upstream.core
-        if self.is_confirmed and not self._is_over and core.group_of(self.name).level >= DELEGATING:
-            Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, lease=LEFT)
+        if self.is_confirmed and not self._has_ended and core.group_of(self.name).level >= DELEGATING:
+            Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, lease=LEFT_TO_USER)
 
-    def drop(self) -> bytes:
+    def disown(self) -> bytes:
         self._end()
         return self._metadata
 
@@ -663,12 +685,12 @@ class AdoptedLock(HeldLock):
         if self.until_ms:
             self._end()
             core = self.upstream.core
-            Call(core, _Releasing(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
+            Call(core, _AdoptedReleaseWaiter(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
         else:
             reply.set_exception(self.loss())
 
-    def abandon(self) -> None:
-        if self._is_over:
+    def on_process_exit(self) -> None:
+        if self._has_ended:
             return
         self._end()
         if self.renews:
@@ -676,21 +698,21 @@ class AdoptedLock(HeldLock):
             upstream.release_when_due(SavedRelease(self.name, self.token, upstream.core.clock() + self._lock_delay_ms))
 
 
-class _Extending(Nobody):
+class _AdoptedRenewalWaiter(NullWaiter):
     """The waiter for the renewal of an adopted lock. It also accepts a response that arrives after the timeout."""
 
-    def __init__(self, lock: AdoptedLock, asked_ms: float) -> None:
+    def __init__(self, lock: AdoptedLock, sent_ms: float) -> None:
         self._lock = lock
-        self._asked_ms = asked_ms
+        self._sent_ms = sent_ms
 
     def set_result(self, result: Any, /) -> None:
-        self._lock.extended(result, self._asked_ms)
+        self._lock.on_renewal_response(result, self._sent_ms)
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._lock.not_extended(exception)
+        self._lock.on_renewal_error(exception)
 
 
-class _Releasing(Nobody):
+class _AdoptedReleaseWaiter(NullWaiter):
     """The waiter for the release of an adopted lock."""
 
     def __init__(self, lock: AdoptedLock, reply: Reply) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 from holdfast.errors import Throttled
 from holdfast.servers.connections import FailedLogins
 
-from .callers import Caller
+from .callers import PeerCredentials
 
 WRONG_KEYS_BURST: Final = 5
 WRONG_KEYS_EVERY_S: Final = 20.0
@@ -27,7 +27,7 @@ class LoginLimit:
         self._keys_max = keys_max
         self._accepted: dict[str, None] = {}
 
-    def admit(self, caller: Caller, key: str) -> None:
+    def admit(self, caller: PeerCredentials, key: str) -> None:
         """Raise :class:`Throttled` if the key may be wrong, and the user has sent too many wrong ones."""
         if key not in self._accepted and (wait_s := self._failures.wait_s(f"uid {caller.uid}")):
             text = "this user has sent too many wrong API keys"
@@ -39,6 +39,6 @@ class LoginLimit:
         if len(self._accepted) > self._keys_max:
             del self._accepted[next(iter(self._accepted))]
 
-    def failed(self, caller: Caller, key: str) -> None:
+    def failed(self, caller: PeerCredentials, key: str) -> None:
         if key not in self._accepted:
-            self._failures.failed(f"uid {caller.uid}")
+            self._failures.record_failure(f"uid {caller.uid}")

@@ -17,7 +17,7 @@ argument. It does all this after it has returned, because its caller may be in t
 class QuietGrants:
     """The quiet grants that were made on one connection since its last ATTEND."""
 
-    __slots__ = ("_waiting", "attend", "is_ending", "is_over")
+    __slots__ = ("_callbacks", "attend", "is_ending", "is_over")
 
     def __init__(self, attend: Attend) -> None:
         self.attend = attend
@@ -25,20 +25,20 @@ class QuietGrants:
         """Whether ATTEND has been requested. Later grants then need a new object."""
         self.is_over = False
         """Whether the agent has read every quiet release of these grants that no RELEASE will follow."""
-        self._waiting: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
 
-    def end(self, then: Callable[[], None]) -> None:
-        """Make the process wait for the release of these grants from now on, and call ``then`` once that is certain."""
+    def end(self, callback: Callable[[], None]) -> None:
+        """Make the process wait for the release of these grants from now on, and call ``callback`` once that is certain."""
         if self.is_over:
-            then()
+            callback()
             return
-        self._waiting.append(then)
+        self._callbacks.append(callback)
         if not self.is_ending:
             self.is_ending = True
-            self.attend(self._ended)
+            self.attend(self._on_ended)
 
-    def _ended(self) -> None:
+    def _on_ended(self) -> None:
         self.is_over = True
-        waiting, self._waiting = self._waiting, []
-        for then in waiting:
-            then()
+        callbacks, self._callbacks = self._callbacks, []
+        for callback in callbacks:
+            callback()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from holdfast.core.call import Call, Nobody
+from holdfast.core.call import Call, NullWaiter
 from holdfast.core.refusals import refusal
 from holdfast.errors import Overloaded
 from holdfast.protocol.agent import AgentMsg
@@ -25,9 +25,9 @@ def get(name: str, reply: Reply) -> None:
     rejected."""
     upstream = reply.upstream
     upstream.check_acquire(name, None)  # A cache entry delays other clients, so it needs the same permission as a lock.
-    if upstream.knows_free(name):
+    if upstream.is_cached_free(name):
         upstream.events["cache_reads.hit"] += 1
-        _show(reply, LockView(name, 0, 0, []))
+        _send_view(reply, LockView(name, 0, 0, []))
         return
     reads = upstream.reads
     if len(reads) >= READS_MAX and not upstream.reads_by_group.admit(upstream.core, name, reads.values(), READS_MAX):
@@ -38,15 +38,15 @@ def get(name: str, reply: Reply) -> None:
     # An idle lock does not prove that the name is free, because it can be broken while this agent is disconnected. It
     # would also prevent the service from granting a cache entry.
     upstream.idle.release(name)
-    upstream.cache.learn(name, _Learning(name, reply))
+    upstream.cache.request_entry(name, _CacheFillWaiter(name, reply))
 
 
-def _show(reply: Reply, view: object) -> None:
+def _send_view(reply: Reply, view: object) -> None:
     reply.upstream.reads.pop(reply, None)
-    reply.outlet.send(AgentMsg.SEEN, 0, reply.number, encode(view))
+    reply.outlet.send(AgentMsg.SEEN, 0, reply.request_id, encode(view))
 
 
-class _Read(Nobody):
+class _ReadWaiter(NullWaiter):
     def __init__(self, name: str, reply: Reply) -> None:
         self._name = name
         self._reply = reply
@@ -59,24 +59,24 @@ class _Read(Nobody):
         self._reply.set_exception(exception)
 
 
-class _Learning(_Read):
+class _CacheFillWaiter(_ReadWaiter):
     """The waiter for a request that adds a "not held" entry to the negative cache."""
 
     def set_result(self, result: Any, /) -> None:
         name, reply = self._name, self._reply
-        if reply.upstream.knows_free(name):
-            _show(reply, LockView(name, 0, 0, []))
+        if reply.upstream.is_cached_free(name):
+            _send_view(reply, LockView(name, 0, 0, []))
         else:
             # Send a separate GET for each read: a shared response could be older than this request.
-            Call(reply.upstream.core, _Getting(name, reply), int(Kind.GET), name)
+            Call(reply.upstream.core, _GetWaiter(name, reply), int(Kind.GET), name)
 
 
-class _Getting(_Read):
+class _GetWaiter(_ReadWaiter):
     """The waiter for a GET that was forwarded to the service."""
 
     def set_result(self, result: Any, /) -> None:
         status, _, detail = result
         if status == Status.OK:
-            _show(self._reply, detail)
+            _send_view(self._reply, detail)
         else:
             self.set_exception(refusal(status, detail, self._name, None))

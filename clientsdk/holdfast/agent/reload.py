@@ -18,13 +18,13 @@ from typing import IO, Final
 
 import msgspec
 
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 
-from .listening import Listening
+from .listening import ListeningSockets
 from .saved import Passed, SavedAgent
 from .server import AgentServer
 
-VARIABLE: Final = "HOLDFAST_AGENT_PASSED"
+STATE_FD_VARIABLE: Final = "HOLDFAST_AGENT_PASSED"
 """The environment variable that contains the descriptor of the state file."""
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The signals that the agent handles."""
@@ -39,7 +39,7 @@ log = logging.getLogger("holdfast.agent")
 
 async def reload(
     server: AgentServer,
-    listening: Listening,
+    listening: ListeningSockets,
     is_wanted: Callable[[], bool],
     flush: Callable[[], Awaitable[None]] | None,
 ) -> None:
@@ -49,8 +49,8 @@ async def reload(
     ``flush`` exports the telemetry that would otherwise be lost.
     """
     # Try the imports first, because a broken installation would kill the agent. This also speeds up the next start.
-    trial = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
-    if await trial.wait():
+    import_check = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
+    if await import_check.wait():
         log.error("not reloaded: the installed release cannot be run")
         return
     if flush is not None:
@@ -61,17 +61,19 @@ async def reload(
         log.error("not reloaded: the service does not answer", extra={"seconds": SETTLE_S})
     else:
         if is_wanted():
-            _execute(server.save(), listening)
-        server.go_on()
+            _exec_agent(server.save(), listening)
+        server.unpause()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
 
-def _execute(agent: SavedAgent, listening: Listening) -> None:
+def _exec_agent(agent: SavedAgent, listening: ListeningSockets) -> None:
     """Write the state file and execute the agent again. Return only if that fails."""
-    others = [each.descriptor for caller in agent.callers for each in caller.connections]
-    others += [each for caller in agent.callers for each in (caller.pidfd, caller.memory) if each is not None]
-    passed = Passed(listening.lock, listening.sockets[0].fileno(), listening.activated is None, others, encode(agent))
-    descriptors = (passed.lock, passed.listening, *others)
+    process_fds = [each.descriptor for caller in agent.callers for each in caller.connections]
+    process_fds += [each for caller in agent.callers for each in (caller.pidfd, caller.memory) if each is not None]
+    passed = Passed(
+        listening.lock, listening.sockets[0].fileno(), listening.activated is None, process_fds, encode(agent)
+    )
+    descriptors = (passed.lock, passed.listening, *process_fds)
     try:
         with _unnamed_file() as file:
             file.write(encode(passed))
@@ -79,14 +81,14 @@ def _execute(agent: SavedAgent, listening: Listening) -> None:
             os.lseek(file.fileno(), 0, os.SEEK_SET)
             for descriptor in (file.fileno(), *descriptors):
                 os.set_inheritable(descriptor, True)
-            os.environ[VARIABLE] = str(file.fileno())
+            os.environ[STATE_FD_VARIABLE] = str(file.fileno())
             program = [sys.argv[0]] if Path(sys.argv[0]).is_file() else ["-c", _MAIN]
             os.execv(sys.executable, [sys.executable, *program, *sys.argv[1:]])  # noqa: S606 - no shell is meant
     except OSError as error:
         log.error("not reloaded: %s", error)
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
-        os.environ.pop(VARIABLE, None)
+        os.environ.pop(STATE_FD_VARIABLE, None)
 
 
 def _unnamed_file() -> IO[bytes]:
@@ -96,20 +98,20 @@ def _unnamed_file() -> IO[bytes]:
     return tempfile.TemporaryFile(dir=_SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None)
 
 
-def passed_on(mode: int) -> tuple[Listening, SavedAgent | None] | None:
+def load_inherited_state(mode: int) -> tuple[ListeningSockets, SavedAgent | None] | None:
     """Return the sockets and state that the previous run passed on, or None if this is not a reload.
 
     The state is None if it cannot be decoded.
     """
-    file = os.environ.pop(VARIABLE, "")
+    file = os.environ.pop(STATE_FD_VARIABLE, "")
     if not file:
         return None
-    with os.fdopen(int(file), "rb") as reading:
-        passed = msgspec.msgpack.decode(reading.read(), type=Passed)
-    listening = Listening.resumed(passed.lock, passed.listening, mode, is_own=passed.is_own)
+    with os.fdopen(int(file), "rb") as stream:
+        passed = msgspec.msgpack.decode(stream.read(), type=Passed)
+    listening = ListeningSockets.resumed(passed.lock, passed.listening, mode, is_own=passed.is_own)
     try:
         agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         # The processes will find their connections closed, reconnect and reclaim their locks.
         log.error("the state of the earlier run cannot be read: %s", error)
         for descriptor in passed.others:

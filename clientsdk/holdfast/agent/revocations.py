@@ -11,26 +11,26 @@ from collections.abc import Callable, Collection, Iterable
 from holdfast._transport.dialer import WAIT_GRACE_S
 
 from .core import Process
-from .upstream import KeyLink
+from .upstream import KeyTransport
 
 
 def apply_revocations(
-    links: Collection[KeyLink], processes: Iterable[Process], has_key_file: Callable[[Process], bool]
+    transports: Collection[KeyTransport], processes: Iterable[Process], has_key_file: Callable[[Process], bool]
 ) -> None:
     """Give each revoked link a successor, and bar the processes that have only revoked keys."""
-    keys = {link.upstream: link.keys for link in links}
+    keys = {transport.upstream: transport.keys for transport in transports}
     is_any_revoked = any(each.revocation is not None for each in keys.values())
     for process in processes:
         if not is_any_revoked:
             process.set_revocation(None)
             continue
-        own = keys[process.upstream]
-        used = {keys[lock.upstream] for lock in (*process.held.values(), *process.asked.values())}
-        if own.revocation is None:
-            for earlier in used - {own}:
-                earlier.successor = own.key
-        revocation = None if any(each.revocation is None for each in used) else own.revocation
+        current_keys = keys[process.upstream]
+        lock_keys = {keys[lock.upstream] for lock in (*process.held.values(), *process.acquiring.values())}
+        if current_keys.revocation is None:
+            for old_keys in lock_keys - {current_keys}:
+                old_keys.successor = current_keys.key
+        revocation = None if any(each.revocation is None for each in lock_keys) else current_keys.revocation
         process.set_revocation(revocation)
         grace_ms = WAIT_GRACE_S * 1000 if has_key_file(process) else 0.0
-        if revocation is not None and process.upstream.core.clock() >= own.revoked_ms + grace_ms:
+        if revocation is not None and process.upstream.core.clock() >= current_keys.revoked_ms + grace_ms:
             process.fail_waits(revocation)

@@ -7,7 +7,7 @@ from msgspec import Struct
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.protocol.agent import ClaimedHold
 from holdfast.protocol.messages import Welcome
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 
 
 class SavedReply(Struct, array_like=True):
@@ -83,7 +83,7 @@ class SavedCaller(Struct, array_like=True):
     uses_key_file: bool | None = None
     """Whether the process takes its key from a key file. None if the state is from 0.4.0, which did not record it."""
     memory: int | None = None
-    """The descriptor from :func:`holdfast.agent.callers.memory_of`."""
+    """The descriptor from :func:`holdfast.agent.callers.open_pagemap`."""
     sends_new_keys: bool = False
 
 
@@ -97,7 +97,7 @@ class SavedKey(Struct, array_like=True):
     releases: tuple[SavedRelease, ...] = ()
 
     def __repr__(self) -> str:
-        return redacted(self, "key")
+        return redacted_repr(self, "key")
 
 
 class SavedAgent(Struct, array_like=True):

@@ -25,7 +25,7 @@ from holdfast.servers.expiry import Source, warn_of_expiry
 from holdfast.servers.settings import SettingError
 from holdfast.servers.startup import cannot_listen, require_plaintext
 from holdfast.servers.telemetry import TraceBudget
-from holdfast.servers.telemetry.metrics import Instruments, Observed
+from holdfast.servers.telemetry.metrics import Instruments, Observations
 from holdfast.servers.telemetry.metrics_server import MetricsServer
 
 from .locks import OwnLock
@@ -69,8 +69,8 @@ class AgentMetrics:
 
     def __init__(self, server: AgentServer, certificates: Sequence[Source]) -> None:
         self._server = server
-        self._keys: Mapping[str, Counter[str]] = {}
-        self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._look)
+        self._counts_by_key: Mapping[str, Counter[str]] = {}
+        self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._collect)
         self.instruments.gauge(
             "agent.connections",
             self._connections,
@@ -83,41 +83,41 @@ class AgentMetrics:
         for name, label, values, description in _LABELLED:
             self.instruments.counter(f"agent.{name}", partial(self._by_label, name, label, values), description)
 
-    def _look(self) -> None:
+    def _collect(self) -> None:
         keys: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        of_upstream = {}
-        for key, link in self._server.links.items():
-            if link.welcome is None and link.refusal is not None:
+        by_upstream = {}
+        for key, transport in self._server.transports.items():
+            if transport.welcome is None and transport.refusal is not None:
                 continue
             # Until a router has accepted a key, it is an arbitrary string from a process and must not become a label.
-            parts = split_key(key) if link.welcome is not None else None
-            upstream = link.upstream
-            counts = of_upstream[upstream] = keys[parts[0] if parts else "unverified"]
+            parts = split_key(key) if transport.welcome is not None else None
+            upstream = transport.upstream
+            counts = by_upstream[upstream] = keys[parts[0] if parts else "unverified"]
             counts.update(upstream.events)
             counts["grants.local"] += upstream.granted_here
             counts["grants.upstream"] += upstream.granted - upstream.granted_here
             counts.update(
-                upstream_operations=upstream.operations, upstream_connected=int(link.core.connected),
+                upstream_operations=upstream.operations, upstream_connected=int(transport.core.connected),
                 recalls=upstream.idle.recalls, locks_idle=len(upstream.idle), locks_delegated=len(upstream.idle),
             )  # fmt: skip
         for process in self._server.agent.processes.values():
-            of_upstream[process.upstream]["processes"] += 1
-            for waiter in process.asked.values():
-                of_upstream[waiter.upstream]["waiters"] += 1
+            by_upstream[process.upstream]["processes"] += 1
+            for waiter in process.acquiring.values():
+                by_upstream[waiter.upstream]["waiters"] += 1
             for lock in process.held.values():
                 if not lock.is_lost:
                     is_delegated = isinstance(lock, OwnLock) and lock.hold.is_delegated
-                    of_upstream[lock.upstream].update(locks_held=1, locks_delegated=int(is_delegated))
-        self._keys = keys
+                    by_upstream[lock.upstream].update(locks_held=1, locks_delegated=int(is_delegated))
+        self._counts_by_key = keys
 
-    def _connections(self) -> Observed:
+    def _connections(self) -> Observations:
         return (Observation(count, {"kind": kind}) for kind, count in self._server.connection_counts().items())
 
-    def _by_key(self, name: str) -> Observed:
-        return (Observation(counts[name], {"key": key}) for key, counts in self._keys.items())
+    def _by_key(self, name: str) -> Observations:
+        return (Observation(counts[name], {"key": key}) for key, counts in self._counts_by_key.items())
 
-    def _by_label(self, name: str, label: str, values: tuple[str, ...]) -> Observed:
-        for key, counts in self._keys.items():
+    def _by_label(self, name: str, label: str, values: tuple[str, ...]) -> Observations:
+        for key, counts in self._counts_by_key.items():
             seen = (each.partition(".")[2] for each in counts if each.startswith(f"{name}."))
             for value in {*values, *seen}:
                 yield Observation(counts[f"{name}.{value}"], {"key": key, label: value})
@@ -127,19 +127,19 @@ class AgentSpan:
     def __init__(self, span: Span, context: TraceContext, open_spans: set[AgentSpan]) -> None:
         self._span = span
         self.context = context
-        self._open = open_spans
+        self._open_spans = open_spans
         open_spans.add(self)
 
     def end(self, error: BaseException | None = None, token: int = 0, *, local: bool = False) -> None:
-        if self in self._open:
-            self._open.remove(self)
+        if self in self._open_spans:
+            self._open_spans.remove(self)
             self._span.set_attribute("holdfast.agent.local", local)
             end_span(self._span, time_ns(), error, token)
 
     def abandon(self, outcome: str) -> None:
         """End the span of a request that will get no response."""
-        if self in self._open:
-            self._open.remove(self)
+        if self in self._open_spans:
+            self._open_spans.remove(self)
             self._span.set_attribute("holdfast.outcome", outcome)
             self._span.end()
 
@@ -151,7 +151,7 @@ class AgentTracer:
         self._otlp = otlp
         self._tracer = tracer
         self._budget = TraceBudget(per_second)
-        self._open: set[AgentSpan] = set()
+        self._open_spans: set[AgentSpan] = set()
 
     def start(self, operation: str, name: str, tenant: int, parent: TraceContext) -> AgentSpan | None:
         if not self._budget.take(tenant, parent.at_ms / 1000):
@@ -163,14 +163,14 @@ class AgentTracer:
             {"rpc.system.name": "holdfast", "rpc.method": operation, "holdfast.lock.name": name},
         )  # fmt: skip
         context = context_of(span, "agent", title, parent.at_ms, parent.hops)
-        return AgentSpan(span, context, self._open) if context is not None else None
+        return AgentSpan(span, context, self._open_spans) if context is not None else None
 
     async def flush(self) -> None:
         """Export all spans before a reload.
 
         The spans of waiting acquires are ended first. Otherwise the routers' spans would have no parent.
         """
-        for span in [*self._open]:
+        for span in [*self._open_spans]:
             span.abandon("reloaded")
         thread = threading.Thread(target=self._otlp.flush_spans, name="otlp", daemon=True)
         # Start the thread from a pool thread, so that it inherits the pool's blocked signals.
@@ -184,10 +184,10 @@ class AgentTelemetry:
 
     def __init__(self, server: AgentServer, values: Mapping[str, Any], otlp: Otlp | None) -> None:
         self._address = values["metrics"]
-        self._tls = _guard(values) if self._address else None
-        self._loaded = [each for each in (self._tls, server.trust) if each is not None]
-        self._instruments = AgentMetrics(server, self._loaded).instruments
-        self._port = MetricsServer(self._instruments, self._tls, server.routers.why_unreached)
+        self._tls = _metrics_certificates(values) if self._address else None
+        self._certificates = [each for each in (self._tls, server.trust) if each is not None]
+        self._instruments = AgentMetrics(server, self._certificates).instruments
+        self._metrics_server = MetricsServer(self._instruments, self._tls, server.routers.reachability_error)
         self._tasks: list[asyncio.Task[None]] = []
         self._otlp = otlp
         self._tracer: AgentTracer | None = None
@@ -198,26 +198,26 @@ class AgentTelemetry:
             otlp.send_metrics(self._instruments)
 
     async def listen(self) -> None:
-        if self._loaded:
+        if self._certificates:
             watching = watch_certificates(
-                self._loaded,
+                self._certificates,
                 now=asyncio.Event(),
                 on_loaded=lambda: log.info("certificates were read again"),
-                on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
+                on_error=lambda reason: log.error("certificates cannot be used", extra={"why": reason}),
             )
-            self._tasks = [asyncio.create_task(watching), asyncio.create_task(warn_of_expiry(self._loaded, log))]
+            self._tasks = [asyncio.create_task(watching), asyncio.create_task(warn_of_expiry(self._certificates, log))]
         if not self._address:
             return
         try:
-            await self._port.listen(*split_address(self._address, port_min=0))
+            await self._metrics_server.listen(*split_address(self._address, port_min=0))
         except (OSError, UnicodeError) as error:
             raise cannot_listen(self._address, error) from None
-        log.info("the agent serves metrics", extra={"address": self._port.address})
+        log.info("the agent serves metrics", extra={"address": self._metrics_server.address})
 
     def check(self, values: Mapping[str, Any]) -> None:
         """Raise :class:`SettingError` if a reload with ``values`` would lose the metrics port's certificates."""
-        wanted = _guard(values) if values["metrics"] else None
-        if wanted is not None and self._tls is not None and wanted.files == self._tls.files:
+        new_tls = _metrics_certificates(values) if values["metrics"] else None
+        if new_tls is not None and self._tls is not None and new_tls.files == self._tls.files:
             try:
                 self._tls.refresh(force=True)
             except TlsUnusable as error:
@@ -228,7 +228,7 @@ class AgentTelemetry:
             await self._tracer.flush()
 
     async def close(self) -> None:
-        self._port.close()
+        self._metrics_server.close()
         for task in self._tasks:
             task.cancel()
         if self._otlp is not None:
@@ -236,7 +236,7 @@ class AgentTelemetry:
         self._instruments.close()
 
 
-def _guard(values: Mapping[str, Any]) -> Certificates | None:
+def _metrics_certificates(values: Mapping[str, Any]) -> Certificates | None:
     """Return the certificates for the metrics port. A non-local port requires TLS unless the operator allows plain
     text."""
     files = values["tls_cert"], values["tls_key"], values["tls_ca"]

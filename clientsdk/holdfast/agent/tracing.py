@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 
 from holdfast.core.trace import TraceContext
-from holdfast.protocol.frames import UNREADABLE, decoder
+from holdfast.protocol.frames import DECODE_ERRORS, decoder
 from holdfast.protocol.tracing import (
     HOP_CHARS_MAX,
     HOPS_MAX,
@@ -41,14 +41,14 @@ class Tracer(Protocol):
     def start(self, operation: str, name: str, tenant: int, parent: TraceContext) -> OpenSpan | None: ...
 
 
-def context_in(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
+def decode_context(raw: msgspec.Raw, now_ms: float) -> TraceContext | None:
     """Decode a trace context, or return None if it is invalid or not sampled.
 
     The context is truncated to its size limits, because it shares a batch with the requests of other processes.
     """
     try:
         traced = _decode(bytes(raw))
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return None
     trace_id, span_id, sampled = parse_traceparent(traced.traceparent) or (0, 0, False)
     if not sampled:

@@ -15,13 +15,13 @@ from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import CLOSING_S
 from holdfast.protocol.messages import Msg
-from holdfast.protocol.security.tls import Trust
-from holdfast.protocol.stream import notice_silence, open_connection, pack
+from holdfast.protocol.security.tls import TrustStore
+from holdfast.protocol.stream import enable_keepalive, open_connection, pack
 
 T = TypeVar("T")
 
 
-class End(asyncio.Protocol):
+class TunnelEnd(asyncio.Protocol):
     """One end of a tunnel. It writes the data that it receives to the other end, with flow control."""
 
     def __init__(self, on_closed: Callable[[], None], on_first: Callable[[bytes], None] | None = None) -> None:
@@ -29,7 +29,7 @@ class End(asyncio.Protocol):
         self._on_first = on_first
         """A callback for the first data that this end receives."""
         self.transport: asyncio.Transport
-        self.other: End
+        self.other: TunnelEnd
         self.is_closed = True
         self._abort_timer: asyncio.TimerHandle | None = None
 
@@ -76,29 +76,29 @@ class _Attempt(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._transport: asyncio.BaseTransport
-        self._end: End | None = None
-        self._early = b""
+        self._end: TunnelEnd | None = None
+        self._early_data = b""
         self._is_lost = False
 
     def close(self) -> None:
         self._transport.close()
 
-    def attach(self, end: End) -> None:
+    def attach(self, end: TunnelEnd) -> None:
         """Pass all events to ``end``, including those that have already happened."""
         self._end = end
         end.connection_made(self._transport)
-        if self._early:
-            end.data_received(self._early)
+        if self._early_data:
+            end.data_received(self._early_data)
         if self._is_lost:
             end.connection_lost(None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        notice_silence(transport)
+        enable_keepalive(transport)
 
     def data_received(self, data: bytes) -> None:
         if self._end is None:
-            self._early += data
+            self._early_data += data
         else:
             self._end.data_received(data)
 
@@ -119,13 +119,13 @@ class _Attempt(asyncio.Protocol):
 class Routers:
     """Connects tunnels to routers. The SDK in a tunnel decides when to leave a router, and opens another tunnel."""
 
-    def __init__(self, address: Address, tls: Trust | None) -> None:
+    def __init__(self, address: Address, tls: TrustStore | None) -> None:
         self._address = address
         self._tls = tls
         self._tunnels = count()
         self._was_reached = False
 
-    async def why_unreached(self) -> str:
+    async def reachability_error(self) -> str:
         """Return why the URL and the CAs lead to no router, or an empty string from the first success on."""
         if not self._was_reached:
             ranks = list(range(len(self._address.hosts)))
@@ -137,7 +137,7 @@ class Routers:
             self._was_reached = True
         return ""
 
-    async def connect(self, end: End, turn: int = 0) -> None:
+    async def connect(self, end: TunnelEnd, turn: int = 0) -> None:
         """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable.
 
         A client's consecutive turns begin with different routers. So do new tunnels, unless the order is fixed.
@@ -165,5 +165,5 @@ class Routers:
 
 
 def _rotated(items: list[T], turn: int) -> list[T]:
-    at = turn % len(items)
-    return items[at:] + items[:at]
+    index = turn % len(items)
+    return items[index:] + items[:index]

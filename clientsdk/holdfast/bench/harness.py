@@ -22,11 +22,11 @@ from holdfast.cluster import ClusterStatus, Guardian, fetch_status
 from . import processes as counted
 from . import report
 from .report import CpuPerCycle, Report
-from .spec import Part, Seen, Spec, Window
-from .work import Counts, Work
+from .spec import LoadShare, Measurements, Spec, Window
+from .work import ServerCounters, ServerWork
 
 WARM_UP_S = 1.0
-ANSWER_TIMEOUT_S = 60.0
+EXIT_TIMEOUT_S = 60.0
 
 
 class BenchFailed(Exception):
@@ -45,24 +45,24 @@ def measure(url: str, api_key: str, spec: Spec, *, operator_key: str = "") -> Re
     if operator_key:
         status = fetch_status(address, operator_key)
     with contextlib.ExitStack() as stack:
-        stamp = stack.enter_context(tempfile.NamedTemporaryFile(prefix="holdfast-bench-"))
-        stamp.write(bytes(8))
-        stamp.flush()
-        parts = _parts(spec, url, api_key, stamp.name)
-        processes = stack.enter_context(_load_processes(parts))
+        release_time_file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="holdfast-bench-"))
+        release_time_file.write(bytes(8))
+        release_time_file.flush()
+        shares = _split_workload(spec, url, api_key, release_time_file.name)
+        processes = stack.enter_context(_start_load_processes(shares))
         time.sleep(WARM_UP_S)
-        groups = _Groups.of(status, [process.pid for process in processes])
-        before = _counts(address, operator_key, groups)
-        window, used = _observe(spec.seconds, groups)
-        after = _counts(address, operator_key, groups)
-        seen = _collect(processes, window)
-    rate = len(seen.cycles) / (window.until - window.since)
-    work = before.until(after, rate) if before is not None and after is not None else None
-    return _report(spec, status, window, used, seen, work)
+        pids = _ComponentPids.from_status(status, [process.pid for process in processes])
+        before = _read_counters(address, operator_key, pids)
+        window, cpu_s = _measure_cpu(spec.seconds, pids)
+        after = _read_counters(address, operator_key, pids)
+        samples = _collect_measurements(processes, window)
+    rate = len(samples.cycles) / (window.until - window.since)
+    work = before.work_until(after, rate) if before is not None and after is not None else None
+    return _build_report(spec, status, window, cpu_s, samples, work)
 
 
 @dataclass(frozen=True, slots=True)
-class _Groups:
+class _ComponentPids:
     """The process ids of each component, or ``None`` for a component that runs on another machine."""
 
     client: list[int]
@@ -70,40 +70,42 @@ class _Groups:
     nodes: list[int] | None
 
     @classmethod
-    def of(cls, status: ClusterStatus, clients: list[int]) -> _Groups:
-        def local(pids: list[int]) -> list[int] | None:
+    def from_status(cls, status: ClusterStatus, clients: list[int]) -> _ComponentPids:
+        def if_local(pids: list[int]) -> list[int] | None:
             return pids if pids and all(map(counted.server_is_local, pids)) else None
 
-        return cls(clients, local([status.router.pid]), local([node.pid for node in status.nodes if node.up]))
+        return cls(clients, if_local([status.router.pid]), if_local([node.pid for node in status.nodes if node.up]))
 
     @property
     def servers(self) -> list[int] | None:
         return None if self.router is None or self.nodes is None else self.router + self.nodes
 
-    def seconds(self) -> list[float | None]:
-        return [None if pids is None else counted.seconds_of(pids) for pids in (self.client, self.router, self.nodes)]
+    def cpu_seconds(self) -> list[float | None]:
+        return [
+            None if pids is None else counted.read_cpu_seconds(pids) for pids in (self.client, self.router, self.nodes)
+        ]
 
 
-def _counts(address: Address, operator_key: str, groups: _Groups) -> Counts | None:
-    return Counts.of(fetch_status(address, operator_key), groups.servers) if operator_key else None
+def _read_counters(address: Address, operator_key: str, pids: _ComponentPids) -> ServerCounters | None:
+    return ServerCounters.from_status(fetch_status(address, operator_key), pids.servers) if operator_key else None
 
 
-def _parts(spec: Spec, url: str, api_key: str, stamp: str) -> list[Part]:
-    run, first, parts = secrets.token_hex(4), 0, []
+def _split_workload(spec: Spec, url: str, api_key: str, release_time_file: str) -> list[LoadShare]:
+    run_id, first_worker, shares = secrets.token_hex(4), 0, []
     for number in range(spec.processes):
-        workers = (spec.concurrency - first) // (spec.processes - number)
-        parts.append(Part(url, api_key, spec.mode, run, first, workers, stamp))
-        first += workers
-    return parts
+        workers = (spec.concurrency - first_worker) // (spec.processes - number)
+        shares.append(LoadShare(url, api_key, spec.mode, run_id, first_worker, workers, release_time_file))
+        first_worker += workers
+    return shares
 
 
 @contextlib.contextmanager
-def _load_processes(parts: Sequence[Part]) -> Iterator[list[subprocess.Popen[bytes]]]:
+def _start_load_processes(shares: Sequence[LoadShare]) -> Iterator[list[subprocess.Popen[bytes]]]:
     """Start the load processes, yield once all are connected and generating load, and kill them on exit."""
     guardian = Guardian()
     processes: list[subprocess.Popen[bytes]] = []
     try:
-        for part in parts:
+        for share in shares:
             process = subprocess.Popen(
                 [sys.executable, "-m", "holdfast.bench.load"],
                 stdin=subprocess.PIPE,
@@ -112,11 +114,11 @@ def _load_processes(parts: Sequence[Part]) -> Iterator[list[subprocess.Popen[byt
                 preexec_fn=guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
             )
             processes.append(process)
-            _pipe(process.stdin).write(msgspec.json.encode(part) + b"\n")
+            _pipe(process.stdin).write(msgspec.json.encode(share) + b"\n")
             _pipe(process.stdin).flush()
         for process in processes:
             if _pipe(process.stdout).readline() != b"ready\n":
-                raise BenchFailed(f"a load process exited with code {process.wait(ANSWER_TIMEOUT_S)}")
+                raise BenchFailed(f"a load process exited with code {process.wait(EXIT_TIMEOUT_S)}")
         yield processes
     finally:
         for process in processes:
@@ -126,51 +128,56 @@ def _load_processes(parts: Sequence[Part]) -> Iterator[list[subprocess.Popen[byt
         guardian.close()
 
 
-def _observe(seconds: float, groups: _Groups) -> tuple[Window, list[float | None]]:
-    before, since = groups.seconds(), time.monotonic()
+def _measure_cpu(seconds: float, pids: _ComponentPids) -> tuple[Window, list[float | None]]:
+    before, since = pids.cpu_seconds(), time.monotonic()
     time.sleep(seconds)
-    after, until = groups.seconds(), time.monotonic()
-    used = [None if a is None or b is None else a - b for a, b in zip(after, before, strict=True)]
-    return Window(since, until), used
+    after, until = pids.cpu_seconds(), time.monotonic()
+    cpu_s = [None if a is None or b is None else a - b for a, b in zip(after, before, strict=True)]
+    return Window(since, until), cpu_s
 
 
-def _collect(processes: Sequence[subprocess.Popen[bytes]], window: Window) -> Seen:
+def _collect_measurements(processes: Sequence[subprocess.Popen[bytes]], window: Window) -> Measurements:
     for process in processes:
         _pipe(process.stdin).write(msgspec.json.encode(window) + b"\n")
         _pipe(process.stdin).flush()
-    every = []
+    results = []
     for process in processes:
         output = _pipe(process.stdout).read()
-        if process.wait(ANSWER_TIMEOUT_S) != 0:
+        if process.wait(EXIT_TIMEOUT_S) != 0:
             raise BenchFailed(f"a load process exited with code {process.returncode}")
-        every.append(msgspec.msgpack.decode(output, type=Seen))
+        results.append(msgspec.msgpack.decode(output, type=Measurements))
     errors: Counter[str] = Counter()
-    for seen in every:
-        errors.update(seen.errors)
-    return Seen(
-        list(heapq.merge(*(seen.acquires for seen in every))),
-        list(heapq.merge(*(seen.cycles for seen in every))),
-        list(heapq.merge(*(seen.handoffs for seen in every))),
+    for samples in results:
+        errors.update(samples.errors)
+    return Measurements(
+        list(heapq.merge(*(samples.acquires for samples in results))),
+        list(heapq.merge(*(samples.cycles for samples in results))),
+        list(heapq.merge(*(samples.handoffs for samples in results))),
         dict(errors),
     )
 
 
-def _report(
-    spec: Spec, status: ClusterStatus, window: Window, used_s: list[float | None], seen: Seen, work: Work | None
+def _build_report(
+    spec: Spec,
+    status: ClusterStatus,
+    window: Window,
+    cpu_times_s: list[float | None],
+    samples: Measurements,
+    work: ServerWork | None,
 ) -> Report:
-    cycles = len(seen.cycles)
-    client, router, nodes = (None if used is None or not cycles else 1e6 * used / cycles for used in used_s)
+    cycles = len(samples.cycles)
+    client, router, nodes = (None if cpu_s is None or not cycles else 1e6 * cpu_s / cycles for cpu_s in cpu_times_s)
     total = None if client is None or router is None or nodes is None else client + router + nodes
     return Report(
         spec,
         cycles,
         round(cycles / (window.until - window.since), 1),
-        report.quantiles(seen.acquires),
-        report.quantiles(seen.cycles),
-        report.quantiles(seen.handoffs),
-        CpuPerCycle(*map(_tenths, (client, router, nodes, total))),
+        report.quantiles(samples.acquires),
+        report.quantiles(samples.cycles),
+        report.quantiles(samples.handoffs),
+        CpuPerCycle(*map(_round_cost, (client, router, nodes, total))),
         work,
-        seen.errors,
+        samples.errors,
         len(status.nodes),
         len({group.group for node in status.nodes for group in node.groups} - {0}),
         report.machine(),
@@ -179,7 +186,7 @@ def _report(
     )
 
 
-def _tenths(cost_us: float | None) -> float | None:
+def _round_cost(cost_us: float | None) -> float | None:
     return None if cost_us is None else round(cost_us, 1)
 
 

@@ -1,7 +1,7 @@
 """One load process, run as ``python -m holdfast.bench.load``.
 
-The process reads a `Part` and prints ``ready``. It generates load until it reads a `Window`, and only then evaluates
-its measurements and writes them as a `Seen`.
+The process reads a `LoadShare` and prints ``ready``. It generates load until it reads a `Window`, and only then evaluates
+its measurements and writes them as a `Measurements`.
 """
 
 from __future__ import annotations
@@ -23,101 +23,101 @@ import msgspec
 import holdfast
 from holdfast.errors import HoldfastError
 
-from .spec import Mode, Part, Seen, Window
+from .spec import LoadShare, Measurements, Mode, Window
 
 BENCH_TTL_S = 30.0
 PAUSE_AFTER_ERROR_S = 0.05
-_STAMP = struct.Struct("d")
+_TIMESTAMP = struct.Struct("d")
 
 
 class Load:
     """The workers of one client. For each cycle they record its end time and the durations of its phases."""
 
-    def __init__(self, client: holdfast.Client, part: Part, stamp: mmap.mmap) -> None:
+    def __init__(self, client: holdfast.Client, share: LoadShare, last_release: mmap.mmap) -> None:
         self._client = client
-        self._part = part
-        self._stamp = stamp
+        self._share = share
+        self._last_release = last_release
         self._stopping = False
-        self._ended = array("d")
+        self._end_times = array("d")
         self._acquires = array("d")
         self._cycles = array("d")
         self._handoff_at = array("d")
         self._handoffs = array("d")
         self._errors: Counter[str] = Counter()
 
-    async def run(self, until: asyncio.Future[Window]) -> Seen:
-        part = self._part
-        work = self._cycle if part.mode == Mode.CYCLE else self._contend
-        numbers = range(part.first_worker, part.first_worker + part.workers)
-        workers = [asyncio.create_task(self._persevere(work, number)) for number in numbers]
-        window = await until
+    async def run(self, window_future: asyncio.Future[Window]) -> Measurements:
+        share = self._share
+        workload = self._cycle_own_locks if share.mode == Mode.CYCLE else self._cycle_shared_lock
+        worker_ids = range(share.first_worker, share.first_worker + share.workers)
+        workers = [asyncio.create_task(self._run_worker(workload, worker_id)) for worker_id in worker_ids]
+        window = await window_future
         self._stopping = True
         for worker in workers:
             worker.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
-        return self._seen(window)
+        return self._measurements_in(window)
 
-    async def _persevere(self, work: Callable[[int], Coroutine[None, None, None]], number: int) -> None:
+    async def _run_worker(self, workload: Callable[[int], Coroutine[None, None, None]], worker_id: int) -> None:
         while not self._stopping:
             try:
-                await work(number)
+                await workload(worker_id)
             except HoldfastError as error:
                 self._errors[type(error).__name__] += 1
                 await asyncio.sleep(PAUSE_AFTER_ERROR_S)
 
-    async def _cycle(self, number: int) -> None:
-        lock_of, clock = self._client.lock, time.monotonic
-        ended, acquires, cycles = self._ended.append, self._acquires.append, self._cycles.append
-        prefix = f"bench/{self._part.run}/{number}/{len(self._ended)}"
+    async def _cycle_own_locks(self, worker_id: int) -> None:
+        new_lock, clock = self._client.lock, time.monotonic
+        record_end, record_acquire, record_cycle = self._end_times.append, self._acquires.append, self._cycles.append
+        prefix = f"bench/{self._share.run}/{worker_id}/{len(self._end_times)}"
         for count in itertools.count():
-            lock = lock_of(f"{prefix}/{count}", ttl=BENCH_TTL_S)
-            began = clock()
+            lock = new_lock(f"{prefix}/{count}", ttl=BENCH_TTL_S)
+            started_at = clock()
             await lock.acquire()
-            acquired = clock()
+            acquired_at = clock()
             await lock.release()
             now = clock()
-            ended(now)
-            acquires(acquired - began)
-            cycles(now - began)
+            record_end(now)
+            record_acquire(acquired_at - started_at)
+            record_cycle(now - started_at)
 
-    async def _contend(self, number: int) -> None:
-        clock, stamp = time.monotonic, self._stamp
-        name = f"bench/{self._part.run}"
+    async def _cycle_shared_lock(self, worker_id: int) -> None:
+        clock, last_release = time.monotonic, self._last_release
+        name = f"bench/{self._share.run}"
         while True:
             lock = self._client.lock(name, ttl=BENCH_TTL_S)
-            began = clock()
+            started_at = clock()
             await lock.acquire()
-            acquired = clock()
-            (let_go,) = _STAMP.unpack_from(stamp)
-            if let_go > began:
+            acquired_at = clock()
+            (released_at,) = _TIMESTAMP.unpack_from(last_release)
+            if released_at > started_at:
                 # The lock was released while this worker waited. The time since that release is the hand-off.
-                self._handoff_at.append(acquired)
-                self._handoffs.append(acquired - let_go)
-            _STAMP.pack_into(stamp, 0, clock())
+                self._handoff_at.append(acquired_at)
+                self._handoffs.append(acquired_at - released_at)
+            _TIMESTAMP.pack_into(last_release, 0, clock())
             await lock.release()
             now = clock()
-            self._ended.append(now)
-            self._acquires.append(acquired - began)
-            self._cycles.append(now - began)
+            self._end_times.append(now)
+            self._acquires.append(acquired_at - started_at)
+            self._cycles.append(now - started_at)
 
-    def _seen(self, window: Window) -> Seen:
-        return Seen(
-            _within(window, self._ended, self._acquires),
-            _within(window, self._ended, self._cycles),
-            _within(window, self._handoff_at, self._handoffs),
+    def _measurements_in(self, window: Window) -> Measurements:
+        return Measurements(
+            _sorted_in_window(window, self._end_times, self._acquires),
+            _sorted_in_window(window, self._end_times, self._cycles),
+            _sorted_in_window(window, self._handoff_at, self._handoffs),
             dict(self._errors),
         )
 
 
-def _within(window: Window, at: array[float], values: array[float]) -> list[float]:
-    return sorted(value for when, value in zip(at, values, strict=True) if window.since <= when < window.until)
+def _sorted_in_window(window: Window, times: array[float], values: array[float]) -> list[float]:
+    return sorted(value for when, value in zip(times, values, strict=True) if window.since <= when < window.until)
 
 
-async def _run(part: Part, stamp: mmap.mmap) -> Seen:
-    async with holdfast.connect(part.url, part.api_key) as client:
+async def _run(share: LoadShare, last_release: mmap.mmap) -> Measurements:
+    async with holdfast.connect(share.url, share.api_key) as client:
         window = asyncio.get_running_loop().run_in_executor(None, _read_window)
         print("ready", flush=True)
-        return await Load(client, part, stamp).run(window)
+        return await Load(client, share, last_release).run(window)
 
 
 def _read_window() -> Window:
@@ -129,20 +129,20 @@ def _read_window() -> Window:
 
 
 def main() -> None:
-    part = msgspec.json.decode(sys.stdin.buffer.readline(), type=Part)
-    with Path(part.stamp).open("r+b") as file, mmap.mmap(file.fileno(), _STAMP.size) as stamp:
-        seen = _run_on_best_loop(_run(part, stamp))
+    share = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoadShare)
+    with Path(share.stamp).open("r+b") as file, mmap.mmap(file.fileno(), _TIMESTAMP.size) as last_release:
+        measurements = _run_on_best_loop(_run(share, last_release))
     # Bypass sys.stdout, which with PYTHONUNBUFFERED may write only part of the data without raising.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
-        output.write(msgspec.msgpack.encode(seen))
+        output.write(msgspec.msgpack.encode(measurements))
 
 
-def _run_on_best_loop(work: Coroutine[None, None, Seen]) -> Seen:
+def _run_on_best_loop(coroutine: Coroutine[None, None, Measurements]) -> Measurements:
     try:
         import uvloop  # noqa: PLC0415 - optional; installed with the servers
     except ModuleNotFoundError:
-        return asyncio.run(work)
-    return uvloop.run(work)
+        return asyncio.run(coroutine)
+    return uvloop.run(coroutine)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ def server_is_local(pid: int) -> bool:
         return False
 
 
-def seconds_of(pids: Iterable[int]) -> float | None:
+def read_cpu_seconds(pids: Iterable[int]) -> float | None:
     """Return the total user and system CPU time of the processes, without children, or ``None`` if unavailable."""
     total = 0.0
     for pid in pids:
@@ -32,17 +32,17 @@ def seconds_of(pids: Iterable[int]) -> float | None:
     return total
 
 
-class Moved(msgspec.Struct, frozen=True):
+class IoCounters(msgspec.Struct, frozen=True):
     """The read and write calls and the bytes written, for both sockets and files (``/proc/PID/io`` in proc(5))."""
 
     calls: int
     written_bytes: int
 
-    def since(self, before: Moved) -> Moved:
-        return Moved(self.calls - before.calls, self.written_bytes - before.written_bytes)
+    def since(self, before: IoCounters) -> IoCounters:
+        return IoCounters(self.calls - before.calls, self.written_bytes - before.written_bytes)
 
 
-def moved_by(pids: Iterable[int]) -> Moved | None:
+def read_io_counters(pids: Iterable[int]) -> IoCounters | None:
     """Return the total I/O of the processes, or ``None`` if unavailable. This requires permission to trace them."""
     calls = written_bytes = 0
     for pid in pids:
@@ -50,7 +50,7 @@ def moved_by(pids: Iterable[int]) -> Moved | None:
             lines = Path(f"/proc/{pid}/io").read_text().splitlines()
         except OSError:
             return None
-        counted = {name: int(value) for name, _, value in (line.partition(":") for line in lines)}
-        calls += counted["syscr"] + counted["syscw"]
-        written_bytes += counted["wchar"]
-    return Moved(calls, written_bytes)
+        counters = {name: int(value) for name, _, value in (line.partition(":") for line in lines)}
+        calls += counters["syscr"] + counters["syscw"]
+        written_bytes += counters["wchar"]
+    return IoCounters(calls, written_bytes)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from .spec import Spec
-from .work import Work
+from .work import ServerWork
 
 
 class Quantiles(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class Report(msgspec.Struct, frozen=True):
     cycle_ms: Quantiles | None
     handoff_ms: Quantiles | None
     cpu_us_per_cycle: CpuPerCycle
-    work: Work | None
+    work: ServerWork | None
     errors: dict[str, int]
     nodes: int
     groups: int
@@ -68,10 +68,10 @@ def quantiles(ordered_s: Sequence[float]) -> Quantiles | None:
     if not ordered_s:
         return None
 
-    def rank(part: float) -> float:
-        return round(1000 * ordered_s[min(len(ordered_s) - 1, int(part * len(ordered_s)))], 3)
+    def percentile_ms(fraction: float) -> float:
+        return round(1000 * ordered_s[min(len(ordered_s) - 1, int(fraction * len(ordered_s)))], 3)
 
-    return Quantiles(rank(0.5), rank(0.99), round(1000 * ordered_s[-1], 3))
+    return Quantiles(percentile_ms(0.5), percentile_ms(0.99), round(1000 * ordered_s[-1], 3))
 
 
 def machine() -> Machine:
@@ -90,8 +90,8 @@ def _processor() -> str:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
         lines = []
-    found = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
-    return found or platform.processor() or platform.machine()
+    model = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
+    return model or platform.processor() or platform.machine()
 
 
 def commit() -> str:

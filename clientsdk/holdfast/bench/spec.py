@@ -6,7 +6,7 @@ import enum
 
 import msgspec
 
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 
 
 class Mode(enum.StrEnum):
@@ -34,7 +34,7 @@ class Spec(msgspec.Struct, frozen=True):
             raise ValueError(f"processes must be between 1 and concurrency ({self.concurrency}), got {self.processes}")
 
 
-class Part(msgspec.Struct, frozen=True):
+class LoadShare(msgspec.Struct, frozen=True):
     """One load process's share of the workload. ``stamp`` is a shared file with the time of the last release."""
 
     url: str
@@ -46,7 +46,7 @@ class Part(msgspec.Struct, frozen=True):
     stamp: str
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key")
+        return redacted_repr(self, "api_key")
 
 
 class Window(msgspec.Struct, frozen=True):
@@ -56,7 +56,7 @@ class Window(msgspec.Struct, frozen=True):
     until: float
 
 
-class Seen(msgspec.Struct):
+class Measurements(msgspec.Struct):
     """The sorted durations, in seconds, of the cycles that finished within the window, and the error counts."""
 
     acquires: list[float]

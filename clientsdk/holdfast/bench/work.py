@@ -14,7 +14,7 @@ from . import processes
 OPERATIONS_PER_CYCLE: Final = 2
 
 
-class Work(msgspec.Struct, frozen=True):
+class ServerWork(msgspec.Struct, frozen=True):
     """The combined work of the router and the nodes. All fields except the first are per cycle.
 
     ``calls`` and ``written_bytes`` are ``None`` if the servers run on other machines.
@@ -32,7 +32,7 @@ class Work(msgspec.Struct, frozen=True):
     """The number of bytes written to sockets and files."""
 
 
-class Counts(msgspec.Struct, frozen=True):
+class ServerCounters(msgspec.Struct, frozen=True):
     """The servers' cumulative counters since they started."""
 
     at: float
@@ -43,10 +43,10 @@ class Counts(msgspec.Struct, frozen=True):
     """The number of Raft log entries that the lock groups have committed."""
     syncs: int
     messages: int
-    moved: processes.Moved | None
+    io: processes.IoCounters | None
 
     @classmethod
-    def of(cls, status: ClusterStatus, pids: list[int] | None) -> Counts | None:
+    def from_status(cls, status: ClusterStatus, pids: list[int] | None) -> ServerCounters | None:
         """Read the counters, or return ``None`` if a node is down. ``pids`` are the servers' ids if they are local."""
         if not all(node.up for node in status.nodes):
             return None
@@ -59,10 +59,10 @@ class Counts(msgspec.Struct, frozen=True):
             sum(commit for group, commit in commits.items() if group),
             sum(node.syncs for node in status.nodes),
             status.router.received + sum(node.received for node in status.nodes),
-            None if pids is None else processes.moved_by(pids),
+            None if pids is None else processes.read_io_counters(pids),
         )
 
-    def until(self, later: Counts, cycles_per_s: float) -> Work | None:
+    def work_until(self, later: ServerCounters, cycles_per_s: float) -> ServerWork | None:
         """Return the work done between this reading and a later one.
 
         The result is ``None`` if no cycle finished, or if counts were lost because a server restarted or a connection
@@ -72,11 +72,11 @@ class Counts(msgspec.Struct, frozen=True):
             return None
         cycles = cycles_per_s * (later.at - self.at)
         entries = later.entries - self.entries
-        moved = later.moved.since(self.moved) if self.moved is not None and later.moved is not None else None
-        return Work(
+        io = later.io.since(self.io) if self.io is not None and later.io is not None else None
+        return ServerWork(
             round(OPERATIONS_PER_CYCLE * cycles / entries, 1) if entries > 0 else None,
             round((later.syncs - self.syncs) / cycles, 4),
             round((later.messages - self.messages) / cycles, 3),
-            round(moved.calls / cycles, 3) if moved is not None else None,
-            round(moved.written_bytes / cycles, 1) if moved is not None else None,
+            round(io.calls / cycles, 3) if io is not None else None,
+            round(io.written_bytes / cycles, 1) if io is not None else None,
         )

@@ -47,12 +47,12 @@ def _restore_signals(mask: list[int]) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _relay(numbers: list[int], report: Callable[[bytes, int], None]) -> None:
+def _relay_signals(signums: list[int], report: Callable[[bytes, int], None]) -> None:
     """Report signals to the ``holdfast`` process, in case the command signals its parent."""
-    for number in numbers:
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, lambda received, frame: report(b"signal", received))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+    for signum in signums:
+        if signal.getsignal(signum) is not signal.SIG_IGN:
+            signal.signal(signum, lambda received, frame: report(b"signal", received))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, signums)
 
 
 def main(channel: int) -> None:
@@ -62,7 +62,7 @@ def main(channel: int) -> None:
 
     os.set_inheritable(channel, False)
     with open(channel, "rb", closefd=False) as source:
-        command, environment, mask, relayed = marshal.load(source)  # noqa: S302 - written by the parent
+        command, environment, mask, relayed_signals = marshal.load(source)  # noqa: S302 - written by the parent
     try:
         ready_reader, ready_writer = os.pipe()
         child = os.fork()
@@ -78,7 +78,7 @@ def main(channel: int) -> None:
     # The command stays in the process group and session. This process leaves them before the command runs, because it
     # must neither die of a signal that is sent to them nor relay a second copy of it.
     os.setsid()
-    _relay(relayed, report)
+    _relay_signals(relayed_signals, report)
     report(b"started", child)
     if not os.read(channel, 1):
         return

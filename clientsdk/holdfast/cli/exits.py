@@ -32,7 +32,7 @@ class Exit(enum.IntEnum):
     UNAVAILABLE = 69
     LOST = 70
     """The lock was lost while the command ran; the command was stopped."""
-    NOT_HAD = 75
+    TIMED_OUT = 75
     DENIED = 77
     CONFIG = 78
     CANNOT_RUN = 126
@@ -46,8 +46,8 @@ class Signalled(int):
     command.
     """
 
-    def __new__(cls, number: int) -> Self:
-        return super().__new__(cls, 128 + number)
+    def __new__(cls, signum: int) -> Self:
+        return super().__new__(cls, 128 + signum)
 
     def end_process(self) -> None:
         """Kill this process with the signal. This returns only in PID 1 of a container, which ignores the signal."""
@@ -62,8 +62,8 @@ class Signalled(int):
 class Stop(Exception):
     """Aborts the command with an exit code and a message on standard error."""
 
-    def __init__(self, code: int, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
         self.code = code
 
 
@@ -79,14 +79,14 @@ def raising_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         raise Terminated
 
-    before = signal.signal(signal.SIGTERM, terminate)
+    previous_handler = signal.signal(signal.SIGTERM, terminate)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
-def exit_of(error: HoldfastError) -> Exit:
+def exit_code_for_error(error: HoldfastError) -> Exit:
     """Return the exit code for an error that the command did not handle."""
     if isinstance(error, NotFound | Conflict):
         return Exit.NO
@@ -97,6 +97,6 @@ def exit_of(error: HoldfastError) -> Exit:
     return Exit.UNAVAILABLE
 
 
-def exit_of_status(status: int) -> int:
+def shell_exit_code(status: int) -> int:
     """Convert a return code to the exit code that a shell reports: 128 + N for a process killed by signal N."""
     return status if status >= 0 else 128 - status

@@ -6,15 +6,15 @@ from collections.abc import Callable
 
 import typer
 
-from holdfast.protocol.text.values import INTEGER_MAX, typed_integer
+from holdfast.protocol.text.values import INTEGER_MAX, parse_int
 
 
-def integer(least: int, most: int = INTEGER_MAX) -> Callable[[str | int], int]:
-    """Return a ``parser`` for an integer from ``least`` to ``most``. It raises ``typer.BadParameter``."""
+def integer(minimum: int, maximum: int = INTEGER_MAX) -> Callable[[str | int], int]:
+    """Return a ``parser`` for an integer from ``minimum`` to ``maximum``. It raises ``typer.BadParameter``."""
 
     def parse(value: str | int) -> int:
         try:
-            return typed_integer(str(value), least, most)  # Typer also passes the default, which is an integer.
+            return parse_int(str(value), minimum, maximum)  # Typer also passes the default, which is an integer.
         except ValueError as error:
             raise typer.BadParameter(str(error)) from None
 

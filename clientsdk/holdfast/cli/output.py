@@ -54,34 +54,34 @@ def note(text: str) -> None:
         print(f"holdfast: {without_secrets(text)}", file=sys.stderr, flush=True)
 
 
-def print_json(what: object) -> None:
+def print_json(value: object) -> None:
     # On a stream that is not UTF-8, use JSON escapes, which every JSON parser understands.
     ascii_only = codecs.lookup(sys.stdout.encoding).name != "utf-8"
-    text = json.dumps(msgspec.to_builtins(what), indent=2, ensure_ascii=ascii_only)
+    text = json.dumps(msgspec.to_builtins(value), indent=2, ensure_ascii=ascii_only)
     # Terminals also interpret some control characters that JSON does not escape.
-    print(re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text))
+    print(re.sub(r"[^\n -~]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text))
 
 
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print a table. Cells are never truncated to the terminal's width, because a partial token or key id is
     useless."""
     # This avoids rich's Table, which takes seconds for ten thousand rows.
-    table = [[_shown(str(cell)) for cell in row] for row in (columns, *rows)]
-    widths = [_width_of(column) for column in zip_longest(*table, fillvalue="")]
-    head, *lines = ("  ".join(map(_padded, row, widths)).rstrip() for row in table)
-    Console().out(head, style="bold", highlight=False)
+    table = [[_as_displayed(str(cell)) for cell in row] for row in (columns, *rows)]
+    widths = [_column_width(column) for column in zip_longest(*table, fillvalue="")]
+    header, *lines = ("  ".join(map(_pad, row, widths)).rstrip() for row in table)
+    Console().out(header, style="bold", highlight=False)
     sys.stdout.writelines(f"{line}\n" for line in lines)
     sys.stdout.flush()
 
 
-def _width_of(column: Sequence[str]) -> int:
+def _column_width(column: Sequence[str]) -> int:
     """Return the width of the widest cell, leaving out very wide cells unless most of the column is that wide."""
     widths = sorted(map(cell_len, column))
     limit = max(ALIGNED_CELLS_MAX, widths[(len(widths) - 1) // 2] * 5 // 4)
     return max(width for width in widths if width <= limit)
 
 
-def _padded(cell: str, width: int) -> str:
+def _pad(cell: str, width: int) -> str:
     return cell + " " * (width - cell_len(cell))
 
 
@@ -90,21 +90,21 @@ def printable(text: str | bytes) -> str:
 
     API keys and passwords are hidden too.
     """
-    known = text if isinstance(text, str) else text.decode(errors="replace")
-    return "".join(c if c.isprintable() else "\ufffd" for c in without_secrets(known))
+    decoded = text if isinstance(text, str) else text.decode(errors="replace")
+    return "".join(c if c.isprintable() else "\ufffd" for c in without_secrets(decoded))
 
 
-def _shown(text: str) -> str:
+def _as_displayed(text: str) -> str:
     """Return the text exactly as the terminal will show it, so that column widths are correct."""
     return printable(text).encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding)
 
 
-def day(when_ms: int) -> str:
+def format_time(when_ms: int) -> str:
     """Format a Unix time in milliseconds as ISO 8601 in UTC, to the second."""
     return datetime.datetime.fromtimestamp(when_ms / 1000, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def duration(ms: float) -> str:
+def format_duration(ms: float) -> str:
     """Format a duration in milliseconds, using the largest unit that fits."""
     for unit, size_ms in (("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if ms >= size_ms:

@@ -27,7 +27,7 @@ from .commands.status import status
 from .commands.up import up
 from .commands.upgrade import upgrade
 from .commands.usage import usage
-from .exits import Exit, Signalled, Stop, Terminated, exit_of
+from .exits import Exit, Signalled, Stop, Terminated, exit_code_for_error
 from .output import note, prepare_output
 from .separator import CommandRunner
 
@@ -90,15 +90,15 @@ program.command(rich_help_panel=ADMINISTRATION)(usage)
 
 def _program_for(arguments: list[str]) -> typer.Typer:
     """Return a program with only the requested subcommand, if there is one, because building all of them is slow."""
-    asked = arguments[:1]
-    one = copy.copy(program)
-    one.registered_groups = [group for group in program.registered_groups if [group.name] == asked]
-    one.registered_commands = [
+    requested_name = arguments[:1]
+    reduced = copy.copy(program)
+    reduced.registered_groups = [group for group in program.registered_groups if [group.name] == requested_name]
+    reduced.registered_commands = [
         command
         for command in program.registered_commands
-        if [command.name or getattr(command.callback, "__name__", None)] == asked
+        if [command.name or getattr(command.callback, "__name__", None)] == requested_name
     ]
-    return one if one.registered_groups or one.registered_commands else program
+    return reduced if reduced.registered_groups or reduced.registered_commands else program
 
 
 def _show_usage_error(error: typer.TyperException) -> None:
@@ -127,7 +127,7 @@ def run_program(arguments: list[str]) -> int:
         return error.code
     except HoldfastError as error:
         note(str(error))
-        return exit_of(error)
+        return exit_code_for_error(error)
     except (KeyboardInterrupt, typer.Abort):
         return Signalled(signal.SIGINT)
     except Terminated:

@@ -18,8 +18,8 @@ class CommandRunner(TyperCommand):
         end = args.index("--") if "--" in args else len(args)
         start = self._command_start(args[:end])
         if start < end and (end < len(args) or any(word.startswith("-") for word in args[start:end])):
-            right = shlex.join([*ctx.command_path.split(), *args[:start], "--", *args[start:]])
-            ctx.fail(f"write -- before the command, or holdfast parses its options as its own: {right}")
+            corrected = shlex.join([*ctx.command_path.split(), *args[:start], "--", *args[start:]])
+            ctx.fail(f"write -- before the command, or holdfast parses its options as its own: {corrected}")
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -31,20 +31,20 @@ class CommandRunner(TyperCommand):
 
     def _command_start(self, words: list[str]) -> int:
         """Return the index of the first word that is not an option, option value or argument of ``holdfast``."""
-        arguments = sum(param.param_type_name == "argument" and param.nargs == 1 for param in self.params)
-        valued = {
+        positionals_left = sum(param.param_type_name == "argument" and param.nargs == 1 for param in self.params)
+        options_with_value = {
             name
             for param in self.params
             if param.param_type_name == "option" and not getattr(param, "is_flag", False)
             for name in param.opts
         }
-        at = 0
-        while at < len(words):
-            if words[at].startswith("-"):
-                at += 2 if words[at] in valued else 1
-            elif arguments:
-                arguments -= 1
-                at += 1
+        index = 0
+        while index < len(words):
+            if words[index].startswith("-"):
+                index += 2 if words[index] in options_with_value else 1
+            elif positionals_left:
+                positionals_left -= 1
+                index += 1
             else:
                 break
-        return at
+        return index

@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from holdfast.protocol.security._pem import certificates_in, key_in, read_file
+from holdfast.protocol.security._pem import parse_certificates, parse_private_key, read_file
 from holdfast.protocol.security.tls import TlsUnusable, any_node_name, node_name, router_name
-from holdfast.protocol.text.addresses import typed_host
+from holdfast.protocol.text.addresses import parse_host
 
 AUTHORITY: Final = "authority"
 TENANT_AUTHORITY: Final = "tenant-authority"
@@ -29,7 +29,7 @@ TENANT_AUTHORITY: Final = "tenant-authority"
 AUTHORITY_DAYS: Final = 3650
 ANY_NODE: Final = "node.holdfast"
 """An additional name in every node's certificate, because Prometheus expects one name for all targets of a job."""
-CLOCKS_DIFFER: Final = datetime.timedelta(minutes=5)
+CLOCK_SKEW: Final = datetime.timedelta(minutes=5)
 """The time by which certificates are backdated, so that they are valid on a machine whose clock is behind."""
 
 
@@ -73,67 +73,67 @@ def make_certificates(
     """
     hosts = [certificate_host(host) for host in hosts]
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    signer = _authority(directory, AUTHORITY, cluster)
-    tenant_signer = _authority(directory, TENANT_AUTHORITY, cluster)
-    both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    local = ["localhost", "127.0.0.1", "::1"]
-    made = [directory / f"{AUTHORITY}.pem"]
-    shared = [any_node_name(cluster), ANY_NODE]
+    signer = _load_or_create_ca(directory, AUTHORITY, cluster)
+    tenant_signer = _load_or_create_ca(directory, TENANT_AUTHORITY, cluster)
+    server_usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    local_hosts = ["localhost", "127.0.0.1", "::1"]
+    paths = [directory / f"{AUTHORITY}.pem"]
+    node_names = [any_node_name(cluster), ANY_NODE]
     for node in nodes:
-        made += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), *shared], both, days)
-    made += _issue(directory, "node", signer, shared, both, days)
-    made += _issue(directory, "router", signer, [router_name(cluster), *local, *hosts], both, days)
-    client = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    made += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client, days)
-    made.append(directory / f"{TENANT_AUTHORITY}.pem")
-    made += _issue(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client, days)
-    return made
+        paths += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), *node_names], server_usage, days)
+    paths += _issue(directory, "node", signer, node_names, server_usage, days)
+    paths += _issue(directory, "router", signer, [router_name(cluster), *local_hosts, *hosts], server_usage, days)
+    client_usage = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    paths += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client_usage, days)
+    paths.append(directory / f"{TENANT_AUTHORITY}.pem")
+    paths += _issue(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client_usage, days)
+    return paths
 
 
-def _authority(directory: Path, stem: str, cluster: str) -> _Signer:
-    certificate, key = directory / f"{stem}.pem", directory / f"{stem}-key.pem"
-    if certificate.exists() or key.exists():
-        return _read_authority(certificate, key)
-    made = ec.generate_private_key(ec.SECP256R1())
+def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:
+    cert_path, key_path = directory / f"{stem}.pem", directory / f"{stem}-key.pem"
+    if cert_path.exists() or key_path.exists():
+        return _read_ca(cert_path, key_path)
+    private_key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Holdfast development {stem} {cluster}"[:64])])
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
     )  # fmt: skip
     signed = (
-        _dated(x509.CertificateBuilder(), AUTHORITY_DAYS)
+        _with_serial_and_validity(x509.CertificateBuilder(), AUTHORITY_DAYS)
         .subject_name(name)
         .issuer_name(name)
-        .public_key(made.public_key())
+        .public_key(private_key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(made.public_key()), critical=False)
-        .sign(made, hashes.SHA256())
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), critical=False)
+        .sign(private_key, hashes.SHA256())
     )
-    _write(key, _pem(made), 0o600)
-    _write(certificate, signed.public_bytes(serialization.Encoding.PEM), 0o644)
-    return _Signer(signed, made)
+    _write_atomically(key_path, _key_to_pem(private_key), 0o600)
+    _write_atomically(cert_path, signed.public_bytes(serialization.Encoding.PEM), 0o644)
+    return _Signer(signed, private_key)
 
 
-def _read_authority(certificate: Path, key: Path) -> _Signer:
+def _read_ca(certificate: Path, key: Path) -> _Signer:
     """Load the CA. Its file may contain other CAs too, as it does during a change of CA."""
     try:
-        found = certificates_in("CA file", certificate, read_file("CA file", certificate))
-        secret = serialization.load_pem_private_key(key_in(key, read_file("key", key)).encode(), None)
-        candidates = [x509.load_pem_x509_certificate(each.pem.encode()) for each in found]
-        own = [each for each in candidates if each.public_key() == secret.public_key()]
+        pem_blocks = parse_certificates("CA file", certificate, read_file("CA file", certificate))
+        private_key = serialization.load_pem_private_key(parse_private_key(key, read_file("key", key)).encode(), None)
+        candidates = [x509.load_pem_x509_certificate(each.pem.encode()) for each in pem_blocks]
+        matching = [each for each in candidates if each.public_key() == private_key.public_key()]
     except (TlsUnusable, ValueError, UnsupportedAlgorithm) as error:
         raise AuthorityUnusable(
             f"{certificate} and {key} are not a CA certificate and its key: {error}; choose another directory"
         ) from None
-    if not own:
+    if not matching:
         raise AuthorityUnusable(f"{key} is not the key of {certificate}: choose another directory")
-    if not isinstance(secret, ec.EllipticCurvePrivateKey):
+    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
         raise AuthorityUnusable(f"{key} must be an elliptic-curve key: choose another directory")
-    signed = max(own, key=lambda each: each.not_valid_after_utc)
-    if signed.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
-        raise AuthorityUnusable(f"{certificate} expired on {signed.not_valid_after_utc}: choose another directory")
-    return _Signer(signed, secret)
+    newest = max(matching, key=lambda each: each.not_valid_after_utc)
+    if newest.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
+        raise AuthorityUnusable(f"{certificate} expired on {newest.not_valid_after_utc}: choose another directory")
+    return _Signer(newest, private_key)
 
 
 def _authority_identifier(signer: _Signer) -> x509.AuthorityKeyIdentifier:
@@ -147,7 +147,7 @@ def _authority_identifier(signer: _Signer) -> x509.AuthorityKeyIdentifier:
 def certificate_host(text: str) -> str:
     """Parse a host as a certificate contains it. Raises ``ValueError``."""
     # A certificate has neither the final dot of a name nor the zone of an IPv6 address.
-    return typed_host(text, wildcard=True).removesuffix(".").partition("%")[0]
+    return parse_host(text, wildcard=True).removesuffix(".").partition("%")[0]
 
 
 def _issue(
@@ -155,46 +155,48 @@ def _issue(
 ) -> list[Path]:
     key = ec.generate_private_key(ec.SECP256R1())
     signed = (
-        _dated(x509.CertificateBuilder(), days)
+        _with_serial_and_validity(x509.CertificateBuilder(), days)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
         .issuer_name(signer.certificate.subject)
         .public_key(key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName([_alternative(host) for host in hosts]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([_subject_alt_name(host) for host in hosts]), critical=False)
         .add_extension(x509.ExtendedKeyUsage(usage), critical=False)
         .add_extension(_authority_identifier(signer), critical=False)
         .sign(signer.key, hashes.SHA256())
     )
-    certificate, secret = directory / f"{name}.pem", directory / f"{name}-key.pem"
-    _write(secret, _pem(key), 0o600)
-    _write(certificate, signed.public_bytes(serialization.Encoding.PEM), 0o644)
-    return [certificate, secret]
+    cert_path, key_path = directory / f"{name}.pem", directory / f"{name}-key.pem"
+    _write_atomically(key_path, _key_to_pem(key), 0o600)
+    _write_atomically(cert_path, signed.public_bytes(serialization.Encoding.PEM), 0o644)
+    return [cert_path, key_path]
 
 
-def _dated(builder: x509.CertificateBuilder, days: int) -> x509.CertificateBuilder:
+def _with_serial_and_validity(builder: x509.CertificateBuilder, days: int) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
-    ends = now + datetime.timedelta(days=days)
+    expires_at = now + datetime.timedelta(days=days)
     return (
-        builder.serial_number(x509.random_serial_number()).not_valid_before(now - CLOCKS_DIFFER).not_valid_after(ends)
+        builder.serial_number(x509.random_serial_number())
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(expires_at)
     )
 
 
-def _alternative(host: str) -> x509.GeneralName:
+def _subject_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _key_to_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
-def _write(path: Path, data: bytes, mode: int) -> None:
+def _write_atomically(path: Path, data: bytes, mode: int) -> None:
     """Write a file atomically, because a server may read it at any moment."""
-    part = path.with_name(f"{path.name}.{os.getpid()}")
-    with os.fdopen(os.open(part, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as file:
+    temp_path = path.with_name(f"{path.name}.{os.getpid()}")
+    with os.fdopen(os.open(temp_path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as file:
         file.write(data)
-    part.replace(path)
+    temp_path.replace(path)

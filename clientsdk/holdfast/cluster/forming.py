@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast.protocol._durable import sync_whole
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol._durable import full_sync
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import NodeRecord
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.text.values import file_text
 
 PORTS = range(20_000, 32_000)
@@ -24,7 +24,7 @@ PORTS = range(20_000, 32_000)
 
 FORM_TIMEOUT_S = 30.0
 RESERVE_TIMEOUT_S = 1.0
-_KNOWN = "local.json"
+_RECORD_FILE = "local.json"
 
 
 class ClusterError(Exception):
@@ -55,7 +55,7 @@ class LocalNode(msgspec.Struct, frozen=True):
     address: str
 
 
-class Known(msgspec.Struct):
+class LocalRecord(msgspec.Struct):
     """The contents of ``local.json``: the keys and shape with which the cluster was formed, and later nodes."""
 
     api_key: str
@@ -66,46 +66,48 @@ class Known(msgspec.Struct):
     """The nodes that have joined since, by number."""
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key", "operator_key")
+        return redacted_repr(self, "api_key", "operator_key")
 
 
-class _Formed(msgspec.Struct):
+class _FormationFile(msgspec.Struct):
     cluster: str
     nodes: list[NodeRecord]
 
 
-def cluster_of(formation: Path) -> str:
+def read_cluster_id(formation: Path) -> str:
     """Return the cluster id from a formation file. Raises ``OSError``."""
-    return _read(formation).cluster
+    return _read_formation(formation).cluster
 
 
-def _read(formation: Path) -> _Formed:
-    return msgspec.json.decode(file_text(formation.read_bytes()), type=_Formed)
+def _read_formation(formation: Path) -> _FormationFile:
+    return msgspec.json.decode(file_text(formation.read_bytes()), type=_FormationFile)
 
 
-def nodes_of(directory: Path, known: Known) -> dict[int, LocalNode]:
+def nodes_of(directory: Path, record: LocalRecord) -> dict[int, LocalNode]:
     """Return the cluster's nodes by number, except those that a later node has replaced under the same address.
 
     Raises :class:`ClusterError` if the formation cannot be read.
     """
-    path = directory / known.formation
+    path = directory / record.formation
     try:
-        first = {each.node: LocalNode(f"node-{each.node}", each.address) for each in _read(path).nodes}
-    except (OSError, *UNREADABLE) as error:
+        initial_nodes = {
+            each.node: LocalNode(f"node-{each.node}", each.address) for each in _read_formation(path).nodes
+        }
+    except (OSError, *DECODE_ERRORS) as error:
         raise ClusterError(f"cannot read {path}: {error}") from None
-    nodes = first | known.joined
+    nodes = initial_nodes | record.joined
     owners = {node.address: number for number, node in sorted(nodes.items())}
     return {number: nodes[number] for number in sorted(owners.values())}
 
 
-def opened(directory: Path, shape: Shape | None) -> Known | None:
+def load_record(directory: Path, shape: Shape | None) -> LocalRecord | None:
     """Return the cluster that the directory contains, or None if it contains none.
 
     Raises :class:`ClusterError` if the directory is unusable, or if ``shape`` is given and differs from the cluster's.
     """
-    path = directory / _KNOWN
+    path = directory / _RECORD_FILE
     try:
-        known = msgspec.json.decode(file_text(path.read_bytes()), type=Known)
+        record = msgspec.json.decode(file_text(path.read_bytes()), type=LocalRecord)
     except FileNotFoundError:
         if (directory / "formation.json").exists():
             raise ClusterError(
@@ -114,42 +116,42 @@ def opened(directory: Path, shape: Shape | None) -> Known | None:
                 "while it formed the cluster, empty the directory"
             ) from None
         return None
-    except (OSError, *UNREADABLE) as error:
+    except (OSError, *DECODE_ERRORS) as error:
         raise ClusterError(f"cannot read {path}: {error}") from None
-    if shape is not None and shape != known.shape:
+    if shape is not None and shape != record.shape:
         raise ClusterError(
-            f"{directory} holds a cluster of {_say(known.shape)}, not of {_say(shape)}; "
+            f"{directory} holds a cluster of {_format_shape(record.shape)}, not of {_format_shape(shape)}; "
             "omit --nodes, --groups and --replicas, or choose another directory"
         )
-    return known
+    return record
 
 
-def formed(directory: Path, shape: Shape, addresses: Sequence[str]) -> Known:
+def form_cluster(directory: Path, shape: Shape, addresses: Sequence[str]) -> LocalRecord:
     """Form a new cluster in the directory, with nodes at these addresses. Raises :class:`ClusterError`."""
     command = [sys.executable, "-m", "holdfast_shard", "form", "--nodes", ",".join(addresses)]
     command += ["--groups", str(shape.groups), "--replicas", str(shape.replicas), "--out", str(directory)]
-    done = subprocess.run(
+    result = subprocess.run(
         command, capture_output=True, text=True, timeout=FORM_TIMEOUT_S, stdin=subprocess.DEVNULL, check=False
     )
-    if done.returncode != 0:
-        raise ClusterError(done.stderr.strip() or f"forming the cluster failed with exit code {done.returncode}")
-    said = json.loads(done.stdout)
-    known = Known(said["api_key"], said["operator_key"], shape)
-    save(directory, known)
-    return known
+    if result.returncode != 0:
+        raise ClusterError(result.stderr.strip() or f"forming the cluster failed with exit code {result.returncode}")
+    keys = json.loads(result.stdout)
+    record = LocalRecord(keys["api_key"], keys["operator_key"], shape)
+    save_record(directory, record)
+    return record
 
 
-def save(directory: Path, known: Known) -> None:
+def save_record(directory: Path, record: LocalRecord) -> None:
     """Write ``local.json`` atomically."""
-    part = directory / f"{_KNOWN}.part"
-    with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
-        file.write(msgspec.json.encode(known))
+    temp_path = directory / f"{_RECORD_FILE}.part"
+    with os.fdopen(os.open(temp_path, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
+        file.write(msgspec.json.encode(record))
         file.flush()
-        sync_whole(file.fileno())
-    part.replace(directory / _KNOWN)
+        full_sync(file.fileno())
+    temp_path.replace(directory / _RECORD_FILE)
 
 
-def _say(shape: Shape) -> str:
+def _format_shape(shape: Shape) -> str:
     return f"{shape.nodes} nodes, {shape.groups} groups, {shape.replicas} replicas"
 
 
@@ -159,7 +161,7 @@ def free_ports(count: int, *, reserve: bool = False) -> list[int]:
     With ``reserve``, no other call returns these ports for about a minute, so that clusters that start at the same time
     do not choose the same one. Only a server that sets ``SO_REUSEADDR`` can listen on a reserved port.
     """
-    found: list[int] = []
+    ports: list[int] = []
     choices = random.SystemRandom().sample(PORTS, len(PORTS))
     for port in choices:
         with socket.socket() as probe:
@@ -169,9 +171,9 @@ def free_ports(count: int, *, reserve: bool = False) -> list[int]:
                     _reserve(probe)
             except OSError:
                 continue
-        found.append(port)
-        if len(found) == count:
-            return found
+        ports.append(port)
+        if len(ports) == count:
+            return ports
     raise ClusterError(f"fewer than {count} of the ports {PORTS.start} to {PORTS.stop} are free")
 
 

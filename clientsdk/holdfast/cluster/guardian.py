@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-_LOOK_AGAIN_S = 1.0
+_CLOCK_CHECK_S = 1.0
 """The longest wait between clock checks while a deadline is set, because select() does not count system suspend."""
 _LISTINGS_MAX = 10
 _KILL_ROUNDS_MAX = 100
@@ -28,14 +28,14 @@ _KILL_ROUNDS_MAX = 100
 class Process:
     """A row of the system's process table."""
 
-    __slots__ = ("group", "identity", "ignored", "parent", "pid", "zombie")
+    __slots__ = ("group", "identity", "ignored_signals", "parent", "pid", "zombie")
 
     def __init__(self, pid: int, state: bytes, parent: bytes, group: bytes, started: bytes, ignored: int = 0) -> None:
         self.pid, self.parent, self.group = pid, int(parent), int(group)
         self.zombie = state.startswith(b"Z")
         self.identity = (pid, started)
         """The process id and start time, which distinguish this process from a later one with the same id."""
-        self.ignored = ignored
+        self.ignored_signals = ignored
         """A mask of the signals that the process ignores, or 0 where that is unknown."""
 
 
@@ -50,7 +50,7 @@ def read_processes() -> list[Process]:
 def _read_proc() -> list[Process]:
     if os.readlink("/proc/self") != str(os.getpid()):
         return []  # /proc belongs to another PID namespace, where the ids mean other processes
-    found: list[Process] = []
+    processes: list[Process] = []
     seen: set[str] = set()
     # A process may fork and exit between the listing and the reading. Its child is in the next listing.
     for _ in range(_LISTINGS_MAX):
@@ -61,8 +61,8 @@ def _read_proc() -> list[Process]:
         for name in new:
             with contextlib.suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
                 fields = file.read().rpartition(b")")[2].split()
-                found.append(Process(int(name), fields[0], fields[1], fields[2], fields[19], int(fields[30])))
-    return found
+                processes.append(Process(int(name), fields[0], fields[1], fields[2], fields[19], int(fields[30])))
+    return processes
 
 
 def _read_ps() -> list[Process]:
@@ -79,22 +79,22 @@ def with_descendants(table: list[Process], is_root: Callable[[Process], bool]) -
     children: dict[int, list[Process]] = {}
     for process in table:
         children.setdefault(process.parent, []).append(process)
-    found = {process.pid: process for process in table if is_root(process)}
-    pending = list(found)
+    processes = {process.pid: process for process in table if is_root(process)}
+    pending = list(processes)
     while pending:
-        new = {child.pid: child for child in children.get(pending.pop(), ()) if child.pid not in found}
-        found.update(new)
+        new = {child.pid: child for child in children.get(pending.pop(), ()) if child.pid not in processes}
+        processes.update(new)
         pending.extend(new)
-    ordered = [process for process in found.values() if process.parent not in found]
+    ordered = [process for process in processes.values() if process.parent not in processes]
     for process in ordered:
         ordered.extend(children.get(process.pid, ()))
     return ordered
 
 
-def send_signal(target: int, number: int) -> None:
+def send_signal(target: int, signum: int) -> None:
     """Signal a process, or the group ``-target``, unless it has ended or belongs to another user."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(target, number)
+        os.kill(target, signum)
 
 
 def kill_all(find: Callable[[], list[Process]]) -> None:
@@ -109,10 +109,10 @@ def kill_all(find: Callable[[], list[Process]]) -> None:
             killed.add(process.identity)
 
 
-def _kill(groups: set[int]) -> None:
+def _kill_groups(groups: set[int]) -> None:
     def find() -> list[Process]:
-        found = with_descendants(read_processes(), lambda process: process.pid in groups or process.group in groups)
-        return [process for process in found if process.pid not in groups]
+        processes = with_descendants(read_processes(), lambda process: process.pid in groups or process.group in groups)
+        return [process for process in processes if process.pid not in groups]
 
     if not groups:
         return
@@ -126,36 +126,36 @@ def _kill(groups: set[int]) -> None:
     groups.clear()
 
 
-def _obey(line: bytes, groups: set[int], deadline: float) -> float:
-    word, _, value = line.partition(b" ")
-    if word == b"add":
+def _apply_command(line: bytes, groups: set[int], deadline: float) -> float:
+    command, _, value = line.partition(b" ")
+    if command == b"add":
         groups.add(int(value))
-    elif word == b"drop":
+    elif command == b"drop":
         groups.discard(int(value))
-    elif word == b"deadline":
+    elif command == b"deadline":
         return float(value)
     return deadline
 
 
-def guard(source: int) -> None:
+def guard(input_fd: int) -> None:
     groups: set[int] = set()
     deadline = float("inf")
     pending = b""
     while True:
-        left = deadline - time.clock_gettime(_CLOCK)
-        if left <= 0:
-            _kill(groups)
-            left = float("inf")  # Keep the deadline, so that it also applies to groups that are added later.
-        timeout = None if left == float("inf") else min(left, _LOOK_AGAIN_S)
-        if not select.select([source], [], [], timeout)[0]:
+        remaining_s = deadline - time.clock_gettime(_CLOCK)
+        if remaining_s <= 0:
+            _kill_groups(groups)
+            remaining_s = float("inf")  # Keep the deadline, so that it also applies to groups that are added later.
+        timeout = None if remaining_s == float("inf") else min(remaining_s, _CLOCK_CHECK_S)
+        if not select.select([input_fd], [], [], timeout)[0]:
             continue
-        data = os.read(source, 65536)
+        data = os.read(input_fd, 65536)
         if not data:
-            _kill(groups)
+            _kill_groups(groups)
             return
         *lines, pending = (pending + data).split(b"\n")
         for line in lines:
-            deadline = _obey(line, groups, deadline)
+            deadline = _apply_command(line, groups, deadline)
 
 
 if __name__ == "__main__":

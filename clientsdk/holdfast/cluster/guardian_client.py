@@ -51,7 +51,7 @@ class Guardian:
         Args:
             group: The process group id.
         """
-        self._tell(f"drop {group}")
+        self._send_command(f"drop {group}")
 
     def deadline(self, at_s: float) -> None:
         """Kill the registered groups at a given time, unless a later call replaces the deadline.
@@ -59,9 +59,9 @@ class Guardian:
         Args:
             at_s: The time in seconds on CLOCK_BOOTTIME (CLOCK_MONOTONIC on macOS).
         """
-        self._tell(f"deadline {at_s!r}")
+        self._send_command(f"deadline {at_s!r}")
 
-    def _tell(self, line: str) -> None:
+    def _send_command(self, line: str) -> None:
         with contextlib.suppress(BrokenPipeError):
             os.write(self._pipe.fileno(), line.encode() + b"\n")
 

@@ -18,9 +18,20 @@ from holdfast.admin import Connecting, connect
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.installation import install_command
 from holdfast.protocol.security.tls import CA_VARIABLE, client_context
-from holdfast.protocol.text.addresses import join_address, split_address, typed_address
+from holdfast.protocol.text.addresses import join_address, parse_host_port, split_address
 
-from .forming import ClusterError, Known, LocalNode, Shape, cluster_of, formed, free_ports, nodes_of, opened, save
+from .forming import (
+    ClusterError,
+    LocalNode,
+    LocalRecord,
+    Shape,
+    form_cluster,
+    free_ports,
+    load_record,
+    nodes_of,
+    read_cluster_id,
+    save_record,
+)
 from .guardian_client import Guardian
 from .server_process import ServerFailed, ServerProcess
 from .status import ClusterStatus, fetch_status
@@ -28,7 +39,7 @@ from .status import ClusterStatus, fetch_status
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 5.0
 ROUTER = "router"
-REMOVED = "has been removed from cluster"
+NODE_REMOVED_MESSAGE = "has been removed from cluster"
 """The words by which a node's last message shows that it has exited because of ``holdfast node remove``."""
 
 
@@ -62,15 +73,15 @@ class LocalCluster:
         trace_ratio: float | None = None,
         otlp_endpoint: str | None = None,
     ) -> None:
-        host, port = _listening(listen)
+        host, port = _parse_listen_address(listen)
         self._shape = shape
         self._tls = tls
-        self._exporting = ["--otlp-endpoint", otlp_endpoint] if otlp_endpoint else []
-        self._sampling = [] if trace_ratio is None else ["--trace-ratio", str(trace_ratio)]
-        self._kept = data is not None
+        self._otlp_options = ["--otlp-endpoint", otlp_endpoint] if otlp_endpoint else []
+        self._trace_options = [] if trace_ratio is None else ["--trace-ratio", str(trace_ratio)]
+        self._keeps_directory = data is not None
         self.directory = data if data is not None else Path(tempfile.mkdtemp(prefix="holdfast-"))
         self._host, self._port = host, port
-        self._http = join_address(host, port + 1 if port else 0)
+        self._http_address = join_address(host, port + 1 if port else 0)
         self.grpc_address = join_address(host, port + 2 if port else 0)
         """The address of the router's gRPC API. It is final once the router has started."""
         self.resp_address = join_address(host, port + 3 if 0 < port <= 65535 - 3 else 0)
@@ -78,7 +89,7 @@ class LocalCluster:
         self._guardian: Guardian | None = None
         self._nodes: dict[int, ServerProcess] = {}
         self._router: ServerProcess | None = None
-        self._known: Known | None = None
+        self._record: LocalRecord | None = None
 
     def __repr__(self) -> str:
         return f"<LocalCluster {self.url} directory={str(self.directory)!r} running={list(self.pids)}>"
@@ -93,7 +104,7 @@ class LocalCluster:
     @property
     def http_url(self) -> str:
         """The base URL of the router's HTTP API."""
-        return f"{'https' if self._tls else 'http'}://{self._http}"
+        return f"{'https' if self._tls else 'http'}://{self._http_address}"
 
     @property
     def resp_url(self) -> str:
@@ -108,38 +119,38 @@ class LocalCluster:
     @property
     def api_key(self) -> str:
         """An API key of the tenant that was created with the cluster."""
-        return self._formed().api_key
+        return self._require_record().api_key
 
     @property
     def operator_key(self) -> str:
         """The operator key, which manages tenants and keys but cannot acquire locks."""
-        return self._formed().operator_key
+        return self._require_record().operator_key
 
     @property
     def shape(self) -> Shape:
         """The numbers of nodes, lock groups and replicas with which the cluster was formed."""
-        return self._formed().shape
+        return self._require_record().shape
 
     @property
     def formation(self) -> Path:
         """The path of the cluster's formation file."""
-        return self.directory / self._formed().formation
+        return self.directory / self._require_record().formation
 
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables that point a program at this cluster."""
         trust = {CA_VARIABLE: str(self.authority)} if self._tls else {}
-        fronts = {"HOLDFAST_URL": self.url, "HOLDFAST_HTTP_URL": self.http_url, "HOLDFAST_GRPC": self.grpc_address}
+        interfaces = {"HOLDFAST_URL": self.url, "HOLDFAST_HTTP_URL": self.http_url, "HOLDFAST_GRPC": self.grpc_address}
         keys = {"HOLDFAST_API_KEY": self.api_key, "HOLDFAST_OPERATOR_KEY": self.operator_key}
-        return {**fronts, "HOLDFAST_RESP_URL": self.resp_url, **keys, **trust}
+        return {**interfaces, "HOLDFAST_RESP_URL": self.resp_url, **keys, **trust}
 
     @property
     def authority(self) -> Path | None:
         """The path of the CA certificate, or None without TLS."""
-        return self._certificates / "authority.pem" if self._tls else None
+        return self._tls_directory / "authority.pem" if self._tls else None
 
     @property
-    def _certificates(self) -> Path:
+    def _tls_directory(self) -> Path:
         return self.directory.absolute() / "tls"
 
     @property
@@ -177,7 +188,7 @@ class LocalCluster:
             holdfast.Unavailable: The router did not respond in time.
         """
         address = Address(((self._host, self._port),), tls=self._tls)
-        return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=self._trust())
+        return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=self._tls_context())
 
     def admin(self) -> Connecting:
         """Connect as the operator, for example to change the number of replicas.
@@ -185,9 +196,9 @@ class LocalCluster:
         Returns:
             The result of :func:`holdfast.admin.connect`.
         """
-        return connect(self.url, self.operator_key, tls=self._trust())
+        return connect(self.url, self.operator_key, tls=self._tls_context())
 
-    def _trust(self) -> ssl.SSLContext | None:
+    def _tls_context(self) -> ssl.SSLContext | None:
         return client_context(str(self.authority)) if self._tls else None
 
     # Starting and stopping.
@@ -203,12 +214,14 @@ class LocalCluster:
         """
         deadline = time.monotonic() + timeout_s
         try:
-            self._known = opened(self.directory, self._shape) or self._form()
+            self._record = load_record(self.directory, self._shape) or self._form()
             if self._tls:
-                self._certify()
+                self._create_certificates()
             self._guardian = Guardian()
             (self.directory / "logs").mkdir(mode=0o700, exist_ok=True)
-            self._nodes = {number: self._node(number, node.name) for number, node in self._local_nodes().items()}
+            self._nodes = {
+                number: self._create_node_process(number, node.name) for number, node in self._local_nodes().items()
+            }
             for process in self._nodes.values():
                 process.start()
             self._start_router(deadline)
@@ -227,7 +240,7 @@ class LocalCluster:
             try:
                 process.await_listening(deadline)
             except ServerFailed as error:
-                if REMOVED not in str(error).rpartition("\n")[2]:
+                if NODE_REMOVED_MESSAGE not in str(error).rpartition("\n")[2]:
                     raise
                 self._nodes.pop(number).kill()
 
@@ -242,24 +255,24 @@ class LocalCluster:
             ClusterError: The timeout elapsed. The message includes the end of each server's log.
         """
         deadline = time.monotonic() + timeout_s
-        missing = "the router does not respond"
-        while (left := deadline - time.monotonic()) > 0:
+        reason = "the router does not respond"
+        while (remaining_s := deadline - time.monotonic()) > 0:
             try:
-                missing = self._missing(self.status(min(left, 2.0)), all_nodes)
+                reason = self._not_ready_reason(self.status(min(remaining_s, 2.0)), all_nodes)
             except HoldfastError as error:
-                missing = str(error)
-            if not missing:
+                reason = str(error)
+            if not reason:
                 return
             time.sleep(0.02)
         tails = "".join(f"\n{p.name}:{p.log_tail()}" for p in self._processes())
-        raise ClusterError(f"not ready after {timeout_s:.0f} s: {missing}{tails}")
+        raise ClusterError(f"not ready after {timeout_s:.0f} s: {reason}{tails}")
 
-    def _missing(self, status: ClusterStatus, all_nodes: bool) -> str:
-        groups = set(range(self.shape.groups + 1)) - status.leaders().keys()
-        if groups:
-            return f"groups {sorted(groups)} have no leader"
-        silent = [node.node for node in status.nodes if not node.up and node.node in self._nodes]
-        return f"nodes {silent} do not respond" if silent and all_nodes else ""
+    def _not_ready_reason(self, status: ClusterStatus, all_nodes: bool) -> str:
+        leaderless = set(range(self.shape.groups + 1)) - status.leaders().keys()
+        if leaderless:
+            return f"groups {sorted(leaderless)} have no leader"
+        down_nodes = [node.node for node in status.nodes if not node.up and node.node in self._nodes]
+        return f"nodes {down_nodes} do not respond" if down_nodes and all_nodes else ""
 
     def stop(self) -> None:
         """Stop all servers with SIGTERM, then SIGKILL, and remove a temporary directory. Safe to call twice."""
@@ -278,7 +291,7 @@ class LocalCluster:
         if self._guardian is not None:
             self._guardian.close()
             self._guardian = None
-        if not self._kept:
+        if not self._keeps_directory:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def __enter__(self) -> Self:
@@ -304,23 +317,23 @@ class LocalCluster:
         Raises:
             ClusterError: The node was refused, or did not join in time.
         """
-        known, nodes = self._formed(), self._local_nodes()
+        record, nodes = self._require_record(), self._local_nodes()
         address = self.node_addresses(1)[0] if replaces is None else nodes[replaces].address
         # The cluster chooses the number, so the directory cannot be named after it.
         name = Path(tempfile.mkdtemp(prefix="joined-", dir=self.directory)).name
-        process = self._node(max(nodes) + 1, name)
-        usual = list(process.arguments)
+        process = self._create_node_process(max(nodes) + 1, name)
+        restart_arguments = list(process.arguments)
         with tempfile.NamedTemporaryFile("w", dir=self.directory) as token:
             print(join_token, file=token, flush=True)
             process.arguments += ["--advertise", address, *self._join_option(), "--join-token-file", token.name]
             try:
-                number = int(self._again(process, timeout_s)["node"])
+                number = int(self._restart_process(process, timeout_s)["node"])
             except BaseException:
                 process.kill()
                 raise
-        process.name, process.arguments = f"node {number}", usual
-        self._nodes[number], known.joined[number] = process, LocalNode(name, address)
-        save(self.directory, known)
+        process.name, process.arguments = f"node {number}", restart_arguments
+        self._nodes[number], record.joined[number] = process, LocalNode(name, address)
+        save_record(self.directory, record)
         self.router.arguments = self._router_command()
         if replaces in self._nodes:
             self._nodes.pop(replaces).kill()
@@ -351,7 +364,7 @@ class LocalCluster:
         Raises:
             ClusterError: The node exited or did not listen in time.
         """
-        self._again(self._nodes[node], timeout_s)
+        self._restart_process(self._nodes[node], timeout_s)
 
     def restart_router(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Restart the router at the same address, and wait until it listens.
@@ -362,9 +375,9 @@ class LocalCluster:
         Raises:
             ClusterError: The router exited or did not listen in time.
         """
-        self._again(self.router, timeout_s)
+        self._restart_process(self.router, timeout_s)
 
-    def _again(self, process: ServerProcess, timeout_s: float) -> dict[str, Any]:
+    def _restart_process(self, process: ServerProcess, timeout_s: float) -> dict[str, Any]:
         process.kill()
         process.start()
         try:
@@ -390,80 +403,88 @@ class LocalCluster:
         """Return extra command-line arguments for the router. Subclasses may override this."""
         return []
 
-    def _formed(self) -> Known:
-        assert self._known is not None, "the cluster was never started"
-        return self._known
+    def _require_record(self) -> LocalRecord:
+        assert self._record is not None, "the cluster was never started"
+        return self._record
 
-    def _form(self) -> Known:
+    def _form(self) -> LocalRecord:
         shape = self._shape or Shape()
-        return formed(self.directory, shape, self.node_addresses(shape.nodes))
+        return form_cluster(self.directory, shape, self.node_addresses(shape.nodes))
 
     def _processes(self) -> list[ServerProcess]:
         return [*([self._router] if self._router is not None else []), *self._nodes.values()]
 
     def _local_nodes(self) -> dict[int, LocalNode]:
-        return nodes_of(self.directory, self._formed())
+        return nodes_of(self.directory, self._require_record())
 
     def _join_option(self) -> list[str]:
         return ["--join", ",".join(node.address for node in self._local_nodes().values())]
 
-    def _node(self, number: int, name: str) -> ServerProcess:
+    def _create_node_process(self, number: int, name: str) -> ServerProcess:
         certificate = name if number <= self.shape.nodes else "node"
-        arguments = ["holdfast_shard", "node", "--data", str(self.directory / name), *self._tls_of(certificate)]
-        arguments += [*self._exporting, *self.node_arguments(number)]
-        return ServerProcess(f"node {number}", arguments, self._log(name), self.guardian, self.node_prefix(number))
+        arguments = ["holdfast_shard", "node", "--data", str(self.directory / name), *self._tls_options(certificate)]
+        arguments += [*self._otlp_options, *self.node_arguments(number)]
+        return ServerProcess(f"node {number}", arguments, self._log_path(name), self.guardian, self.node_prefix(number))
 
     def _router_command(self) -> list[str]:
-        arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_of("router")]
-        arguments += [*(self._join_option() if self._formed().joined else ()), *self._exporting, *self._sampling]
-        fronts = ["--resp", self.resp_address, "--http", self._http, "--grpc", self.grpc_address]
-        return [*arguments, *self.router_arguments(), *fronts, "--listen", join_address(self._host, self._port)]
+        arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_options("router")]
+        arguments += [
+            *(self._join_option() if self._require_record().joined else ()),
+            *self._otlp_options,
+            *self._trace_options,
+        ]
+        interfaces = ["--resp", self.resp_address, "--http", self._http_address, "--grpc", self.grpc_address]
+        return [*arguments, *self.router_arguments(), *interfaces, "--listen", join_address(self._host, self._port)]
 
     def _start_router(self, deadline: float) -> None:
         if not _is_free(self.resp_address):
             self.resp_address = join_address(self._host, 0)
-        self._router = ServerProcess(ROUTER, self._router_command(), self._log(ROUTER), self.guardian)
+        self._router = ServerProcess(ROUTER, self._router_command(), self._log_path(ROUTER), self.guardian)
         self._router.start()
-        said = self._router.await_listening(deadline)
+        addresses = self._router.await_listening(deadline)
         # Record the actual ports, so that a restarted router listens where its clients expect it.
-        self._port = split_address(said["address"])[1]
-        self._http, self.grpc_address, self.resp_address = said["http"], said["grpc"], said["resp"]
+        self._port = split_address(addresses["address"])[1]
+        self._http_address, self.grpc_address, self.resp_address = (
+            addresses["http"],
+            addresses["grpc"],
+            addresses["resp"],
+        )
         self._router.arguments = self._router_command()
 
-    def _tls_of(self, name: str) -> list[str]:
+    def _tls_options(self, name: str) -> list[str]:
         if not self._tls:
             return []
         files = {"--tls-cert": f"{name}.pem", "--tls-key": f"{name}-key.pem", "--tls-ca": "authority.pem"}
-        return [word for option, file in files.items() for word in (option, str(self._certificates / file))]
+        return [word for option, file in files.items() for word in (option, str(self._tls_directory / file))]
 
-    def _certify(self) -> None:
+    def _create_certificates(self) -> None:
         try:
             from .certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error
         except ImportError:
             raise ClusterError(f"TLS needs cryptography: {install_command('server')}") from None
         try:
-            cluster = cluster_of(self.formation)
-            make_certificates(self._certificates, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])
+            cluster = read_cluster_id(self.formation)
+            make_certificates(self._tls_directory, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])
         except (OSError, ValueError, AuthorityUnusable) as error:
             raise ClusterError(f"cannot create certificates: {error}") from None
 
-    def _log(self, name: str) -> Path:
+    def _log_path(self, name: str) -> Path:
         return self.directory / "logs" / f"{name}.log"
 
 
 def _is_free(address: str) -> bool:
     """Return whether a server can listen on the address."""
     try:
-        for family, *_, place in socket.getaddrinfo(*split_address(address, port_min=0), type=socket.SOCK_STREAM):
-            socket.create_server(place, family=family).close()
+        for family, *_, sockaddr in socket.getaddrinfo(*split_address(address, port_min=0), type=socket.SOCK_STREAM):
+            socket.create_server(sockaddr, family=family).close()
     except (OSError, UnicodeError):
         return False
     return True
 
 
-def _listening(text: str) -> tuple[str, int]:
+def _parse_listen_address(text: str) -> tuple[str, int]:
     """Parse the listening address into host and port. Raises :class:`ClusterError`."""
     try:
-        return typed_address(text, port_min=0)
+        return parse_host_port(text, port_min=0)
     except ValueError as error:
         raise ClusterError(f"--listen must be HOST:PORT, such as 127.0.0.1:8420 or [::1]:8420: {error}") from None

@@ -16,7 +16,7 @@ from typing import Any
 from .guardian_client import Guardian
 
 LOG_TAIL_LINES = 12
-OTHERS_SETTINGS = ("HOLDFAST_NODE_", "HOLDFAST_ROUTER_")
+EXCLUDED_ENV_PREFIXES = ("HOLDFAST_NODE_", "HOLDFAST_ROUTER_")
 """The prefixes of the environment variables that are not passed to local servers.
 
 These variables configure a real cluster, and would give all local nodes the same address or directory.
@@ -86,7 +86,7 @@ class ServerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env={name: value for name, value in os.environ.items() if not name.startswith(OTHERS_SETTINGS)},
+                env={name: value for name, value in os.environ.items() if not name.startswith(EXCLUDED_ENV_PREFIXES)},
                 start_new_session=True,
                 preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
             )
@@ -108,16 +108,16 @@ class ServerProcess:
         output = self._process.stdout.fileno()
         line = b""
         while not line.endswith(b"\n"):
-            left = deadline - time.monotonic()
-            if left <= 0 or not select.select([output], [], [], left)[0]:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0 or not select.select([output], [], [], remaining_s)[0]:
                 raise ServerFailed(self.name, None, f"did not listen in time{self.log_tail()}")
             data = os.read(output, 4096)
             if not data:
                 code = self.wait(deadline)
                 raise ServerFailed(self.name, code, f"exited with code {code}{self.log_tail()}")
             line += data
-        found: dict[str, Any] = json.loads(line)
-        return found
+        addresses: dict[str, Any] = json.loads(line)
+        return addresses
 
     def signal(self, number: int) -> None:
         """Send the signal ``number`` to the process, unless it has exited."""

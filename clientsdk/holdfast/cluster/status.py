@@ -11,16 +11,16 @@ from queue import Empty, SimpleQueue
 
 import msgspec
 
-from holdfast._transport.api_keys import source_of
-from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
+from holdfast._transport.api_keys import key_source_of
+from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.url import Address
 from holdfast._util.fork import delaying_forks
 from holdfast.protocol.errors import BadMessage, Unavailable
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
-from holdfast.protocol.security.tls import Trust, trust_of
+from holdfast.protocol.security.tls import TrustStore, as_trust_store
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, Percentiles, RouterStatus
 from holdfast.protocol.stream import Splitter, open_socket, pack
 
@@ -47,7 +47,7 @@ def fetch_status(
         holdfast.Unavailable: No router responded in time.
         holdfast.HoldfastError: The router rejected the request, for example because the key is invalid.
     """
-    trust = trust_of(tls) if address.tls else None
+    trust = as_trust_store(tls) if address.tls else None
     results: SimpleQueue[ClusterStatus | Exception] = SimpleQueue()
 
     def fetch(host: str, port: int) -> None:
@@ -56,21 +56,21 @@ def fetch_status(
         except Exception as error:  # noqa: BLE001 - the calling thread raises it
             results.put(error)
 
-    waiting, running = address.ways, 0
+    untried, in_flight = address.endpoints, 0
     while True:
-        if waiting:
-            threading.Thread(target=fetch, args=waiting.pop(0), name="holdfast status", daemon=True).start()
-            running += 1
+        if untried:
+            threading.Thread(target=fetch, args=untried.pop(0), name="holdfast status", daemon=True).start()
+            in_flight += 1
         with contextlib.suppress(Empty):
-            result = results.get(timeout=STAGGER_S_MAX if waiting else None)
-            running -= 1
+            result = results.get(timeout=STAGGER_S_MAX if untried else None)
+            in_flight -= 1
             if isinstance(result, ClusterStatus):
                 return result
-            if not (isinstance(result, Unavailable) and (waiting or running)):
+            if not (isinstance(result, Unavailable) and (untried or in_flight)):
                 raise result
 
 
-def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | None) -> ClusterStatus:
+def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: TrustStore | None) -> ClusterStatus:
     """Fetch the status from one router. Raises the router's error, or :class:`Unavailable` on a timeout."""
     deadline = time.monotonic() + timeout_s
     try:
@@ -79,23 +79,23 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | No
                 stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
                 if tls is not None and port:
                     stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
-            hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, source_of(api_key).candidates()[0]))
+            hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key_source_of(api_key).candidates()[0]))
             try:
                 stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
-                return _answer(stream, deadline)
+                return _read_status(stream, deadline)
             except (ConnectionError, ssl.SSLError) as error:
-                why = why_not_greeted(error.strerror or str(error), tls)
+                reason = explain_handshake_failure(error.strerror or str(error), tls)
     except OSError as error:
-        why = why_not_connected(error, tls) if tls is not None else error.strerror or str(error)
-    except UNREADABLE as error:
+        reason = explain_dial_error(error, tls) if tls is not None else error.strerror or str(error)
+    except DECODE_ERRORS as error:
         raise BadMessage(f"the router at {host}:{port} sent an invalid status: {error}") from None
-    raise Unavailable(f"no router responds at {host}:{port}: {why}")
+    raise Unavailable(f"no router responds at {host}:{port}: {reason}")
 
 
-def _answer(stream: socket.socket, deadline: float) -> ClusterStatus:
+def _read_status(stream: socket.socket, deadline: float) -> ClusterStatus:
     splitter = Splitter()
-    while (left := deadline - time.monotonic()) > 0:
-        stream.settimeout(left)
+    while (remaining_s := deadline - time.monotonic()) > 0:
+        stream.settimeout(remaining_s)
         data = stream.recv(1 << 16)
         if not data:
             raise ConnectionError("the router closed the connection")

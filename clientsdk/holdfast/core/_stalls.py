@@ -19,15 +19,15 @@ from holdfast.protocol.frames import Kind, OperationBatch, encode
 from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal, Request, decode_unserved
 from holdfast.protocol.tenants import KeyRole
 
-RESULT_MS: Final = 1000.0
+RESULT_TIMEOUT_MS: Final = 1000.0
 """The time without a result after which the client pings its router. A result takes three or four round trips."""
 PONG_MS: Final = 500.0
 """The time after that ping at which the group counts as stalled."""
 REPORT_MS: Final = 4000.0
 """The ping interval while the client expects events. Only a PONG shows that the router cannot receive them."""
-NEEDED_MS: Final = 6000.0
+SUSPECT_TTL_MS: Final = 6000.0
 """The time for which a group stays suspect after the client has last needed it."""
-PATIENCE_MAX: Final = 8
+BACKOFF_FACTOR_MAX: Final = 8
 
 
 @dataclass(slots=True)
@@ -39,8 +39,8 @@ class Suspect:
     needed_ms: float
     stalled_ms: float = inf
     """The time from which the group counts as stalled. The first ping sets it, so a paused client blames no router."""
-    patience: int = 1
-    """The factor for ``RESULT_MS``. It doubles with each move that brings no result, as on a link that is just slow."""
+    backoff_factor: int = 1
+    """The factor for ``RESULT_TIMEOUT_MS``. It doubles with each move that brings no result, as on a link that is just slow."""
 
 
 class Stalls:
@@ -57,13 +57,13 @@ class Stalls:
         return {
             group: suspect.stalled_ms
             for group, suspect in self.suspects.items()
-            if suspect.stalled_ms <= now_ms < suspect.needed_ms + NEEDED_MS
+            if suspect.stalled_ms <= now_ms < suspect.needed_ms + SUSPECT_TTL_MS
         }
 
     def suspect(self, groups: Iterable[int], now_ms: float) -> None:
         """Record that the client is waiting for these groups."""
         for group in groups:
-            self.suspects.setdefault(group, Suspect(now_ms + RESULT_MS, now_ms)).needed_ms = now_ms
+            self.suspects.setdefault(group, Suspect(now_ms + RESULT_TIMEOUT_MS, now_ms)).needed_ms = now_ms
 
     def clear(self, group: int) -> None:
         """Record that the router serves the group."""
@@ -78,17 +78,17 @@ class Stalls:
         self._pinged_ms, self._has_roles = now_ms, False
         self.suspects = {group: self.suspects[group] for group in self.stalled(now_ms)}
         for suspect in self.suspects.values():
-            suspect.ping_ms = now_ms + RESULT_MS
+            suspect.ping_ms = now_ms + RESULT_TIMEOUT_MS
 
-    def moved(self, served: Collection[int], now_ms: float) -> None:
+    def on_router_changed(self, served: Collection[int], now_ms: float) -> None:
         """Give the new router time to respond, because its probe has reached these groups."""
-        before, self.suspects = self.suspects, {}
-        for group in before:
+        previous, self.suspects = self.suspects, {}
+        for group in previous:
             if group in served:
-                patience = min(2 * before[group].patience, PATIENCE_MAX)
-                self.suspects[group] = Suspect(now_ms + patience * RESULT_MS, -inf, patience=patience)
+                factor = min(2 * previous[group].backoff_factor, BACKOFF_FACTOR_MAX)
+                self.suspects[group] = Suspect(now_ms + factor * RESULT_TIMEOUT_MS, -inf, backoff_factor=factor)
 
-    def refused(self, group: int, refusal: Refusal, now_ms: float, *, is_busy: bool) -> None:
+    def on_refusal(self, group: int, refusal: Refusal, now_ms: float, *, is_busy: bool) -> None:
         """Handle a rejected request. ``is_busy`` is whether other requests to the group are still in flight."""
         if refusal == NO_NEW_WORK:
             self.suspect([META_GROUP], now_ms)
@@ -98,14 +98,14 @@ class Stalls:
         if not is_busy:
             self.clear(group)
 
-    def led(self, groups: Iterable[int]) -> None:
+    def on_leaders(self, groups: Iterable[int]) -> None:
         """Handle an announcement of leaders. The first on a connection may name leaders that the router has lost."""
         if self._has_roles:
             for group in groups:
                 self.clear(group)
         self._has_roles = True
 
-    def reported(self, body: bytes, listening: Collection[int], now_ms: float) -> None:
+    def on_pong(self, body: bytes, listening: Collection[int], now_ms: float) -> None:
         """Handle a PONG. ``listening`` has the groups from which the client expects events."""
         if not body:
             return  # Routers before level 6 report nothing.
@@ -122,7 +122,7 @@ class Stalls:
         """Run the timers, and return whether the client must ping its router now."""
         must_ping = is_listening and now_ms >= self._pinged_ms + REPORT_MS
         for group, suspect in list(self.suspects.items()):
-            if now_ms >= suspect.needed_ms + NEEDED_MS:
+            if now_ms >= suspect.needed_ms + SUSPECT_TTL_MS:
                 self.clear(group)
             elif now_ms >= suspect.ping_ms:
                 must_ping = True
@@ -152,12 +152,12 @@ class Probe:
         self.unserved: list[int] | None = None
         """The groups that the router's PONG has listed, or None before it arrives."""
 
-    def messages(self, role: str, request: int, limit_ms: int) -> list[tuple[int, int, int, bytes]]:
+    def messages(self, role: str, request_id: int, limit_ms: int) -> list[tuple[int, int, int, bytes]]:
         """Return the messages to send, for an API key with this role."""
         kind = Kind.GET if role == KeyRole.READ else Kind.TICKETS  # TICKETS has priority, as a renewal has.
         batch = OperationBatch(0, 0, bytes([kind]), [0], [""], [0], [0], [0], [0], {})
         body = encode(Request(limit_ms, msgspec.Raw(encode(batch))))
-        reads = [(int(Msg.READ), group, request, body) for group in self.groups if group != META_GROUP]
+        reads = [(int(Msg.READ), group, request_id, body) for group in self.groups if group != META_GROUP]
         return [(int(Msg.PING), 0, 0, b""), *reads]
 
     def receive(self, kind: int, group: int, body: bytes) -> None:
@@ -170,6 +170,6 @@ class Probe:
             self.served.add(META_GROUP)
 
     @property
-    def is_flawless(self) -> bool:
+    def serves_all_groups(self) -> bool:
         """Whether every group has responded, and the router reports no problem with any other."""
         return self.unserved == [] and self.served.issuperset(self.groups)

@@ -31,32 +31,43 @@ from holdfast.errors import (
 from holdfast.protocol.agent import AgentMsg, Claim, Lost, Release, decode_claimed
 from holdfast.protocol.frames import Options, Reason, encode
 
-from .agent_hold import LOOK_LIMIT_MS, AgentHold
-from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step, Way
+from .agent_hold import QUERY_TIMEOUT_MS, AgentHold
+from .agent_pool import (
+    LOSS_POLL_MS,
+    RETRY_MS,
+    RETRY_MS_MAX,
+    AgentPool,
+    Connection,
+    Dialer,
+    GrantPath,
+    NotHeard,
+    ReleasingHold,
+    Step,
+)
 from .client import LOOK_MS
 from .clocks import JUMP_MS, Clocks
 from .grant import HELD, LOST
 
 CLAIMS_PER_MESSAGE: Final = 500
 """The number of holds that always fit into one message, even with the longest names and metadata."""
-EARLY_MAX: Final = 1_000
+EARLY_LOSSES_MAX: Final = 1_000
 """The maximum number of loss notifications remembered for locks that the client does not know yet.
 
 One thread may read a lock's loss notification before another thread has read its grant.
 """
-EARLY_MS: Final = 5.0
+EXPIRY_SLACK_MS: Final = 5.0
 """The timer expires locks up to this long before their deadlines, so that one pass handles many locks."""
 STALL_MS: Final = 250.0
 """If the timer fires later than this, the process was probably suspended and has unread responses from the agent."""
-REPEAT_MS: Final = 1_000.0
+BACKGROUND_RETRY_MS: Final = 1_000.0
 """The pause before a background request is retried."""
-REFUSED_MS: Final = 30_000.0
+KEY_REJECTED_PAUSE_MS: Final = 30_000.0
 """The pause after the agent has rejected the API key. It is long because the agent counts failed logins per user."""
-FAREWELL_MS: Final = 1_000.0
+EXIT_TIMEOUT_MS: Final = 1_000.0
 """The longest time that an exiting program waits for its agent."""
 
 _NOT_RECEIVED: Final = (OutcomeUnknown, Unavailable, Overloaded, Throttled)
-_CLOSED: Final = "the client was closed, or belongs to the parent process"
+_CLOSED_MESSAGE: Final = "the client was closed, or belongs to the parent process"
 
 
 class AgentTransport(Dialer, Protocol):
@@ -77,7 +88,7 @@ class AgentTransport(Dialer, Protocol):
     def is_there(self) -> bool:
         """Return whether an agent listens on the socket."""
 
-    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+    def on_listen_error(self, error: HoldfastError, *, is_final: bool) -> None:
         """Report that the connection for loss notifications could not be opened."""
 
 
@@ -107,18 +118,18 @@ class AgentCore:
         self.timeout_ms = timeout_ms
         self.clock = clock
         self._wall = wall
-        self._process, self.owner = process, process[0]
+        self._fork_marker, self.owner = process, process[0]
         """The fork marker, and its value in the process that created the client."""
         self.pool = AgentPool(transport, clock, hello, self._note_loss, self._reclaim)
         self.new_id = count(1).__next__
-        self.asked: set[AgentHold] = set()
+        self.acquiring: set[AgentHold] = set()
         self.held: dict[tuple[str, int], AgentHold] = {}
         """The holds by name and token, including those that are being released."""
         self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
         """The lost holds, kept so that they can still be released by LockID."""
         self.breaking: set[tuple[str, int]] = set()
         """The names and tokens of the lost holds that this client is about to break."""
-        self._early: dict[tuple[str, int], Lost] = {}
+        self._early_losses: dict[tuple[str, int], Lost] = {}
         self.on_retry: Callable[[str, int], None] = lambda reason, operations: None
         self.on_connection: Callable[[bool], None] = lambda connected: None
         self.is_watched = False
@@ -126,7 +137,7 @@ class AgentCore:
         self.is_timer_passive = True
         """Whether the timer runs even if the program hangs, so that its requests are no sign of life."""
         self._is_listening = False
-        self._listening: Connection | None = None
+        self._loss_connection: Connection | None = None
         self.wake_ms = inf
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._refresh_ms = 0.0
@@ -136,16 +147,16 @@ class AgentCore:
         self.jumped_ms = 0.0
         """The time at which a forward jump of the wall clock was last detected."""
         self.closing = False
-        self._closed_by_ms = inf
+        self._close_deadline_ms = inf
 
     @property
     def is_forked(self) -> bool:
         """Whether this process is a fork of the one that created the client. Forks made by C code are detected too."""
-        return self.owner != self._process[0]
+        return self.owner != self._fork_marker[0]
 
     @property
     def closed(self) -> bool:
-        return self.pool.is_closed or self.owner != self._process[0]
+        return self.pool.is_closed or self.owner != self._fork_marker[0]
 
     @property
     def tenant(self) -> int:
@@ -157,7 +168,7 @@ class AgentCore:
 
     def check_open(self) -> None:
         if self.closing or self.is_forked:
-            raise ClientClosed(_CLOSED)
+            raise ClientClosed(_CLOSED_MESSAGE)
 
     def check_acquire(self, name: str, options: Options | None) -> None:
         """Do nothing, because the agent checks permissions itself."""
@@ -170,59 +181,59 @@ class AgentCore:
 
     def check_clocks(self) -> None:
         """Detect a jump of the wall clock. After a jump, the agent has to confirm every deadline again."""
-        jump_ms, self._checked_ms = self._clocks.look(), self.clock()
+        jump_ms, self._checked_ms = self._clocks.measure_jump(), self.clock()
         if jump_ms:
             self.jumped_ms = self._checked_ms
             self._wake(self.jumped_ms)
 
-    def is_current(self, asked_ms: float, until_ms: float) -> bool:
-        """Return whether the response to a request sent at ``asked_ms`` is still valid, using only cheap checks."""
+    def is_current(self, sent_ms: float, until_ms: float) -> bool:
+        """Return whether the response to a request sent at ``sent_ms`` is still valid, using only cheap checks."""
         wall_ms, now_ms = self._wall(), self.clock()
         return (
             now_ms < until_ms
-            and now_ms < self.pool.read_ms + READ_MS
+            and now_ms < self.pool.losses_read_ms + LOSS_POLL_MS
             and wall_ms - now_ms <= self._clocks.ahead_ms + JUMP_MS
-            and asked_ms >= self.jumped_ms
-            and self.owner == self._process[0]
+            and sent_ms >= self.jumped_ms
+            and self.owner == self._fork_marker[0]
             and not self.closing
         )
 
     # Requests.
 
     def request(
-        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantPath | None = None
     ) -> Awaitable[bytes | HoldfastError]:
         """Send a request, unless the client is closing. See :meth:`AgentPool.request`."""
-        if self.closing or self.owner != self._process[0]:
-            return _closed()
+        if self.closing or self.owner != self._fork_marker[0]:
+            return _closed_error()
         if now_ms > self._checked_ms + LOOK_MS:
             self.check_clocks()
         return self.pool.request(kind, body, now_ms, limit_ms, None, way)
 
     async def send_reliably(
-        self, kind: int, body: bytes, limit_ms: float, hold: Releasing | None = None
+        self, kind: int, body: bytes, limit_ms: float, hold: ReleasingHold | None = None
     ) -> HoldfastError | None:
         """Send a RELEASE or a CANCEL, and retry it in the background if the agent may not have received it.
 
         Without the retry, the agent would renew the lock for as long as this process lives.
         """
-        if self.owner != self._process[0]:
+        if self.owner != self._fork_marker[0]:
             return ClientClosed("the client belongs to the parent process")
         now_ms = self.clock()
         if self.closing:
-            limit_ms = min(limit_ms, self._closed_by_ms - now_ms)
-        answer = await self.pool.request(kind, body, now_ms, limit_ms, hold)
-        if isinstance(answer, NotHeard):  # A new agent may have started already.
-            answer = await self.pool.request(kind, body, self.clock(), limit_ms, hold)
-        if isinstance(answer, bytes):
+            limit_ms = min(limit_ms, self._close_deadline_ms - now_ms)
+        response = await self.pool.request(kind, body, now_ms, limit_ms, hold)
+        if isinstance(response, NotHeard):  # A new agent may have started already.
+            response = await self.pool.request(kind, body, self.clock(), limit_ms, hold)
+        if isinstance(response, bytes):
             return None
-        if isinstance(answer, _NOT_RECEIVED):
-            self.transport.enqueue(lambda: self._repeat(kind, body))
-        return answer
+        if isinstance(response, _NOT_RECEIVED):
+            self.transport.enqueue(lambda: self._retry_until_received(kind, body))
+        return response
 
-    async def cancel(self, number: int) -> None:
+    async def cancel(self, request_id: int) -> None:
         """Undo the ACQUIRE with this id, whether it is still waiting or was granted."""
-        await self.send_reliably(AgentMsg.CANCEL, encode(number), LOOK_LIMIT_MS)
+        await self.send_reliably(AgentMsg.CANCEL, encode(request_id), QUERY_TIMEOUT_MS)
 
     async def release(self, name: str, token: int) -> None:
         """Release a lost lock."""
@@ -231,22 +242,22 @@ class AgentCore:
     def release_later(self, name: str, token: int) -> None:
         """Release a lock in the background."""
         if not self.is_forked:
-            self.transport.enqueue(lambda: self._repeat(AgentMsg.RELEASE, encode(Release(name, token))))
+            self.transport.enqueue(lambda: self._retry_until_received(AgentMsg.RELEASE, encode(Release(name, token))))
 
-    async def _repeat(self, kind: int, body: bytes) -> None:
+    async def _retry_until_received(self, kind: int, body: bytes) -> None:
         """Retry a request until the agent has received it, or has exited and therefore renews nothing."""
         while self.transport.is_there():
-            answer = await self.pool.request(kind, body, self.clock(), self.timeout_ms)
-            if not isinstance(answer, _NOT_RECEIVED):
+            response = await self.pool.request(kind, body, self.clock(), self.timeout_ms)
+            if not isinstance(response, _NOT_RECEIVED):
                 return
-            await self.pause(RETRY_MS if isinstance(answer, NotHeard) else REPEAT_MS)
+            await self.pause(RETRY_MS if isinstance(response, NotHeard) else BACKGROUND_RETRY_MS)
 
     # Grants and losses.
 
-    def granted(self, hold: AgentHold) -> None:
+    def on_granted(self, hold: AgentHold) -> None:
         """Start tracking a lock that has just been granted."""
         self.held[hold.name, hold.token] = hold
-        if self._early and (lost := self._early.pop((hold.name, hold.token), None)) is not None:
+        if self._early_losses and (lost := self._early_losses.pop((hold.name, hold.token), None)) is not None:
             hold.lose(Reason(lost.reason), lost.text)
         if self.closing:  # Check after registering the hold, so that either this method or close() sees it.
             hold.lose(Reason.RELEASED, "the client was closed")
@@ -260,7 +271,7 @@ class AgentCore:
         return [hold for hold in holds if hold and hold.name == name and hold.state is HELD and not self.closed]
 
     @contextlib.contextmanager
-    def broken_first(self, holds: list[AgentHold], text: str) -> Iterator[None]:
+    def losing_before_break(self, holds: list[AgentHold], text: str) -> Iterator[None]:
         """Notify holds of their loss before the block sends the request that breaks them, and release them after it.
 
         An earlier release could overtake the request, which would then break the next holder's lock.
@@ -280,9 +291,9 @@ class AgentCore:
         key = (lost.name, lost.token)
         if key not in self.held:
             # Store the loss before the second check, so that either this method or granted() sees it.
-            self._early[key] = lost
-            if len(self._early) > EARLY_MAX:
-                self._early.pop([*self._early][0], None)  # noqa: RUF015 - another thread may change it during a loop
+            self._early_losses[key] = lost
+            if len(self._early_losses) > EARLY_LOSSES_MAX:
+                self._early_losses.pop([*self._early_losses][0], None)  # noqa: RUF015 - another thread may change it during a loop
         hold = self.held.get(key)
         if hold is not None:
             hold.lose(Reason(lost.reason), lost.text)
@@ -308,18 +319,18 @@ class AgentCore:
         try:
             while not self.closing:
                 try:
-                    connection = self._listening = await self.pool.connect(self.clock() + self.timeout_ms)
+                    connection = self._loss_connection = await self.pool.connect(self.clock() + self.timeout_ms)
                 except (Unauthenticated, Forbidden) as error:
                     if self.pool.key_file is not None and self.pool.instance:
-                        await self.pause(REPEAT_MS)  # The file may get a new key.
+                        await self.pause(BACKGROUND_RETRY_MS)  # The file may get a new key.
                         continue
                     # Do not retry: after several wrong keys the agent also delays this user's other programs.
-                    self.transport.cannot_listen(error, is_final=True)
+                    self.transport.on_listen_error(error, is_final=True)
                     return
                 except HoldfastError as error:
                     if not self.closing:
-                        self.transport.cannot_listen(error, is_final=False)
-                        await self.pause(REPEAT_MS)
+                        self.transport.on_listen_error(error, is_final=False)
+                        await self.pause(BACKGROUND_RETRY_MS)
                     continue
                 self.on_connection(True)
                 with contextlib.suppress(OSError):
@@ -360,7 +371,7 @@ class AgentCore:
         self.wake_ms = inf  # Reset before reading the holds. A hold that is granted meanwhile sets it again.
         now_ms = self.clock()
         while self._timers and self._timers[0][0] <= now_ms:
-            self.transport.enqueue(partial(_call, heappop(self._timers)[2]))
+            self.transport.enqueue(partial(_run_callback, heappop(self._timers)[2]))
         due_ms = self._timers[0][0] if self._timers else inf
         needs_refresh = False
         for hold in [*self.held.values()]:
@@ -376,7 +387,7 @@ class AgentCore:
             else:
                 due_ms = min(due_ms, hold.refresh_ms)
             if self.is_watched:
-                if hold.expiry_ms <= now_ms + EARLY_MS:
+                if hold.expiry_ms <= now_ms + EXPIRY_SLACK_MS:
                     hold.expire()
                     continue
                 due_ms = min(due_ms, hold.expiry_ms)
@@ -392,26 +403,26 @@ class AgentCore:
         """Request new lease deadlines from the agent. To save requests, include holds whose refresh is only half
         due."""
         pause_ms = RETRY_MS_MAX
-        again_ms = 0.0
+        retry_at_ms = 0.0
         try:
             now_ms = self.clock()
             holds = [hold for hold in [*self.held.values()] if hold.wants_refresh(now_ms)]
-            for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
-                claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
-                answer = await self.pool.request(
+            for start in range(0, len(holds), CLAIMS_PER_MESSAGE):
+                claim = _Reclaim(holds[start : start + CLAIMS_PER_MESSAGE], self.clock)
+                response = await self.pool.request(
                     AgentMsg.CLAIM,
                     lambda: claim.encode(self.pool.instance, passive=self.is_timer_passive),  # noqa: B023 - used at once
                     self.clock(), self.timeout_ms,
                 )  # fmt: skip
-                if isinstance(answer, HoldfastError):
-                    if isinstance(answer, NotHeard):
+                if isinstance(response, HoldfastError):
+                    if isinstance(response, NotHeard):
                         pause_ms = 0.0
-                    elif isinstance(answer, Unauthenticated | Forbidden):
-                        pause_ms = REFUSED_MS if self.pool.key_file is None else REPEAT_MS
+                    elif isinstance(response, Unauthenticated | Forbidden):
+                        pause_ms = KEY_REJECTED_PAUSE_MS if self.pool.key_file is None else BACKGROUND_RETRY_MS
                     return
-                if not claim.answered(answer):
-                    again_ms = now_ms + RETRY_MS_MAX
-            pause_ms = max(again_ms - self.clock(), 0.0)
+                if not claim.on_response(response):
+                    retry_at_ms = now_ms + RETRY_MS_MAX
+            pause_ms = max(retry_at_ms - self.clock(), 0.0)
         finally:
             self._refresh_ms = self.clock() + pause_ms
             self._wake(self._refresh_ms)
@@ -422,12 +433,12 @@ class AgentCore:
         Locks whose deadlines have passed are included, because the service decides whether they are still held.
         """
         holds = [*self.held.values()]
-        for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
-            claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
-            answer = await connection.exchange(AgentMsg.CLAIM, claim.encode(instance, passive=False), until_ms)
-            if isinstance(answer, HoldfastError):
-                raise answer
-            claim.answered(answer)
+        for start in range(0, len(holds), CLAIMS_PER_MESSAGE):
+            claim = _Reclaim(holds[start : start + CLAIMS_PER_MESSAGE], self.clock)
+            response = await connection.exchange(AgentMsg.CLAIM, claim.encode(instance, passive=False), until_ms)
+            if isinstance(response, HoldfastError):
+                raise response
+            claim.on_response(response)
 
     # Closing and exiting.
 
@@ -438,24 +449,26 @@ class AgentCore:
 
     @property
     def keeps_alive(self) -> bool:
-        """Whether there is a lock with ``renew=False``, which :meth:`farewell` must hand over.
+        """Whether there is a lock with ``renew=False``, which :meth:`hand_over_at_exit` must hand over.
 
         The agent releases all other locks by itself when the process ends.
         """
         return any(not hold.renews for hold in [*self.held.values()])
 
-    async def farewell(self) -> None:
+    async def hand_over_at_exit(self) -> None:
         """Hand over the locks that are not renewed, so that a release by LockID frees them immediately."""
-        until_ms = self.clock() + min(FAREWELL_MS, self.timeout_ms)
-        left = {key: hold for key, hold in [*self.held.items()] if hold.state is HELD and not hold.renews}
-        for hold in left.values():
-            hold.leave_to_its_caller()
-        releases = [Release(*key) for key in left]
+        until_ms = self.clock() + min(EXIT_TIMEOUT_MS, self.timeout_ms)
+        unrenewed = {key: hold for key, hold in [*self.held.items()] if hold.state is HELD and not hold.renews}
+        for hold in unrenewed.values():
+            hold.disown()
+        releases = [Release(*key) for key in unrenewed]
         while releases and (now_ms := self.clock()) < until_ms and self.transport.is_there():
             body = encode(releases[:CLAIMS_PER_MESSAGE])
             if not isinstance(await self.request(AgentMsg.HAND_OVER, body, now_ms, until_ms - now_ms), NotHeard):
                 del releases[:CLAIMS_PER_MESSAGE]
-        for key in left:  # Remove them only now: a restarted agent has to adopt the locks before it can hand them over.
+        for (
+            key
+        ) in unrenewed:  # Remove them only now: a restarted agent has to adopt the locks before it can hand them over.
             self.held.pop(key, None)
 
     async def close(self) -> None:
@@ -463,14 +476,14 @@ class AgentCore:
         disconnect."""
         if self.closed:
             return
-        self._closed_by_ms = self.clock() + (self.timeout_ms if self.transport.is_there() else 0.0)
+        self._close_deadline_ms = self.clock() + (self.timeout_ms if self.transport.is_there() else 0.0)
         self.closing = True
         held = {**self.held}
         self._lose_all()
         self.held.update(held)  # A restarted agent has to adopt these locks before it can release them.
-        for hold in [*self.asked]:
+        for hold in [*self.acquiring]:
             await self.cancel(hold.request_id)
-        for key, hold in self._unreleased():
+        for key, hold in self._unreleased_holds():
             await self.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
             self.held.pop(key, None)
             self.lost.pop(key, None)
@@ -481,20 +494,20 @@ class AgentCore:
         for hold in [*self.held.values()]:
             hold.lose(Reason.RELEASED, "the client was closed")
 
-    def _unreleased(self) -> list[tuple[tuple[str, int], AgentHold]]:
-        found = [reference() for reference in self.lost.valuerefs()]
-        return [((hold.name, hold.token), hold) for hold in found if hold is not None and hold.state is LOST]
+    def _unreleased_holds(self) -> list[tuple[tuple[str, int], AgentHold]]:
+        holds = [reference() for reference in self.lost.valuerefs()]
+        return [((hold.name, hold.token), hold) for hold in holds if hold is not None and hold.state is LOST]
 
     def end(self) -> None:
         """Disconnect without waiting. Locks that :meth:`close` has not released are released in the background."""
         if self.closed:
             return
         self._lose_all()
-        for key, _ in self._unreleased():
+        for key, _ in self._unreleased_holds():
             self.release_later(*key)
         self.pool.is_closed = True
-        if self._listening is not None:
-            self._listening.interrupt()
+        if self._loss_connection is not None:
+            self._loss_connection.interrupt()
         self.pool.close_idle()
         self._wake(self.clock())
 
@@ -511,22 +524,22 @@ class _Reclaim:
         self._holds = holds
         self._clock = clock
         self._tokens: list[int] = []
-        self._asked_ms = 0.0
+        self._sent_ms = 0.0
 
     def encode(self, instance: str, *, passive: bool) -> bytes:
         # A hold that was released after it was selected may already be in use for another acquire.
         pairs = [(hold, hold.as_claimed()) for hold in self._holds]
         pairs = [(hold, claimed) for hold, claimed in pairs if (claimed.name, claimed.token) in hold.core.held]
         self._holds, self._tokens = [hold for hold, _ in pairs], [claimed.token for _, claimed in pairs]
-        self._asked_ms = self._clock()
+        self._sent_ms = self._clock()
         return encode(Claim(instance, [claimed for _, claimed in pairs], passive, partial=True))
 
-    def answered(self, body: bytes) -> bool:
+    def on_response(self, body: bytes) -> bool:
         """Apply the response, and return whether it covers every hold. An unconfirmed hold keeps its old deadline."""
         is_complete = True
         for hold, token, claimed in zip(self._holds, self._tokens, decode_claimed(body), strict=True):
             if claimed.remaining_ms:
-                hold.confirmed(token, self._asked_ms, claimed.remaining_ms)
+                hold.confirm_deadline(token, self._sent_ms, claimed.remaining_ms)
             elif not claimed.reason:
                 is_complete = False
             elif hold.token == token:
@@ -534,9 +547,9 @@ class _Reclaim:
         return is_complete
 
 
-async def _call(callback: Callable[[], object]) -> None:
+async def _run_callback(callback: Callable[[], object]) -> None:
     callback()
 
 
-async def _closed() -> HoldfastError:
-    return ClientClosed(_CLOSED)
+async def _closed_error() -> HoldfastError:
+    return ClientClosed(_CLOSED_MESSAGE)

@@ -24,7 +24,7 @@ from holdfast.protocol.agent import (
     Acquire,
     AgentMsg,
     ClaimedHold,
-    Look,
+    LeaseQuery,
     Release,
     decode_granted,
     decode_held,
@@ -32,11 +32,11 @@ from holdfast.protocol.agent import (
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step, Way
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, GrantPath, NotHeard, ReleasingHold, Step
 from .backend import Backend
-from .call import Nobody
+from .call import NullWaiter
 from .duration import DurationLimit
-from .grant import ASKED, HELD, IDLE, LOST, RELEASING, Listener, State
+from .grant import ACQUIRING, HELD, IDLE, LOST, RELEASING, Listener, State
 from .lease import NO_REASON
 from .lock import SessionOfLocks
 from .runtime import Waiter, fail, settle
@@ -46,11 +46,11 @@ REFRESH_AFTER: Final = 1 / 3
 """The fraction of the remaining lease time after which the client's timer requests a new deadline."""
 REFRESH_MS_MIN: Final = 30.0
 """The timer does not request a new deadline if less than this much lease time is left."""
-LOOK_AFTER: Final = 2 / 3
+QUERY_AFTER: Final = 2 / 3
 """The fraction of the remaining lease time after which checking the lock also sends the agent a sign of life."""
-LOOK_LIMIT_MS: Final = 250.0
+QUERY_TIMEOUT_MS: Final = 250.0
 """The timeout for lease queries to the agent. It is short because callers expect ``held`` to return immediately."""
-LOOK_AGAIN_MS: Final = 1_000.0
+QUERY_RETRY_MS: Final = 1_000.0
 """The pause before the next lease query if the agent did not respond to the last one."""
 UNKNOWN_TO_AGENT: Final = "the agent has no record of this lock"
 
@@ -63,7 +63,7 @@ class HoldOwner(Backend, Protocol):
     """The members of :class:`holdfast.core.agent.AgentCore` that a hold uses. That class documents them."""
 
     pool: AgentPool
-    asked: set[AgentHold]
+    acquiring: set[AgentHold]
     held: dict[tuple[str, int], AgentHold]
     lost: WeakValueDictionary[tuple[str, int], AgentHold]
     breaking: set[tuple[str, int]]
@@ -76,15 +76,17 @@ class HoldOwner(Backend, Protocol):
     def new_id(self) -> int: ...
     def on_retry(self, reason: str, operations: int, /) -> None: ...
     def check_clocks(self) -> None: ...
-    def is_current(self, asked_ms: float, until_ms: float) -> bool: ...
+    def is_current(self, sent_ms: float, until_ms: float) -> bool: ...
     def request(
-        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantPath | None = None
     ) -> Awaitable[bytes | HoldfastError]: ...
-    async def send_reliably(self, kind: int, body: bytes, limit_ms: float, hold: Releasing) -> HoldfastError | None: ...
-    async def cancel(self, number: int) -> None: ...
+    async def send_reliably(
+        self, kind: int, body: bytes, limit_ms: float, hold: ReleasingHold
+    ) -> HoldfastError | None: ...
+    async def cancel(self, request_id: int) -> None: ...
     async def release(self, name: str, token: int) -> None: ...
     def release_later(self, name: str, token: int) -> None: ...
-    def granted(self, hold: AgentHold) -> None: ...
+    def on_granted(self, hold: AgentHold) -> None: ...
     def schedule(self, hold: AgentHold) -> None: ...
     def after(self, delay_ms: float, callback: Callable[[], object]) -> None: ...
 
@@ -96,10 +98,36 @@ class AgentHold:
     """
 
     __slots__ = (
-        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
-        "_releases_later", "_reserve_ms", "_silence_limit_ms", "_waiter", "_way", "core", "deadline_ms", "duration",
-        "is_released", "name", "options", "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text",
-        "token", "trace", "ttl_ms", "wait_ms",
+        "__weakref__",
+        "_grant_path",
+        "_last_heartbeat_ms",
+        "_listener",
+        "_max_hold_ms",
+        "_next_query_ms",
+        "_quiet_until_ms",
+        "_releases_later",
+        "_request_id",
+        "_reserve_ms",
+        "_sent_ms",
+        "_silence_limit_ms",
+        "_waiter",
+        "core",
+        "deadline_ms",
+        "duration",
+        "is_released",
+        "name",
+        "options",
+        "reason",
+        "refresh_ms",
+        "refreshing_ms",
+        "renews",
+        "session",
+        "state",
+        "text",
+        "token",
+        "trace",
+        "ttl_ms",
+        "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -134,9 +162,9 @@ class AgentHold:
         self.is_released = False
         """Whether the agent may have received the release. If so, it may already have granted the lock to another
         process."""
-        self._way: Way
+        self._grant_path: GrantPath
         """The connection that brought the grant."""
-        self._quiet_ms = 0.0
+        self._quiet_until_ms = 0.0
         """The time until which the grant may be released without waiting for the agent."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
@@ -145,13 +173,13 @@ class AgentHold:
         """The shorter of the lock's ``max_hold`` and ``max_duration``."""
         self._reserve_ms = 0.0
         """The lease time that the hold tries to have left at any moment."""
-        self._id = 0
+        self._request_id = 0
         """The id of the latest ACQUIRE."""
-        self._asked_ms = 0.0
+        self._sent_ms = 0.0
         """The send time of the request whose response provided ``deadline_ms``."""
-        self._alive_ms = 0.0
+        self._last_heartbeat_ms = 0.0
         """The time at which the program last sent the agent a sign of life for this lock."""
-        self._look_ms = 0.0
+        self._next_query_ms = 0.0
         """The time after which checking the lock sends the agent a sign of life."""
         self._releases_later = False
         """Whether this lost lock must be released in the background, without waiting for the agent."""
@@ -165,37 +193,37 @@ class AgentHold:
             self.reason, self.text, self._releases_later = NO_REASON, "", False
         self._listener, self.token, self.is_released = listener, 0, False
         self.duration = None
-        self._id = core.new_id()
-        self.state = ASKED
-        core.asked.add(self)
-        core.start(self._acquire(waiter, self._id, self.trace))
+        self._request_id = core.new_id()
+        self.state = ACQUIRING
+        core.acquiring.add(self)
+        core.start(self._acquire(waiter, self._request_id, self.trace))
 
-    async def _acquire(self, waiter: Waiter, number: int, trace: TraceContext | None) -> None:
+    async def _acquire(self, waiter: Waiter, request_id: int, trace: TraceContext | None) -> None:
         """Send the ACQUIRE, and send it again if the agent exits before it responds."""
         core = self.core
-        began_ms = asked_ms = core.clock()
+        started_ms = sent_ms = core.clock()
         left_ms = self.wait_ms
         may_have_effect = False
-        while self._id == number:
-            request = Acquire(number, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
-            body = encode(request) if trace is None else self._traced(request, trace)
-            way = Way()
-            answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms, way)
-            if isinstance(answer, bytes):
-                self._granted(number, asked_ms, answer, way)
-                if self.deadline_ms <= core.pool.read_ms + self._reserve_ms and self._id == number:
+        while self._request_id == request_id:
+            request = Acquire(request_id, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
+            body = encode(request) if trace is None else self._encode_traced(request, trace)
+            grant_path = GrantPath()
+            response = await core.request(_ACQUIRE, body, sent_ms, left_ms + core.timeout_ms, grant_path)
+            if isinstance(response, bytes):
+                self._on_granted(request_id, sent_ms, response, grant_path)
+                if self.deadline_ms <= core.pool.losses_read_ms + self._reserve_ms and self._request_id == request_id:
                     await self._lengthen_grant(self.token)
                 settle(waiter)
                 return
-            if isinstance(answer, OutcomeUnknown) and not core.closing:
-                may_have_effect |= self._outlasts_cancel(answer)
-                await core.cancel(number)
-            if self._id != number:
+            if isinstance(response, OutcomeUnknown) and not core.closing:
+                may_have_effect |= self._outlasts_cancel(response)
+                await core.cancel(request_id)
+            if self._request_id != request_id:
                 return
-            asked_ms = core.clock()
+            sent_ms = core.clock()
             if self.wait_ms < WAIT_MS_MAX:
-                left_ms = max(int(began_ms + self.wait_ms - asked_ms), 0)
-            error = self._final_error(answer, asked_ms - began_ms, left_ms)
+                left_ms = max(int(started_ms + self.wait_ms - sent_ms), 0)
+            error = self._final_error(response, sent_ms - started_ms, left_ms)
             if error is not None:
                 if may_have_effect:
                     error.definite = False
@@ -203,16 +231,18 @@ class AgentHold:
                 fail(waiter, error)
                 return
             core.on_retry("unanswered", 1)
-            number = self._id = core.new_id()
+            request_id = self._request_id = core.new_id()
 
     async def _lengthen_grant(self, token: int) -> None:
         """Get a later deadline for a grant that has too little time left."""
         core = self.core
-        if self.deadline_ms <= core.pool.read_ms:
+        if self.deadline_ms <= core.pool.losses_read_ms:
             # The request waited in the socket for longer than the TTL, for example during a reload.
-            await self._verify(token)
+            await self._verify_lease(token)
         if self.state is HELD and self.token == token and 0 < self.deadline_ms - core.clock() <= self._reserve_ms:
-            await self._look(Nobody(), token, LOOK_LIMIT_MS)  # The agent has kept the lock idle, without renewing it.
+            await self._query_lease(
+                NullWaiter(), token, QUERY_TIMEOUT_MS
+            )  # The agent has kept the lock idle, without renewing it.
         if self.token == token:
             self._expire_if_due()
 
@@ -236,32 +266,35 @@ class AgentHold:
             return Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}")
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
-    def _granted(self, number: int, asked_ms: float, answer: bytes, way: Way) -> None:
-        core, held = self.core, decode_granted(answer)
-        if self._id != number:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
+    def _on_granted(self, request_id: int, sent_ms: float, response: bytes, grant_path: GrantPath) -> None:
+        core, held = self.core, decode_granted(response)
+        if self._request_id != request_id:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
             core.release_later(self.name, held.token)
             return
-        self.token, self._way, self._quiet_ms = held.token, way, asked_ms + (held.quiet_ms or 0)
+        self.token, self._grant_path, self._quiet_until_ms = held.token, grant_path, sent_ms + (held.quiet_ms or 0)
         if held.quiet_ms is None:
-            core.pool.ask_for_quiet_grants(way)
+            core.pool.request_quiet_grants(grant_path)
         # Like the agent, count the silence from the grant: the wait for it may have been longer than max_hold.
-        self._alive_ms, self._look_ms = core.pool.read_ms, asked_ms + held.remaining_ms * LOOK_AFTER
-        self.set_deadline(asked_ms, held.remaining_ms)
-        core.asked.discard(self)
+        self._last_heartbeat_ms, self._next_query_ms = (
+            core.pool.losses_read_ms,
+            sent_ms + held.remaining_ms * QUERY_AFTER,
+        )
+        self.set_deadline(sent_ms, held.remaining_ms)
+        core.acquiring.discard(self)
         self.state = HELD
-        core.granted(self)
+        core.on_granted(self)
 
     def _end_acquire(self) -> None:
-        self.core.asked.discard(self)
-        self.state, self._listener, self._id = IDLE, None, 0
+        self.core.acquiring.discard(self)
+        self.state, self._listener, self._request_id = IDLE, None, 0
 
-    def _traced(self, request: Acquire | Release | Look, trace: TraceContext) -> bytes:
+    def _encode_traced(self, request: Acquire | Release | LeaseQuery, trace: TraceContext) -> bytes:
         """Encode the request with the trace context as a trailing field, which older agents ignore."""
-        return encode((*astuple(request), trace.sent(0, self.core.clock())))
+        return encode((*astuple(request), trace.to_wire(0, self.core.clock())))
 
     @property
     def request_id(self) -> int:
-        return self._id
+        return self._request_id
 
     def limit_silence(self, max_hold_ms: int) -> None:
         if max_hold_ms:
@@ -274,10 +307,10 @@ class AgentHold:
     def listen(self, listener: Listener) -> None:
         self._listener = listener
 
-    def give_up(self) -> None:
+    def cancel_or_release(self) -> None:
         # The state changes after each request, so that a call that was interrupted can be repeated.
-        if self.state is ASKED:
-            self.core.start(self.core.cancel(self._id))
+        if self.state is ACQUIRING:
+            self.core.start(self.core.cancel(self._request_id))
             self._end_acquire()
         elif self.state is HELD or self.state is RELEASING:
             self.state, self._listener = RELEASING, None
@@ -287,31 +320,31 @@ class AgentHold:
 
     # Holding.
 
-    def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
-        """Record the agent's response to a request that was sent at ``asked_ms``."""
-        self._asked_ms = asked_ms
-        self.deadline_ms = asked_ms + remaining_ms
+    def set_deadline(self, sent_ms: float, remaining_ms: float) -> None:
+        """Record the agent's response to a request that was sent at ``sent_ms``."""
+        self._sent_ms = sent_ms
+        self.deadline_ms = sent_ms + remaining_ms
         self.refreshing_ms = inf
         # Agents before 0.5 treat the timer's requests as signs of life, so the timer must stop at max_hold.
-        is_renewed = self.renews and not 0 < self._max_hold_ms < asked_ms - self._alive_ms
-        is_due = is_renewed and remaining_ms >= REFRESH_MS_MIN
-        self.refresh_ms = asked_ms + remaining_ms * REFRESH_AFTER if is_due else inf
+        is_renewed = self.renews and not 0 < self._max_hold_ms < sent_ms - self._last_heartbeat_ms
+        needs_refresh = is_renewed and remaining_ms >= REFRESH_MS_MIN
+        self.refresh_ms = sent_ms + remaining_ms * REFRESH_AFTER if needs_refresh else inf
 
-    def confirmed(self, token: int, asked_ms: float, remaining_ms: int) -> None:
+    def confirm_deadline(self, token: int, sent_ms: float, remaining_ms: int) -> None:
         """Record a new deadline for the grant. Responses to different threads may arrive out of order."""
         if self.token != token or self.state is not HELD:
             return
-        deadline_ms = asked_ms + remaining_ms
-        if min(asked_ms, self._asked_ms) >= self.core.jumped_ms:  # Both responses are still valid.
-            asked_ms, deadline_ms = max(asked_ms, self._asked_ms), max(deadline_ms, self.deadline_ms)
-        elif asked_ms < self._asked_ms:
+        deadline_ms = sent_ms + remaining_ms
+        if min(sent_ms, self._sent_ms) >= self.core.jumped_ms:  # Both responses are still valid.
+            sent_ms, deadline_ms = max(sent_ms, self._sent_ms), max(deadline_ms, self.deadline_ms)
+        elif sent_ms < self._sent_ms:
             return
-        self.set_deadline(asked_ms, deadline_ms - asked_ms)
+        self.set_deadline(sent_ms, deadline_ms - sent_ms)
         self.core.schedule(self)
 
     def wants_refresh(self, now_ms: float) -> bool:
         """Return whether a deadline refresh is pending, or at least half of the time until the next one has passed."""
-        return self.state is HELD and (self.refreshing_ms != inf or 2 * now_ms >= self._asked_ms + self.refresh_ms)
+        return self.state is HELD and (self.refreshing_ms != inf or 2 * now_ms >= self._sent_ms + self.refresh_ms)
 
     @property
     def expiry_ms(self) -> float:
@@ -319,26 +352,26 @@ class AgentHold:
         if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
             return self.deadline_ms
         # The refresh did not start before the deadline, which happens if the process was stopped.
-        return self.refreshing_ms + LOOK_LIMIT_MS
+        return self.refreshing_ms + QUERY_TIMEOUT_MS
 
     @property
     def in_doubt(self) -> bool:
-        return self._asked_ms < self.core.jumped_ms or self.core.has_jumped
+        return self._sent_ms < self.core.jumped_ms or self.core.has_jumped
 
     @property
     def until_ms(self) -> float:
         core = self.core
         if self.state is not HELD:
             return 0.0
-        if core.is_current(self._asked_ms, self._look_ms):
+        if core.is_current(self._sent_ms, self._next_query_ms):
             return self.deadline_ms if self.duration is None else self._limited_deadline_ms
         if core.closed:
             return 0.0
         core.pool.read_losses()
         now_ms = core.clock()
-        if self.state is HELD and (now_ms >= self._look_ms or self.in_doubt):
-            self._look_ms = now_ms + LOOK_AGAIN_MS
-            core.start(self._look(None, self.token, LOOK_LIMIT_MS))
+        if self.state is HELD and (now_ms >= self._next_query_ms or self.in_doubt):
+            self._next_query_ms = now_ms + QUERY_RETRY_MS
+            core.start(self._query_lease(None, self.token, QUERY_TIMEOUT_MS))
         return self._limited_deadline_ms if self.state is HELD else 0.0
 
     @property
@@ -364,27 +397,27 @@ class AgentHold:
         if self.duration is not None:
             self.check_duration()
         core = self.core
-        if self.state is not HELD or core.is_current(self._asked_ms, self.deadline_ms) or core.closed:
+        if self.state is not HELD or core.is_current(self._sent_ms, self.deadline_ms) or core.closed:
             return
         core.pool.read_losses()
         if self.state is HELD and self.deadline_ms <= core.clock():
-            core.start(self._verify(self.token))
+            core.start(self._verify_lease(self.token))
             self._expire_if_due()
 
     def _expire_if_due(self) -> None:
         if self.deadline_ms <= self.core.clock():
             self.expire()
 
-    async def _verify(self, token: int) -> None:
+    async def _verify_lease(self, token: int) -> None:
         """Query the agent about a lock whose deadline has passed, retrying until it responds or the timeout expires."""
         core = self.core
-        until_ms = core.clock() + (core.timeout_ms if self.renews and not core.is_watched else LOOK_LIMIT_MS)
+        until_ms = core.clock() + (core.timeout_ms if self.renews and not core.is_watched else QUERY_TIMEOUT_MS)
         while self.state is HELD and self.token == token and self.deadline_ms <= (now_ms := core.clock()) < until_ms:
-            await self._look(None, token, until_ms - now_ms)
+            await self._query_lease(None, token, until_ms - now_ms)
             if self.state is HELD and self.deadline_ms <= core.clock():
                 await core.pause(RETRY_MS)
 
-    async def _look(
+    async def _query_lease(
         self, renewal: Waiter | None, token: int, limit_ms: float, trace: TraceContext | None = None
     ) -> None:
         """Ask the agent for the lock's deadline. The agent also takes the request as a sign of life.
@@ -393,21 +426,23 @@ class AgentHold:
         """
         core = self.core
         core.check_clocks()
-        asked_ms = core.clock()
-        look = Look(self.name, token, True, self.ttl_ms) if renewal is not None else Look(self.name, token)
-        body = encode(look) if trace is None else self._traced(look, trace)
-        answer = await core.request(AgentMsg.LOOK, body, asked_ms, limit_ms)
-        if isinstance(answer, bytes):
-            remaining_ms = decode_held(answer).remaining_ms
+        sent_ms = core.clock()
+        request = (
+            LeaseQuery(self.name, token, True, self.ttl_ms) if renewal is not None else LeaseQuery(self.name, token)
+        )
+        body = encode(request) if trace is None else self._encode_traced(request, trace)
+        response = await core.request(AgentMsg.LOOK, body, sent_ms, limit_ms)
+        if isinstance(response, bytes):
+            remaining_ms = decode_held(response).remaining_ms
             if self.token == token:
-                self._alive_ms, self._look_ms = asked_ms, asked_ms + remaining_ms * LOOK_AFTER
-            self.confirmed(token, asked_ms, remaining_ms)
+                self._last_heartbeat_ms, self._next_query_ms = sent_ms, sent_ms + remaining_ms * QUERY_AFTER
+            self.confirm_deadline(token, sent_ms, remaining_ms)
             settle(renewal)
             return
-        answer = self._as_loss(answer, token)
-        if isinstance(answer, LockLost) and self.token == token:
-            self.lose(answer.reason, answer.text)
-        fail(renewal, answer)
+        response = self._as_loss(response, token)
+        if isinstance(response, LockLost) and self.token == token:
+            self.lose(response.reason, response.text)
+        fail(renewal, response)
 
     def _as_loss(self, error: HoldfastError, token: int) -> HoldfastError:
         """Convert the agent's :class:`NotHeld` into :class:`LockLost`, because the process was relying on the lock."""
@@ -418,8 +453,8 @@ class AgentHold:
         return self if self.state is HELD else None
 
     def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
-        self._quiet_ms = 0.0  # A new TTL may end the delegation.
-        self.core.start(self._look(waiter, self.token, self.core.timeout_ms, trace))
+        self._quiet_until_ms = 0.0  # A new TTL may end the delegation.
+        self.core.start(self._query_lease(waiter, self.token, self.core.timeout_ms, trace))
 
     def as_claimed(self) -> ClaimedHold:
         options = self.options or Options()
@@ -442,9 +477,9 @@ class AgentHold:
         listener, self._listener = self._listener, None
         if listener is not None:
             # This may run in the timer or inside another request, so a release by the listener must not block.
-            before, self._releases_later = self._releases_later, True
+            previous, self._releases_later = self._releases_later, True
             listener.hold_lost(reason, text)
-            self._releases_later = before
+            self._releases_later = previous
 
     def expire(self) -> None:
         """Treat the lock as lost because its deadline has passed and no later one is known."""
@@ -460,7 +495,7 @@ class AgentHold:
     # Releasing.
 
     @property
-    def releasing(self) -> Waiter | None:
+    def release_waiter(self) -> Waiter | None:
         return self._waiter if self.state is RELEASING else None
 
     def release(self, waiter: Waiter | None) -> None:
@@ -471,9 +506,9 @@ class AgentHold:
             return
         self.state, self._waiter, self._listener = RELEASING, waiter, None
         core = self.core
-        if core.clock() < self._quiet_ms and self.trace is None and not core.closed:
+        if core.clock() < self._quiet_until_ms and self.trace is None and not core.closed:
             key = self.name, self.token
-            if core.pool.post(self._way, _QUIET_RELEASE, encode(key), self):
+            if core.pool.post(self._grant_path, _QUIET_RELEASE, encode(key), self):
                 core.held.pop(key, None)
                 self.state = IDLE
                 settle(waiter)
@@ -490,14 +525,14 @@ class AgentHold:
             listener.hold_lost(Reason.RELEASED, "")
         self.core.start(self._release(waiter, self.token, self.trace))
 
-    def leave_to_its_caller(self) -> None:
+    def disown(self) -> None:
         """Stop relying on the lock without releasing it. This program is exiting, and another program has the
         LockID."""
         self.state, self._listener = IDLE, None
 
     async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:
         core, release = self.core, Release(self.name, token)
-        body = encode(release) if trace is None else self._traced(release, trace)
+        body = encode(release) if trace is None else self._encode_traced(release, trace)
         is_repeated = self.is_released
         error = await core.send_reliably(_RELEASE, body, core.timeout_ms, self)
         if is_repeated and isinstance(error, NotHeld):

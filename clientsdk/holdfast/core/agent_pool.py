@@ -13,12 +13,12 @@ from typing import Any, Final, Protocol
 from holdfast.errors import Forbidden, HoldfastError, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from holdfast.protocol.agent import AgentMsg, Listen, Lost, decode_acquire
 from holdfast.protocol.frames import encode
-from holdfast.protocol.messages import Msg, decode_welcome, describing
+from holdfast.protocol.messages import Msg, decode_welcome, hello_with_process
 
 RETRY_MS: Final = 20.0
 RETRY_MS_MAX: Final = 250.0
 """The longest pause between two attempts to reach the agent. ``RETRY_MS`` is the first pause."""
-READ_MS: Final = 1.0
+LOSS_POLL_MS: Final = 1.0
 """The minimum time between two checks of a connection for unread loss notifications."""
 IDLE_MS: Final = 10_000.0
 """The idle time after which a connection is closed, unless it is the only one."""
@@ -26,13 +26,13 @@ LISTEN_AGAIN_MS: Final = 250.0
 """The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
 _LISTEN: Final = encode(Listen(hands_over=True, reconnects=True, throttling=True))
 _LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True, throttling=True))
-_RETRIED: Final = (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.GET)
+_RETRIED_WITH_NEW_KEY: Final = (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.GET)
 """The requests that are sent again if their key was rejected and the key file has a new one."""
 
 Step = Coroutine[Any, Any, None]
 
 
-def extra_patience_ms(kind: int, body: bytes) -> int:
+def extra_timeout_ms(kind: int, body: bytes) -> int:
     """Return how much longer than usual a request waits for an agent that does not respond to a ping.
 
     Closing the connection would cost a waiting acquire its place in the queue. That place lasts as long as the lease,
@@ -125,13 +125,13 @@ class KeyFile(Protocol):
         """Read the file, and send its key to the agent if it is new."""
 
 
-class Releasing(Protocol):
+class ReleasingHold(Protocol):
     """The interface of a hold whose RELEASE is being sent to the agent."""
 
     is_released: bool
 
 
-class Way:
+class GrantPath:
     """The connection that carried an ACQUIRE, and its ``calm`` just before. :meth:`AgentPool.request` sets both."""
 
     __slots__ = ("calm", "connection")
@@ -165,7 +165,7 @@ class AgentPool:
         self.instance = ""
         """The id of the agent instance that knows this process's locks."""
         self.tenant, self.signing_key = 0, b""
-        self.read_ms = 0.0
+        self.losses_read_ms = 0.0
         """The time up to which all loss notifications have been read."""
         self._listen_again_ms = 0.0
         self.retries = True
@@ -174,7 +174,7 @@ class AgentPool:
 
     def describe(self, process: bytes) -> None:
         """Set the packed description of this process. Call this before the first request."""
-        self._hello = describing(self._hello, process)
+        self._hello = hello_with_process(self._hello, process)
 
     async def request(
         self,
@@ -182,8 +182,8 @@ class AgentPool:
         body: bytes | Callable[[], bytes],
         now_ms: float,
         limit_ms: float,
-        hold: Releasing | None = None,
-        way: Way | None = None,
+        hold: ReleasingHold | None = None,
+        way: GrantPath | None = None,
     ) -> bytes | HoldfastError:
         """Send a request, and return the body of the response or the error.
 
@@ -206,7 +206,7 @@ class AgentPool:
             was_released = hold.is_released
             hold.is_released = True  # Set only now, so that an earlier reclaim reports the lock as in use.
         try:
-            answer = await connection.exchange(kind, body if isinstance(body, bytes) else body(), until_ms, limit_ms)
+            response = await connection.exchange(kind, body if isinstance(body, bytes) else body(), until_ms, limit_ms)
         except OSError as error:
             connection.close()
             if error.errno is None:
@@ -216,39 +216,44 @@ class AgentPool:
             self.close_idle()  # If one connection has failed, the others most likely have too.
             if not connection.has_sent and hold is not None:
                 hold.is_released = was_released
-            lost = ConnectionLost if connection.has_sent else NotHeard
-            return lost(f"lost the connection to the agent at {self._dialer.path}: {error}")
+            error_type = ConnectionLost if connection.has_sent else NotHeard
+            return error_type(f"lost the connection to the agent at {self._dialer.path}: {error}")
         except BaseException:
             connection.close()  # The response may still arrive, so the connection cannot be reused.
             raise
-        self.read_ms = connection.used_ms = self._clock()
+        self.losses_read_ms = connection.used_ms = self._clock()
         self.idle.append(connection)
         if self.is_closed:  # Check last: another thread may have just closed the pool.
             self.close_idle()
         elif len(self.idle) > 1:
             self._close_unused()
-        if self.key_file is not None and isinstance(answer, Unauthenticated) and answer.definite and kind in _RETRIED:
+        if (
+            self.key_file is not None
+            and isinstance(response, Unauthenticated)
+            and response.definite
+            and kind in _RETRIED_WITH_NEW_KEY
+        ):
             await self.key_file.update()
             if self.key_file.changed_ms > now_ms:
                 return await self.request(kind, body, self._clock(), until_ms - self._clock(), hold, way)
-        return answer
+        return response
 
-    def post(self, way: Way, kind: int, body: bytes, hold: Releasing | None = None) -> bool:
+    def post(self, grant_path: GrantPath, kind: int, body: bytes, hold: ReleasingHold | None = None) -> bool:
         """Send a message on the connection of a grant, without waiting for a response.
 
         Return whether the message was sent and the agent had sent nothing unusual there since the grant was requested.
         """
-        connection = way.connection
+        connection = grant_path.connection
         try:
             self.idle.remove(connection)
         except ValueError:  # It is closed, or another thread is using it.
             return False
-        is_calm = False
+        is_undisturbed = False
         try:
-            if connection.calm == way.calm:
+            if connection.calm == grant_path.calm:
                 if hold is not None:
                     hold.is_released = True
-                is_calm = connection.post(kind, body)
+                is_undisturbed = connection.post(kind, body)
         except BaseException as error:
             connection.close()
             if not isinstance(error, OSError) or error.errno is None:
@@ -259,20 +264,20 @@ class AgentPool:
         self.idle.append(connection)
         if self.is_closed:  # Another thread closed the pool and missed this connection.
             self.close_idle()
-        return is_calm
+        return is_undisturbed
 
-    def ask_for_quiet_grants(self, way: Way) -> None:
+    def request_quiet_grants(self, grant_path: GrantPath) -> None:
         """Repeat the LISTEN of a connection, because the agent may have been reloaded."""
-        if way.calm is not None and self.read_ms >= self._listen_again_ms:
-            self._listen_again_ms = self.read_ms + LISTEN_AGAIN_MS
-            self.post(way, AgentMsg.LISTEN, _LISTEN_QUIETLY)
+        if grant_path.calm is not None and self.losses_read_ms >= self._listen_again_ms:
+            self._listen_again_ms = self.losses_read_ms + LISTEN_AGAIN_MS
+            self.post(grant_path, AgentMsg.LISTEN, _LISTEN_QUIETLY)
 
     def read_losses(self) -> None:
         """Process the loss notifications that the agent has sent so far."""
         now_ms = self._clock()
-        if now_ms < self.read_ms + READ_MS:
+        if now_ms < self.losses_read_ms + LOSS_POLL_MS:
             return
-        self.read_ms = now_ms
+        self.losses_read_ms = now_ms
         try:
             connection = self.idle.pop()
         except IndexError:
@@ -297,7 +302,7 @@ class AgentPool:
     def _close_unused(self) -> None:
         """Close connections that have been idle for ``IDLE_MS``, such as those opened by threads that have exited."""
         with contextlib.suppress(IndexError):  # Another thread may take one, or close it.
-            while len(self.idle) > 1 and self.idle[0].used_ms < self.read_ms - IDLE_MS:
+            while len(self.idle) > 1 and self.idle[0].used_ms < self.losses_read_ms - IDLE_MS:
                 unused = self.idle.pop(0)
                 with contextlib.suppress(OSError):
                     unused.read_losses()  # Otherwise the agent concludes that a response was not read.
@@ -321,8 +326,8 @@ class AgentPool:
             except OSError as error:
                 if error.errno is None:
                     raise
-                is_over = not self.retries or self._clock() + pause_ms >= until_ms
-                if is_over or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
+                is_last_attempt = not self.retries or self._clock() + pause_ms >= until_ms
+                if is_last_attempt or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
                     raise Unavailable(f"cannot connect to the agent at {self._dialer.path}: {error}") from None
             await self._dialer.pause(pause_ms)
             pause_ms = min(2 * pause_ms, RETRY_MS_MAX)
@@ -338,10 +343,10 @@ class AgentPool:
         until_ms = max(until_ms, self._clock() + 1.0)
         connection = await self._dialer.dial(max(until_ms - self._clock(), 1.0), self._on_lost)
         try:
-            answer = await connection.exchange(Msg.HELLO, hello, until_ms)
-            if isinstance(answer, HoldfastError):
-                raise answer
-            welcome = decode_welcome(answer)
+            response = await connection.exchange(Msg.HELLO, hello, until_ms)
+            if isinstance(response, HoldfastError):
+                raise response
+            welcome = decode_welcome(response)
             if self.key_file is not None:
                 self.key_file.accepted(key, welcome.tenant)
             await connection.exchange(

@@ -25,8 +25,8 @@ def error_of(refusal: LockRefusal) -> HoldfastError:
     code."""
     if refusal.exception not in errors.__all__:
         return refusal.error()
-    kind = getattr(errors, refusal.exception)
-    error: HoldfastError = kind.__new__(kind)
+    error_type = getattr(errors, refusal.exception)
+    error: HoldfastError = error_type.__new__(error_type)
     error.args = (refusal.message,)
     vars(error).update(refusal.details)
     if "reason" in refusal.details:

@@ -119,7 +119,7 @@ class BackendHold(Protocol):
     def lease(self) -> RenewableLease | None: ...
 
     @property
-    def releasing(self) -> Waiter | None:
+    def release_waiter(self) -> Waiter | None:
         """The waiter for the lock's pending release, if there is one."""
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
@@ -147,5 +147,5 @@ class BackendHold(Protocol):
     def release_by_token(self, waiter: Waiter) -> None:
         """Release the lock for a caller that knows its LockID, and notify the listener."""
 
-    def give_up(self) -> None:
+    def cancel_or_release(self) -> None:
         """Cancel the acquire or release the lock, whichever applies."""

@@ -27,15 +27,15 @@ _FULL_BYTES: Final = BATCH_BYTES_MAX - CLAIM_BYTES_MAX - 16_384
 RELEASE: Final = int(Kind.RELEASE)
 
 
-class Caller(Protocol):
+class OperationCaller(Protocol):
     """The object that issued an operation and receives its outcome."""
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         """Handle the shard group's response. ``sent_ms`` is a time just before the operation was first sent."""
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         """Handle an operation that was rejected or timed out.
 
         A rejection means that the operation had no effect and never will. ``OutcomeUnknown`` means that the deadline
@@ -43,17 +43,17 @@ class Caller(Protocol):
         """
 
 
-class _Nobody:
-    def answered(
+class _NullCaller:
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         """Ignore the response."""
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         """Ignore the error."""
 
 
-NOBODY: Final[Caller] = _Nobody()
+NO_CALLER: Final[OperationCaller] = _NullCaller()
 
 
 class Batch:
@@ -64,12 +64,32 @@ class Batch:
     """
 
     __slots__ = (
-        "attempts", "begun_ms", "callers", "client", "deadline_ms", "encoded", "expired", "full", "kinds", "leases",
-        "maybe", "names", "options", "resend_ms", "sent_ms", "seqs", "size", "throttled", "tokens", "traces", "ttls",
-        "voided", "waits",
+        "attempts",
+        "callers",
+        "client",
+        "created_ms",
+        "deadline_ms",
+        "encoded",
+        "expired",
+        "full",
+        "kinds",
+        "leases",
+        "may_be_applied",
+        "names",
+        "options",
+        "resend_ms",
+        "sent_ms",
+        "seqs",
+        "size",
+        "throttled",
+        "tokens",
+        "traces",
+        "ttls",
+        "voided",
+        "waits",
     )  # fmt: skip
 
-    def __init__(self, begun_ms: float, deadline_ms: float) -> None:
+    def __init__(self, created_ms: float, deadline_ms: float) -> None:
         self.kinds: list[int] = []
         self.names: list[str] = []
         self.leases: list[int] = []
@@ -79,11 +99,11 @@ class Batch:
         self.options: dict[int, Options] = {}
         self.traces: dict[int, TraceContext] = {}
         """The trace contexts of the sampled operations, by position."""
-        self.callers: list[Caller] = []
+        self.callers: list[OperationCaller] = []
         self.size = 0
         self.full = False
         """Whether the batch has reached its size limit."""
-        self.begun_ms = begun_ms
+        self.created_ms = created_ms
         self.deadline_ms = deadline_ms
         """The deadline that all operations in the batch share."""
         self.expired = False
@@ -93,7 +113,7 @@ class Batch:
         """The sequence numbers of the operations, in ascending order. They are 0 for reads."""
         self.sent_ms = 0.0
         """A time just before the batch was first sent, or 0 if it has not been sent."""
-        self.maybe = False
+        self.may_be_applied = False
         """Whether the batch may have been applied even though the client has received no response."""
         self.attempts = 0
         self.resend_ms = 0.0
@@ -106,7 +126,7 @@ class Batch:
 
     def add(
         self,
-        caller: Caller,
+        caller: OperationCaller,
         kind: int,
         name: str,
         lease: int,
@@ -131,22 +151,23 @@ class Batch:
     def trace_last(self, trace: TraceContext) -> None:
         self.traces[len(self.callers) - 1] = trace
 
-    def add_from(self, batch: Batch, at: int) -> None:
-        """Append the operation at position ``at`` of ``batch``."""
+    def add_from(self, batch: Batch, index: int) -> None:
+        """Append the operation at position ``index`` of ``batch``."""
         self.add(
-            batch.callers[at], batch.kinds[at], batch.names[at], batch.leases[at], batch.tokens[at], batch.ttls[at],
-            batch.waits[at], batch.options.get(at),
+            batch.callers[index], batch.kinds[index], batch.names[index], batch.leases[index], batch.tokens[index], batch.ttls[index],
+            batch.waits[index], batch.options.get(index),
         )  # fmt: skip
-        if at in batch.traces:
-            self.trace_last(batch.traces[at])
+        if index in batch.traces:
+            self.trace_last(batch.traces[index])
 
-    def priority(self, vouched: bool) -> list[int]:
+    def priority_indexes(self, vouched: bool) -> list[int]:
         """Return the positions of the priority operations that a caller still waits for."""
         callers, options, tokens = self.callers, self.options, self.tokens
         return [
-            at
-            for at, kind in enumerate(self.kinds)
-            if is_priority(kind, options.get(at), token=tokens[at], vouched=vouched) and callers[at] is not NOBODY
+            index
+            for index, kind in enumerate(self.kinds)
+            if is_priority(kind, options.get(index), token=tokens[index], vouched=vouched)
+            and callers[index] is not NO_CALLER
         ]
 
     def void(self, vouched: bool) -> None:
@@ -158,14 +179,14 @@ class Batch:
         sent = decode_batch(self.encoded)
         kinds = bytearray(sent.kinds)
         self.voided = [
-            at
-            for at, kind in enumerate(sent.kinds)
-            if not is_priority(kind, sent.options.get(at), token=sent.tokens[at], vouched=vouched)
+            index
+            for index, kind in enumerate(sent.kinds)
+            if not is_priority(kind, sent.options.get(index), token=sent.tokens[index], vouched=vouched)
         ]
-        for at in self.voided:
-            kinds[at], sent.names[at] = Kind.CANCEL, ""
-            sent.leases[at] = sent.tokens[at] = 0
-            sent.options.pop(at, None)
+        for index in self.voided:
+            kinds[index], sent.names[index] = Kind.CANCEL, ""
+            sent.leases[index] = sent.tokens[index] = 0
+            sent.options.pop(index, None)
         self.encoded = encode(replace(sent, kinds=bytes(kinds)))
         self.traces = {}
 
@@ -174,35 +195,35 @@ class Batch:
 
         Call this only if it is certain that the batch has not been applied.
         """
-        return self.keep([at for at, caller in enumerate(self.callers) if caller is not NOBODY])
+        return self.keep([index for index, caller in enumerate(self.callers) if caller is not NO_CALLER])
 
-    def keep(self, kept: list[int]) -> list[int]:
+    def keep(self, indexes: list[int]) -> list[int]:
         """Keep only the operations at these positions. Return their sequence numbers if the batch has been sealed."""
-        self.kinds = [self.kinds[at] for at in kept]
-        self.names = [self.names[at] for at in kept]
-        self.leases = [self.leases[at] for at in kept]
-        self.tokens = [self.tokens[at] for at in kept]
-        self.ttls = [self.ttls[at] for at in kept]
-        self.waits = [self.waits[at] for at in kept]
-        self.options = {now: self.options[at] for now, at in enumerate(kept) if at in self.options}
-        self.traces = {now: self.traces[at] for now, at in enumerate(kept) if at in self.traces}
-        self.callers = [self.callers[at] for at in kept]
-        return [self.seqs[at] for at in kept] if self.seqs else []
+        self.kinds = [self.kinds[old] for old in indexes]
+        self.names = [self.names[old] for old in indexes]
+        self.leases = [self.leases[old] for old in indexes]
+        self.tokens = [self.tokens[old] for old in indexes]
+        self.ttls = [self.ttls[old] for old in indexes]
+        self.waits = [self.waits[old] for old in indexes]
+        self.options = {new: self.options[old] for new, old in enumerate(indexes) if old in self.options}
+        self.traces = {new: self.traces[old] for new, old in enumerate(indexes) if old in self.traces}
+        self.callers = [self.callers[old] for old in indexes]
+        return [self.seqs[old] for old in indexes] if self.seqs else []
 
     @property
-    def idle(self) -> bool:
+    def has_no_callers(self) -> bool:
         """Whether no caller waits for any operation in the batch."""
-        return all(caller is NOBODY for caller in self.callers)
+        return all(caller is NO_CALLER for caller in self.callers)
 
-    def detach(self, at: int) -> None:
-        """Detach the caller from the operation at position ``at``. If the batch is unsent, make the operation a
+    def detach(self, index: int) -> None:
+        """Detach the caller from the operation at position ``index``. If the batch is unsent, make the operation a
         no-op."""
-        self.callers[at] = NOBODY
-        self.traces.pop(at, None)
+        self.callers[index] = NO_CALLER
+        self.traces.pop(index, None)
         if not self.sent_ms:
-            if self.kinds[at] == Kind.CLAIM:
+            if self.kinds[index] == Kind.CLAIM:
                 # Used as a lock name, the claim's prefix may belong to another group, which would fail the whole batch.
-                self.names[at] = ""
-            self.kinds[at] = RELEASE
-            self.leases[at] = self.tokens[at] = 0
-            self.options.pop(at, None)
+                self.names[index] = ""
+            self.kinds[index] = RELEASE
+            self.leases[index] = self.tokens[index] = 0
+            self.options.pop(index, None)

@@ -12,10 +12,10 @@ from holdfast.protocol.levels import COORDINATING
 
 from .channel import WriteChannel
 from .client import ClientCore
-from .lease import ELSEWHERE_MS, GroupClient, valid_until
+from .lease import MOVED_RETRY_MS, GroupClient, valid_until
 from .order import ORDERED
-from .read_channel import earlier_write_unanswered
-from .refusals import level_refusal, not_served, share_pause_ms
+from .read_channel import pending_write_error
+from .refusals import level_refusal, not_served_error, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
 
@@ -26,7 +26,7 @@ Answer = tuple[int, int, Any]
 """The result of a call: ``(status, token, detail)``."""
 
 
-class Nobody:
+class NullWaiter:
     """A waiter that discards its result."""
 
     __slots__ = ()
@@ -78,13 +78,13 @@ class Call:
         self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
         self._is_ordered = kind in ORDERED and not (token and kind == Kind.WITHDRAW)
-        if self._ordered_by is not None:
-            self._issue_in_order(self._ordered_by)
+        if self._ordering_channel is not None:
+            self._issue_in_order(self._ordering_channel)
         else:
             self.issue()
 
     @property
-    def _ordered_by(self) -> WriteChannel | None:
+    def _ordering_channel(self) -> WriteChannel | None:
         """The channel that orders this call with other writes to the same name. It changes if the name's slot moves."""
         return self._core.group_of(self._name).writes if self._is_ordered else None
 
@@ -96,12 +96,12 @@ class Call:
         channel.order.enter(self._name, self, self._kind)
         channel.issue_in_order(self._name)
         if channel.order.is_waiting(self._name, self):
-            self._core.after(self._core.timeout_ms, self._stop_waiting)
+            self._core.after(self._core.timeout_ms, self._fail_if_waiting)
 
-    def _stop_waiting(self) -> None:
-        if self._ordered_by is not None and self._ordered_by.order.is_waiting(self._name, self):
+    def _fail_if_waiting(self) -> None:
+        if self._ordering_channel is not None and self._ordering_channel.order.is_waiting(self._name, self):
             is_closed = self._core.closing
-            self._fail(ClientClosed("the client was closed") if is_closed else earlier_write_unanswered(self._name))
+            self._fail(ClientClosed("the client was closed") if is_closed else pending_write_error(self._name))
 
     def _fail(self, error: HoldfastError) -> None:
         """Fail a call that will never take effect."""
@@ -109,15 +109,15 @@ class Call:
         self._leave_order()
 
     def _leave_order(self) -> None:
-        channel, self._is_ordered = self._ordered_by, False
+        channel, self._is_ordered = self._ordering_channel, False
         if channel is not None:
             channel.order.leave(self._name, self)
             channel.issue_in_order(self._name)
 
-    def _repeat_after(self, pause_ms: float) -> None:
-        if self._ordered_by is not None:
-            self._ordered_by.order.joined(self._name, None)
-        self._core.repeat_after(pause_ms, self.issue)
+    def _retry_after(self, pause_ms: float) -> None:
+        if self._ordering_channel is not None:
+            self._ordering_channel.order.record_batch(self._name, None)
+        self._core.retry_after(pause_ms, self.issue)
 
     def issue(self) -> None:
         """Add the operation to its channel."""
@@ -127,21 +127,21 @@ class Call:
         group = self._group or self._core.group_of(self._name)
         channel = group.reads if self._kind >= FIRST_READ else group.writes
         batch = channel.call(self, self._kind, self._name, self._lease, self._token, self._ttl_ms, 0, self._options)
-        if self._ordered_by is not None:
-            self._ordered_by.order.joined(self._name, batch)
+        if self._ordering_channel is not None:
+            self._ordering_channel.order.record_batch(self._name, batch)
         if self._trace is not None:
             batch.trace_last(self._trace)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status in (_MOVED, _UNREGISTERED) and self._core.clock() < self._deadline_ms:
             # A write can be reissued at once: its channel holds it until the client has registered again.
             at_once = status == _UNREGISTERED and kind < FIRST_READ
-            self._repeat_after(0.0 if at_once else ELSEWHERE_MS)
+            self._retry_after(0.0 if at_once else MOVED_RETRY_MS)
         elif status == _MOVED:
             action = "determine the holder of" if kind >= FIRST_READ else "change"
-            self._fail(not_served(f"could not {action} lock {self._name!r}", self._core.timeout_ms, detail))
+            self._fail(not_served_error(f"could not {action} lock {self._name!r}", self._core.timeout_ms, detail))
         else:
             settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms, seq))
             self._leave_order()
@@ -150,7 +150,7 @@ class Call:
         """Build the waiter's result from the group's response."""
         return (status, token, detail)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, OutcomeUnknown):
             fail(self._waiter, error)  # The operation is still in flight, so it keeps its place in the order.
         else:
@@ -163,7 +163,7 @@ class CoordinatingCall(Call):
     Like an acquire, it retries after a quota rejection, as long as its shard group may still get a larger quota share.
     """
 
-    _out_of_share = 0
+    _quota_retries = 0
 
     def issue(self) -> None:
         group = self._core.group_of(self._name)
@@ -172,22 +172,22 @@ class CoordinatingCall(Call):
         elif (error := level_refusal(group, self._deadline_ms)) is not None:
             self._fail(error)
         else:
-            self._repeat_after(ELSEWHERE_MS)
+            self._retry_after(MOVED_RETRY_MS)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         round_trip_s = self._core.group_of(self._name).writes.round_trip_s
-        pause_ms = share_pause_ms(status, self._out_of_share, self._core.rng, round_trip_s)
+        pause_ms = share_pause_ms(status, self._quota_retries, self._core.rng, round_trip_s)
         if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms and not self._is_overtaken:
-            self._out_of_share += 1
-            self._repeat_after(pause_ms)
+            self._quota_retries += 1
+            self._retry_after(pause_ms)
         else:
-            super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+            super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     @property
     def _is_overtaken(self) -> bool:
-        return self._ordered_by is not None and self._ordered_by.order.is_overtaken(self._name, self)
+        return self._ordering_channel is not None and self._ordering_channel.order.is_overtaken(self._name, self)
 
 
 class LeaseAnswer(Struct, frozen=True):

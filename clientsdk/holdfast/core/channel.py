@@ -16,15 +16,15 @@ from holdfast.protocol.frames import Options, Status
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg
 
-from .batch import RELEASE, Batch, Caller
-from .read_channel import SHARED_TIME, ReadChannel
+from .batch import RELEASE, Batch, OperationCaller
+from .read_channel import BATCH_OPEN_DIVISOR, Channel
 from .runtime import Runtime
 
 _UNREGISTERED: Final = int(Status.UNREGISTERED)
 _MOVED: Final = int(Status.MOVED)
 
 
-class WriteChannel(ReadChannel):
+class WriteChannel(Channel):
     """The channel for writes. Writes get consecutive sequence numbers, and are retried with the same numbers until they
     get a response."""
 
@@ -39,54 +39,54 @@ class WriteChannel(ReadChannel):
 
         The watermark that the client sends never exceeds the lowest key.
         """
-        self._parts: dict[Batch, None] = {}
+        self._split_batches: dict[Batch, None] = {}
         """The batches without a response that were split from other batches and kept their sequence numbers."""
         self._pinned: dict[int, None] = {}
         """The sequence numbers of acquires whose CANCEL has no response yet. The watermark must not advance past
         them."""
-        self.lazy: dict[str, Caller] = {}
+        self.lazy_releases: dict[str, OperationCaller] = {}
         """The caller of the latest lazy release of each lock name, until that release has an outcome."""
 
-    def defer(self, caller: Caller, name: str, token: int, within_ms: float) -> Batch:
+    def defer(self, caller: OperationCaller, name: str, token: int, within_ms: float) -> Batch:
         """Append a lazy release to a batch, and return that batch.
 
         The batch waits for another write to the group, so that both share a log entry, but for at most ``within_ms``.
         """
         runtime = self._runtime
-        self.lazy[name] = caller
-        if (self.waiting and not self._is_deferring) or self.free_ms or self.order.lines or runtime.closing:
+        self.lazy_releases[name] = caller
+        if (self.waiting and not self._is_deferring) or self.throttled_until_ms or self.order.queues or runtime.closing:
             return self.call(caller, RELEASE, name, 0, token)
         now_ms = runtime.clock()
-        shared_ms = runtime.timeout_ms / SHARED_TIME
-        batch = self._open
+        open_ms = runtime.timeout_ms / BATCH_OPEN_DIVISOR
+        batch = self._open_batch
         if batch is None:
-            batch = self._open = self._new_batch(now_ms, now_ms + runtime.timeout_ms)
+            batch = self._open_batch = self._new_batch(now_ms, now_ms + runtime.timeout_ms)
             self.queue.append(batch)
-            runtime.wake(now_ms + shared_ms)
+            runtime.wake(now_ms + open_ms)
         batch.add(caller, RELEASE, name, 0, token, 0, 0, None)
         self._is_deferring = True
-        due_ms = runtime.deferred[self] = min(now_ms + min(within_ms, shared_ms), runtime.deferred.get(self, inf))
+        due_ms = runtime.deferred[self] = min(now_ms + min(within_ms, open_ms), runtime.deferred.get(self, inf))
         if batch.full or not runtime.may_defer:
-            self.hurry()
+            self.stop_deferring()
         elif runtime.wakes_for_deferred:
             runtime.wake(due_ms)
         return batch
 
-    def is_next(self, batch: Batch | None) -> bool:
+    def is_open_batch(self, batch: Batch | None) -> bool:
         """Return whether an operation that is issued now would join ``batch``."""
-        return batch is not None and batch is self._open and not batch.full
+        return batch is not None and batch is self._open_batch and not batch.full
 
-    def pass_order(self, name: str, owner: WriteChannel) -> None:
+    def transfer_order(self, name: str, owner: WriteChannel) -> None:
         """Let ``owner`` keep the pending writes to ``name`` in order, because the name now belongs to its group."""
         if owner is self:
             return
-        owner.order.lines[name] = self.order.lines.pop(name)
+        owner.order.queues[name] = self.order.queues.pop(name)
         parked = self._parked.pop(name, None)
         if parked is not None:
             for caller, kind in zip(parked.callers, parked.kinds, strict=True):
-                caller.answered(kind, _MOVED, 0, 0, None, 0, 0.0)
+                caller.on_response(kind, _MOVED, 0, 0, None, 0, 0.0)
 
-    def registered(self, client: int, registration: Options | None = None) -> None:
+    def set_client(self, client: int, registration: Options | None = None) -> None:
         """Switch to a new client number and restart the sequence numbers.
 
         Batches that were sent under the old client number still get a response or a rejection.
@@ -94,7 +94,7 @@ class WriteChannel(ReadChannel):
         self.client, self.registration = client, registration
         self.next_seq = 1
         self._unanswered = {}
-        self._parts = {}
+        self._split_batches = {}
         self._pinned = {}
 
     def unregister(self) -> None:
@@ -102,22 +102,22 @@ class WriteChannel(ReadChannel):
 
         Queued operations complete with ``UNREGISTERED``, because they would mean something else under a new number.
         """
-        self.hurry()
-        self.registered(0)
+        self.stop_deferring()
+        self.set_client(0)
         queue = (*self.urgent, *self.queue, *self._parked.values())
-        self.queue, self.urgent, self._open, self._open_urgent, self._parked = deque(), deque(), None, None, {}
+        self.queue, self.urgent, self._open_batch, self._open_urgent, self._parked = deque(), deque(), None, None, {}
         for batch in queue:
             for caller, kind in zip(batch.callers, batch.kinds, strict=True):
-                caller.answered(kind, _UNREGISTERED, 0, 0, None, 0, 0.0)
+                caller.on_response(kind, _UNREGISTERED, 0, 0, None, 0, 0.0)
 
     @property
     def watermark(self) -> int:
         watermark = next(iter(self._unanswered)) if self._unanswered else self.next_seq
-        if self._parts:
-            watermark = min(watermark, *(part.seqs[0] for part in self._parts))
+        if self._split_batches:
+            watermark = min(watermark, *(part.seqs[0] for part in self._split_batches))
         return min(watermark, *self._pinned) if self._pinned else watermark
 
-    def _is_crowded(self) -> bool:
+    def _is_low_on_seqs(self) -> bool:
         return self.next_seq + OPERATIONS_PER_BATCH_MAX > self.watermark + ANSWERS_PER_CLIENT_MAX
 
     def pin(self, seq: int) -> None:
@@ -131,40 +131,40 @@ class WriteChannel(ReadChannel):
 
     def is_awaited(self, seq: int) -> bool:
         """Return whether the operation ``seq`` was sent and has no response yet."""
-        return any(seq in batch.seqs for batch in (*self._unanswered.values(), *self._parts))
+        return any(seq in batch.seqs for batch in (*self._unanswered.values(), *self._split_batches))
 
-    def is_open(self, seq: int) -> bool:
+    def may_get_response(self, seq: int) -> bool:
         """Return whether a response to the operation ``seq`` may still arrive."""
         return seq >= self.watermark
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
-        watermark, first = self.watermark, self.next_seq
-        after = first + len(batch.callers)
-        if self.client == 0 or after > watermark + ANSWERS_PER_CLIENT_MAX:
+        watermark, first_seq = self.watermark, self.next_seq
+        end_seq = first_seq + len(batch.callers)
+        if self.client == 0 or end_seq > watermark + ANSWERS_PER_CLIENT_MAX:
             return False
-        self._encode(batch, now_ms, watermark, range(first, after))
-        self.next_seq = after
-        self._unanswered[first] = batch
+        self._encode(batch, now_ms, watermark, range(first_seq, end_seq))
+        self.next_seq = end_seq
+        self._unanswered[first_seq] = batch
         return True
 
     def _reseal(self, batch: Batch, seqs: list[int], sent_ms: float) -> None:
         self._encode(batch, sent_ms, min(self.watermark, seqs[0]), seqs)
-        self._parts[batch] = None
+        self._split_batches[batch] = None
 
     def _forget(self, batch: Batch) -> None:
-        if batch in self._parts:
-            del self._parts[batch]
+        if batch in self._split_batches:
+            del self._split_batches[batch]
         elif batch.sent_ms and batch.client == self.client:
             self._unanswered.pop(batch.seqs[0], None)
 
-    def _unregistered(self, batch: Batch) -> None:
+    def _handle_unregistered(self, batch: Batch) -> None:
         if batch.client == self.client:
             self._on_unregistered()
 
-    def _give_up(self, batch: Batch) -> None:
+    def _time_out(self, batch: Batch) -> None:
         """Report :class:`OutcomeUnknown` to the callers, but keep resending the batch until it gets a response."""
         batch.expired = True
         within = f" within {self._runtime.timeout_ms / 1000:g} s" if self._runtime.refusal is None else ""
-        error = OutcomeUnknown(f"no response{within}: {self._runtime.trouble}")
+        error = OutcomeUnknown(f"no response{within}: {self._runtime.last_error}")
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
-            caller.failed(kind, error)
+            caller.on_error(kind, error)

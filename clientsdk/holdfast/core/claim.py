@@ -13,7 +13,7 @@ from holdfast.protocol.levels import COORDINATING, HARDENED
 
 from .client import ClientCore
 from .grant import OK, WAITING
-from .lease import ELSEWHERE_MS, GroupClient
+from .lease import MOVED_RETRY_MS, GroupClient
 from .lock import Hold
 from .refusals import level_refusal
 
@@ -26,60 +26,60 @@ class ClaimHold(Hold):
     The hold stays with its group. Its user must replace it when a new slot table assigns the names to other groups.
     """
 
-    __slots__ = ("_deadline_ms", "_home", "_level", "_prefix", "unsure")
+    __slots__ = ("_claim_group", "_deadline_ms", "_level", "_prefix", "possibly_free")
 
     def __init__(
         self, core: ClientCore, group: GroupClient, prefix: str, ttl_ms: int, wait_ms: int, options: Options
     ) -> None:
         super().__init__(core, "", ttl_ms, wait_ms, options, None, True)
-        self._home = group
+        self._claim_group = group
         self._level = 0
         """The group's level when the claim was last sent."""
         self._prefix = prefix
         self._deadline_ms = core.clock() + core.timeout_ms
-        self.unsure: list[str] = []
+        self.possibly_free: list[str] = []
         """After a failed claim, the locks that were held only by an agent or a negative cache.
 
         Acquiring one of them directly by its name may still succeed.
         """
 
     def issue(self, lease: int, wait_ms: int) -> None:
-        group = self.group = self._home
+        group = self.group = self._claim_group
         if group.level < COORDINATING:
             error = level_refusal(group, self._deadline_ms)
             if error is None:
-                self.core.after(ELSEWHERE_MS, partial(self._retry_attempt, self._attempt))
+                self.core.after(MOVED_RETRY_MS, partial(self._retry_attempt, self._attempt))
             else:
                 self._fail(error)
             return
         self._level = group.level
-        mark = FOLLOWS_TABLE
+        flags = FOLLOWS_TABLE
         if self._listener is None:
             # Below level 5, any token other than 0 means that a lock object relies on the grant.
-            mark = FOLLOWS_TABLE_UNHELD if group.level >= HARDENED else 0
-        batch = group.writes.call(self, CLAIM, self._prefix, 0, mark, self.ttl_ms, wait_ms, self.options)
-        self._batch, self._at = batch, len(batch.callers) - 1
+            flags = FOLLOWS_TABLE_UNHELD if group.level >= HARDENED else 0
+        batch = group.writes.call(self, CLAIM, self._prefix, 0, flags, self.ttl_ms, wait_ms, self.options)
+        self._batch, self._batch_index = batch, len(batch.callers) - 1
         if self.trace is not None:
             batch.trace_last(self.trace)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if kind == CLAIM and status == OK:
             self.name = detail
         elif kind == CLAIM and status == Status.BUSY and self.options is not None:
             names = self.options.cursor.split("\n")
-            self.unsure = [names[at] for at in detail[3]]
-        super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+            self.possibly_free = [names[index] for index in detail[3]]
+        super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
         if self.state is WAITING and self._level < HARDENED <= self.group.level:
             # The group counts a claim from before its upgrade as one that ignores the slot table, and would keep all
             # its slots for it. Tickets are queried after each new level, so a response always leads here.
-            self.lease_ended(Reason.NONE, "")
+            self.on_lease_ended(Reason.NONE, "")
 
-    def ticket_ended(self, reason: Reason, text: str = "") -> None:
+    def on_ticket_ended(self, reason: Reason, text: str = "") -> None:
         # A claim has no duplicates. The group cancels it only if it took it for a claim that ignores the slot table.
-        super().ticket_ended(Reason.NONE if reason == Reason.CANCELLED else reason, text)
+        super().on_ticket_ended(Reason.NONE if reason == Reason.CANCELLED else reason, text)
 
-    def granted(self, token: int, name: str) -> None:
+    def on_granted(self, token: int, name: str) -> None:
         self.name = name
-        super().granted(token, name)
+        super().on_granted(token, name)

@@ -48,20 +48,20 @@ _SLOT_GROUPS: Final = struct.Struct(f"<{SLOTS}H")
 
 
 @lru_cache(maxsize=4)
-def _layout(packed: bytes) -> tuple[list[int], list[int]]:
+def _unpack_slot_table(packed: bytes) -> tuple[list[int], list[int]]:
     """Return the groups of a slot table in ascending order, and for each slot the position of its group in that list.
 
     The clients of a process share these lists and never change them. A router has a client for each active tenant.
     """
     owners = _SLOT_GROUPS.unpack(packed)
-    positions = {number: at for at, number in enumerate(sorted(set(owners)))}
+    positions = {number: index for index, number in enumerate(sorted(set(owners)))}
     return list(positions), [positions[number] for number in owners]
 
 
-class _Detached:
+class _NullDriver:
     """The driver of a client that was discarded."""
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Do nothing."""
 
     def flush_soon(self) -> None:
@@ -70,7 +70,7 @@ class _Detached:
     def wake(self, due_ms: float) -> None:
         """Do nothing."""
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         """Do nothing."""
 
 
@@ -85,7 +85,7 @@ class RegisteredWatch(Protocol):
     """The methods of :class:`holdfast.core.watch.Watch` that the client uses."""
 
     def connected(self) -> None: ...
-    def place(self) -> None: ...
+    def update_groups(self) -> None: ...
     def groups(self) -> list[int]: ...
     def end(self, error: HoldfastError | None = None) -> None: ...
 
@@ -107,7 +107,7 @@ class ClientCore(Runtime):
         self.tenant = 0
         self.signing_key = b""
         """The tenant's key for LockIDs."""
-        self._key: Principal | None = None
+        self._principal: Principal | None = None
         """The API key's permissions as reported by the router.
 
         This is None before the first report, or if this SDK version does not know the key's role. Only the router
@@ -133,17 +133,17 @@ class ClientCore(Runtime):
         self._all_groups: list[GroupClient] = []
         self.ready = False
         """Whether the slot table has arrived, so that operations can be routed."""
-        self.awaiting: dict[Waiter, None] = {}
+        self.ready_waiters: dict[Waiter, None] = {}
         """The waiters to complete when the slot table arrives."""
         self.on_table: dict[Callable[[], None], None] = {}
         """The callbacks to run after each change of the slot table."""
-        self._statuses: dict[int, Waiter] = {}
+        self._status_waiters: dict[int, Waiter] = {}
         self.watches: dict[RegisteredWatch, None] = {}
         self.watched_names = 0
         """The total number of lock names that this client's watches track."""
-        self._watching: dict[int, Receiver] = {}
+        self._watch_receivers: dict[int, Receiver] = {}
         self._received_ms = self._pinged_ms = self.now_ms
-        self._listens = False
+        self._expects_message = False
         """Whether a message from the router was expected at the last liveness check."""
         self.stalls: Stalls | None = None
         """The groups that the router does not serve. It is None if the driver cannot move to another router."""
@@ -153,10 +153,10 @@ class ClientCore(Runtime):
     # Routing.
 
     def group(self, number: int) -> GroupClient:
-        found = self.groups.get(number)
-        if found is None:
-            found = self.groups[number] = GroupClient(self, number, self.leases)
-        return found
+        group = self.groups.get(number)
+        if group is None:
+            group = self.groups[number] = GroupClient(self, number, self.leases)
+        return group
 
     def group_of(self, name: str) -> GroupClient:
         return self._all_groups[self._owners[slot_of(self.tenant, name)]]
@@ -197,7 +197,7 @@ class ClientCore(Runtime):
     @property
     def needs_connection(self) -> bool:
         """Whether a caller waits for the service, or the client must find out whether its API key is still valid."""
-        if self.key_error is not None or self.watches or self._statuses or not self.ready:
+        if self.key_error is not None or self.watches or self._status_waiters or not self.ready:
             return True
         return not all(group.is_idle for group in self._active_groups())
 
@@ -205,7 +205,7 @@ class ClientCore(Runtime):
         """Start using a connection on which the router has accepted an API key with this role and prefix."""
         self.connected = True
         self.tenant, self.signing_key = tenant, signing_key
-        self.restrict(role, prefix)
+        self.set_permissions(role, prefix)
         self._received_ms = self.now_ms = self.clock()
         self.key_error = self.refusal = None
         if self.stalls is not None:
@@ -213,8 +213,8 @@ class ClientCore(Runtime):
         self.query_tickets()
         for watch in self.watches:
             watch.connected()
-        statuses, self._statuses = self._statuses, {}
-        for waiter in statuses.values():
+        waiters, self._status_waiters = self._status_waiters, {}
+        for waiter in waiters.values():
             if not waiter.done():
                 self.request_status(waiter)
         self.flush_soon()
@@ -226,23 +226,23 @@ class ClientCore(Runtime):
             for group in self.groups.values():
                 group.query_tickets()
 
-    def stop(self, why: str) -> None:
+    def stop(self, reason: str) -> None:
         """Handle a lost connection. Requests in flight are sent again over the next connection."""
         self.connected = False
-        self.trouble = why
+        self.last_error = reason
         self._requests.clear()
-        self._watching.clear()
+        self._watch_receivers.clear()
         for group in self.groups.values():
             group.disconnected()
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
-                    caller.limit_outage()
+                    caller.start_outage_timer()
 
     def fail_calls(self, error: HoldfastError) -> None:
         """Fail the calls that wait for a connection, because the API key is rejected. Leases last until they expire."""
         now_ms = self.now_ms = self.clock()
-        statuses, self._statuses = self._statuses, {}
-        for waiter in [*self.awaiting, *statuses.values()]:
+        waiters, self._status_waiters = self._status_waiters, {}
+        for waiter in [*self.ready_waiters, *waiters.values()]:
             fail(waiter, copy(error))
         for group in self._active_groups():
             for caller in group.writes.callers():
@@ -269,10 +269,10 @@ class ClientCore(Runtime):
                 if isinstance(caller, AbstractHold):
                     caller.refuse(ClientClosed("the client was closed"))
             group.end_all_leases()
-        self._hurry()
+        self._run_timers_now()
 
     @property
-    def is_engaged(self) -> bool:
+    def has_background_work(self) -> bool:
         """Whether the client has work to do between calls: a watch, a lease, an unfinished request or a report."""
         return bool(self.watches) or self.keeps_alive or self.local_refusals.is_pending
 
@@ -284,7 +284,7 @@ class ClientCore(Runtime):
     @property
     def keeps_alive(self) -> bool:
         """Whether the service would keep state for this client if the program exited now without cleaning up."""
-        if self.sessions or self.repeats or self.busy:
+        if self.sessions or self.pending_retries or self.busy:
             return True
         return any(group.leases or group.writes.resend for group in self.groups.values())
 
@@ -295,12 +295,12 @@ class ClientCore(Runtime):
             session.end(None)
         for group in self.groups.values():
             for lease in list(group.leases.values()):
-                lease.give_up()
+                lease.release_at_exit()
 
-    def _hurry(self) -> None:
+    def _run_timers_now(self) -> None:
         """Run all delayed callbacks now, so that they notice that the client is closing."""
-        later, self._later = self._later, []
-        for _, _, callback in later:
+        timers, self._timers = self._timers, []
+        for _, _, callback in timers:
             callback()
 
     @property
@@ -322,14 +322,14 @@ class ClientCore(Runtime):
         return [SavedGroup(writes.group, writes.client, writes.next_seq) for writes in channels if writes.client]
 
     def adopt(self, registrations: list[SavedGroup]) -> None:
-        for each in registrations:
-            group = self.group(each.group)
-            group.writes.registered(each.client)
-            group.writes.next_seq = each.next_seq
-            group.reads.client = each.client
+        for saved in registrations:
+            group = self.group(saved.group)
+            group.writes.set_client(saved.client)
+            group.writes.next_seq = saved.next_seq
+            group.reads.client = saved.client
 
     def save(self) -> SavedClient:
-        owners = _SLOT_GROUPS.pack(*(self._all_groups[at].number for at in self._owners)) if self.ready else b""
+        owners = _SLOT_GROUPS.pack(*(self._all_groups[index].number for index in self._owners)) if self.ready else b""
         table = SlotTable(self.table_version, owners) if self.ready else None
         return SavedClient(self.tenant, self.signing_key, table, self.registrations(), self._clocks.ahead_ms)
 
@@ -339,7 +339,7 @@ class ClientCore(Runtime):
         self.tenant, self.signing_key = saved.tenant, saved.signing_key
         if saved.table is not None:
             # Resumed holds may need the slot table before a router is connected.
-            self._place(saved.table)
+            self._apply_table(saved.table)
         self.adopt(saved.groups)
 
     def close(self) -> None:
@@ -347,7 +347,7 @@ class ClientCore(Runtime):
         if self.closed:
             return
         self.closing = self.closed = True
-        self._hurry()
+        self._run_timers_now()
         error = ClientClosed("the client was closed")
         for watch in list(self.watches):
             watch.end(error)
@@ -364,11 +364,11 @@ class ClientCore(Runtime):
         A server freezes its long-lived objects (``gc.freeze``), so only reference counting can free them.
         """
         self.close()
-        detached = self.driver = _Detached()
+        detached = self.driver = _NullDriver()
         self.leases, self.waits = Wheel(detached.wake), Wheel(detached.wake)
         for group in self.groups.values():
             group.writes = WriteChannel(self, group.number, detached.flush_soon)
-        self.groups, self._all_groups, self._later = {}, [], []
+        self.groups, self._all_groups, self._timers = {}, [], []
         self._requests.clear()
 
     def forked(self) -> None:
@@ -376,108 +376,108 @@ class ClientCore(Runtime):
         self.closing = self.closed = True
         self.connected = False
 
-    def unused_request(self) -> int:
+    def new_request_id(self) -> int:
         """Return a new request number."""
-        return next(self._numbers) % REQUEST_MAX + 1
+        return next(self._request_ids) % REQUEST_MAX + 1
 
     def watching(self, receiver: Receiver, group: int, body: bytes) -> int:
         """Send a WATCH and return its request number.
 
         The receiver gets every WATCHED message until :meth:`stop_watching` is called or the watch is rejected.
         """
-        request = self.unused_request()
-        self._watching[request] = receiver
-        self.driver.send(Msg.WATCH, group, request, body)
-        return request
+        request_id = self.new_request_id()
+        self._watch_receivers[request_id] = receiver
+        self.driver.send(Msg.WATCH, group, request_id, body)
+        return request_id
 
-    def stop_watching(self, request: int) -> None:
-        self._watching.pop(request, None)
+    def stop_watching(self, request_id: int) -> None:
+        self._watch_receivers.pop(request_id, None)
 
     def request_status(self, waiter: Waiter) -> None:
         """Request the router's status. The waiter receives the body of the response."""
         if not self.connected and self.on_work is None:
-            fail(waiter, Unavailable(self.trouble))
+            fail(waiter, Unavailable(self.last_error))
             return
-        request = self.unused_request()
-        self._statuses[request] = waiter
+        request_id = self.new_request_id()
+        self._status_waiters[request_id] = waiter
         if self.connected:
-            self.driver.send(Msg.STATUS, 0, request, b"")
+            self.driver.send(Msg.STATUS, 0, request_id, b"")
         else:
             self.flush_soon()
 
     # Input.
 
-    def message(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def message(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
         self.now_ms = self._received_ms = self.clock()
         stalls = self.stalls
         if kind == _ANSWERS:
             if stalls is not None and stalls.suspects:
                 stalls.clear(group)
-            receiver = self._requests.pop(request, None)
+            receiver = self._requests.pop(request_id, None)
             if receiver is not None:
-                receiver.answered(request, body)
+                receiver.on_response(request_id, body)
         elif kind == Msg.EVENTS:
             client = self.group(group)
             for event in decode_events(body):
-                client.event(event)
+                client.on_event(event)
         elif kind == Msg.REFUSED:
-            self._refused(group, request, body)
+            self._on_refusal(group, request_id, body)
         elif kind == Msg.TABLE:
             table = decode_table(body)
             if table.version > self.table_version or not self.ready:
-                self._place(table)
+                self._apply_table(table)
         elif kind == Msg.WATCHED:
-            watching = self._watching.get(request)
-            if watching is not None:
-                watching.answered(request, body)
+            watch_receiver = self._watch_receivers.get(request_id)
+            if watch_receiver is not None:
+                watch_receiver.on_response(request_id, body)
         elif kind == Msg.ROLES:
-            self._follow_roles(decode_roles(body))
+            self._on_roles(decode_roles(body))
         elif kind == Msg.PONG and stalls is not None:
-            stalls.reported(body, self._listening_groups(), self.now_ms)
+            stalls.on_pong(body, self._listening_groups(), self.now_ms)
         elif kind == Msg.STATUS:
-            settle(self._statuses.pop(request, None), body)
+            settle(self._status_waiters.pop(request_id, None), body)
         elif kind == Msg.DEADLOCK and self.on_deadlock is not None:
             self.on_deadlock(body)
 
-    def _follow_roles(self, roles: list[GroupRole]) -> None:
+    def _on_roles(self, roles: list[GroupRole]) -> None:
         for role in roles:
             if role.group != META_GROUP:
-                self.group(role.group).role(role)
+                self.group(role.group).on_role(role)
         if self.stalls is not None:
-            self.stalls.led([role.group for role in roles if role.ready])
+            self.stalls.on_leaders([role.group for role in roles if role.ready])
 
-    def _place(self, table: SlotTable) -> None:
+    def _apply_table(self, table: SlotTable) -> None:
         self.table_version = table.version
-        numbers, self._owners = _layout(table.groups)
+        numbers, self._owners = _unpack_slot_table(table.groups)
         self._all_groups = [self.group(number) for number in numbers]
         self.ready = True
         for group in self.known_groups():
-            for name in list(group.writes.order.lines):
-                group.writes.pass_order(name, self.group_of(name).writes)
+            for name in list(group.writes.order.queues):
+                group.writes.transfer_order(name, self.group_of(name).writes)
         for watch in list(self.watches):
-            watch.place()
+            watch.update_groups()
         for callback in list(self.on_table):
             callback()
-        for waiter in self.awaiting:
+        for waiter in self.ready_waiters:
             settle(waiter)
 
-    def _refused(self, group: int, request: int, body: bytes) -> None:
+    def _on_refusal(self, group: int, request_id: int, body: bytes) -> None:
         refusal = decode_refusal(body)
         if refusal.code == Code.THROTTLED:
             for callback in self.on_throttled:
                 callback(refusal)
-        receiver = self._requests.pop(request, None) or self._watching.pop(request, None)
+        receiver = self._requests.pop(request_id, None) or self._watch_receivers.pop(request_id, None)
         if receiver is not None:
-            receiver.refused(request, refusal)
+            receiver.on_refusal(request_id, refusal)
             if self.stalls is not None and group in self.groups:
-                self.stalls.refused(group, refusal, self.now_ms, is_busy=self.groups[group].busy)
+                self.stalls.on_refusal(group, refusal, self.now_ms, is_busy=self.groups[group].busy)
                 self.wake(self.stalls.next_due_ms(self.now_ms))
             return
-        waiter = self._statuses.pop(request, None)
+        waiter = self._status_waiters.pop(request_id, None)
         if waiter is not None:
             fail(waiter, refusal.error())
-        elif request == 0:
+        elif request_id == 0:
             self.key_error = refusal.error() if refusal.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN) else None
             self.driver.drop(refusal.message)
 
@@ -504,13 +504,13 @@ class ClientCore(Runtime):
         return self._clocks.has_jumped
 
     def _check_clocks(self) -> None:
-        jump_ms = self._clocks.look()
+        jump_ms = self._clocks.measure_jump()
         self._checked_ms = self.now_ms
         if jump_ms:
             self.jumped_ms, self.jump_ms = self.now_ms, jump_ms
             for group in self.groups.values():
                 for lease in list(group.leases.values()):
-                    lease.doubt()
+                    lease.distrust_deadline()
 
     def advance(self) -> None:
         """Run the timers that are due: expire and renew leases, time out requests, and send retries."""
@@ -521,15 +521,15 @@ class ClientCore(Runtime):
         self._check_clocks()
         if self.deferred:
             self.send_deferred(now_ms)
-        for lease in self.leases.take(now_ms):
-            lease.due(now_ms)
-        for hold in self.waits.take(now_ms):
-            hold.wait_over()
-        while self._later and self._later[0][0] <= now_ms:
-            heappop(self._later)[2]()
+        for lease in self.leases.pop_due(now_ms):
+            lease.on_timer(now_ms)
+        for hold in self.waits.pop_due(now_ms):
+            hold.on_wait_timer()
+        while self._timers and self._timers[0][0] <= now_ms:
+            heappop(self._timers)[2]()
         for group in self._active_groups():
             group.advance(now_ms)
-        self._listen(now_ms)
+        self._check_liveness(now_ms)
         self.flush()
         if self.stalls is not None and self.connected:
             self._check_stalls(self.stalls, now_ms)
@@ -543,16 +543,19 @@ class ClientCore(Runtime):
             self.driver.send(Msg.PING, 0, 0, b"")
         self.wake(stalls.next_due_ms(now_ms))
 
-    def _listen(self, now_ms: float) -> None:
+    def _check_liveness(self, now_ms: float) -> None:
         """Ping a silent router, and disconnect if it does not respond. A suspended router keeps its connections open.
 
         Silence alone proves nothing, because a router sends nothing to a client that only waits for a lock.
         """
         groups = self._active_groups()
         busy = bool(self.watches) or any(group.busy for group in groups)
-        before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))
+        was_expected, self._expects_message = (
+            self._expects_message,
+            self.connected and (busy or any(group.tickets for group in groups)),
+        )
         silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
-        if not (before and self._listens):
+        if not (was_expected and self._expects_message):
             self._received_ms = now_ms  # Time without pending requests does not count as silence.
         elif self._pinged_ms > self._received_ms and now_ms - self._pinged_ms >= DEAD_MS:
             self._received_ms = now_ms
@@ -564,8 +567,8 @@ class ClientCore(Runtime):
     def _next_due_ms(self, now_ms: float) -> float:
         leases_due_ms = self.leases.next_due_ms()
         due_ms = min(leases_due_ms, self.waits.next_due_ms())
-        if self._later:
-            due_ms = min(due_ms, self._later[0][0])
+        if self._timers:
+            due_ms = min(due_ms, self._timers[0][0])
         if self.deferred and self.wakes_for_deferred:
             due_ms = min(due_ms, *self.deferred.values())
         if self.watches or leases_due_ms != inf:
@@ -576,19 +579,19 @@ class ClientCore(Runtime):
                 due_ms = min(due_ms, now_ms + LOOK_MS)
         return due_ms
 
-    def restrict(self, role: str, prefix: str) -> None:
+    def set_permissions(self, role: str, prefix: str) -> None:
         """Record the API key's role and name prefix, as reported by a router."""
-        self._key = Principal(self.tenant, "", KeyRole(role), prefix) if role in set(KeyRole) else None
-        self._may_acquire = self._key is None or Kind.ACQUIRE in kinds_allowed(self._key)
+        self._principal = Principal(self.tenant, "", KeyRole(role), prefix) if role in set(KeyRole) else None
+        self._may_acquire = self._principal is None or Kind.ACQUIRE in kinds_allowed(self._principal)
 
     def check_permission(self, kind: int, name: str, options: Options | None) -> None:
         """Raise :class:`Forbidden` if the API key may not perform this operation.
 
         The client checks this before sending, because a router would reject the whole batch.
         """
-        if self._key is not None:
+        if self._principal is not None:
             try:
-                check_operations(self._key, bytes((kind,)), (name,), {} if options is None else {0: options})
+                check_operations(self._principal, bytes((kind,)), (name,), {} if options is None else {0: options})
             except Forbidden:
                 self.local_refusals.add(self, "forbidden")
                 raise

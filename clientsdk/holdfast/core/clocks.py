@@ -30,7 +30,7 @@ class Clocks:
         # Read the wall clock first: a process that is stopped between the two reads then underestimates the offset.
         return self._wall() - self._clock() > self.ahead_ms + JUMP_MS
 
-    def look(self) -> float:
+    def measure_jump(self) -> float:
         """Return how far the wall clock has jumped since the last check, or 0.
 
         Call this every few seconds, so that slewing does not add up to a jump.

@@ -53,7 +53,7 @@ class Confirmations:
             self._group.writes.call(self, KEEPALIVE, "", 0, 0, SETTLE_MS_MAX)
         return True
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         self._is_pending = False
@@ -62,7 +62,7 @@ class Confirmations:
         group = self._group
         held, share, recalled = detail[:3]
         for lease in recalled:
-            group.event(Event(0, group.writes.client, EventKind.RECALL, lease, lease, "", 0, 0, 0, 0))
+            group.on_event(Event(0, group.writes.client, EventKind.RECALL, lease, lease, "", 0, 0, 0, 0))
         self._continue_series(sent_ms, group.runtime.clock())
         self._on_usage(held, share)
 
@@ -71,5 +71,5 @@ class Confirmations:
             self._started_ms = now_ms
         self.sent_ms = sent_ms
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         self._is_pending = False

@@ -16,19 +16,19 @@ from typing import Any, Final, Protocol, cast
 from msgspec.structs import replace
 
 from holdfast.protocol.errors import HoldfastError, Rejected
-from holdfast.protocol.frames import LEFT, SDK_HELD, HeldRow, Kind, Options
+from holdfast.protocol.frames import LEFT_TO_USER, SDK_HELD, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
 
 from .client import ClientCore
 from .confirmations import CONFIRMED_MS, Confirmations
 from .grant import HELD, MOVED, OK, RELEASING, Listener
-from .lease import ELSEWHERE_MS, reason_of
+from .lease import MOVED_RETRY_MS, reason_of
 from .lock import ACQUIRE, Hold
 from .runtime import GRAIN_BITS, RETRY_MS_MAX, Waiter
 from .saved import SavedHold
 
 _SETTLE: Final = int(Kind.SETTLE)
-RENEWED_SHARE: Final = 0.25
+RENEW_AFTER_FRACTION: Final = 0.25
 """The fraction of the TTL after which a local grant renews the lease. Routers charge extra for earlier renewals."""
 
 
@@ -47,8 +47,17 @@ class DelegatedHold(Hold):
     """A :class:`Hold` that requests delegation. The group decides whether to delegate (see :attr:`is_delegated`)."""
 
     __slots__ = (
-        "_resumed_ms", "_settling", "_since_ms", "confirmations", "is_idle", "is_recalled", "last_token", "metadata",
-        "process", "process_number", "tokens",
+        "_granted_ms",
+        "_resumed_ms",
+        "_settle_request",
+        "confirmations",
+        "is_idle",
+        "is_recalled",
+        "last_token",
+        "metadata",
+        "process",
+        "process_number",
+        "tokens",
     )  # fmt: skip
 
     def __init__(
@@ -79,9 +88,9 @@ class DelegatedHold(Hold):
         """The packed description of the current user's process."""
         self.process_number = 0
         """The number by which the acquire refers to ``process``, shifted by ``PROCESS_SHIFT``, or 0."""
-        self._since_ms = 0.0
+        self._granted_ms = 0.0
         """The time at which the current user got the lock."""
-        self._settling: _Settling | None = None
+        self._settle_request: _SettleRequest | None = None
 
     @property
     def is_delegated(self) -> bool:
@@ -91,24 +100,24 @@ class DelegatedHold(Hold):
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         """Request the lock. ``listener`` must be a :class:`Delegate`."""
-        self.last_token, self.is_recalled, self._settling = 0, False, None
+        self.last_token, self.is_recalled, self._settle_request = 0, False, None
         super().acquire(waiter, listener)
 
     @property
-    def _mark(self) -> int:
+    def _holder_flags(self) -> int:
         if self.group.level < DELEGATING:
             return SDK_HELD
         return SDK_HELD + self.tokens + self.process_number
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if kind == ACQUIRE and status == OK and isinstance(detail, int):
-            self.last_token, self._since_ms = detail, self.core.now_ms
+            self.last_token, self._granted_ms = detail, self.core.now_ms
         elif status == MOVED and kind == ACQUIRE and self.process_number:
             # The next attempt may go to a group that does not know the process by its number.
             self.options = replace(self.options or Options(), change=self.process)
-        super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+        super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     # Local grants.
 
@@ -123,38 +132,38 @@ class DelegatedHold(Hold):
         return own_ms if self.confirmations is None else self.confirmations.confirmed_ms(own_ms)
 
     @property
-    def has_next(self) -> bool:
+    def can_grant(self) -> bool:
         """Whether the next user may have the lock without a request to the group."""
-        return self.has_next_at(self.core.clock())
+        return self.can_grant_at(self.core.clock())
 
-    def has_next_at(self, now_ms: float) -> bool:
+    def can_grant_at(self, now_ms: float) -> bool:
         if self.token >= self.last_token or self.is_recalled:
             return False
         return now_ms < self.until_ms and now_ms < self.confirmed_ms + CONFIRMED_MS
 
     @property
-    def may_be_taken(self) -> bool:
+    def may_be_stolen(self) -> bool:
         """Whether the last confirmation is so old that another client may have stolen or broken the lock since."""
         return self.confirmed_ms + CONFIRMED_MS <= self.core.clock()
 
     def grant_next(self) -> int:
-        """Pass the lock to its next user, and return that user's token. Check :attr:`has_next` first."""
+        """Pass the lock to its next user, and return that user's token. Check :attr:`can_grant` first."""
         assert self.token < self.last_token, "the range has no more tokens"
         held = self.group.held
         lease = held.pop(self.token)
         self.token += 1
-        now_ms = self._since_ms = self.core.clock()
+        now_ms = self._granted_ms = self.core.clock()
         held[self.token] = lease
         # Renew early, so that a lock in steady use never loses its right to grant. A lease that its user does not renew
         # must also stay close to its full TTL.
         age_ms = now_ms - lease.renewed_ms
-        if age_ms > self.ttl_ms * RENEWED_SHARE or (
+        if age_ms > self.ttl_ms * RENEW_AFTER_FRACTION or (
             age_ms > CONFIRMED_MS / 2 and (not self.renews or now_ms - self.confirmed_ms > CONFIRMED_MS / 2)
         ):
             lease.renew()
         return self.token
 
-    def keep(self, renews: bool) -> None:
+    def end_idle(self, renews: bool) -> None:
         """End the idle period, in which the lease was not renewed, and set whether it is renewed from now on."""
         self.renews, self.is_idle = renews, False
         lease = self.lease
@@ -165,17 +174,17 @@ class DelegatedHold(Hold):
     @property
     def used_ms(self) -> int:
         """The time for which the current user has held the lock."""
-        return int(self.core.clock() - self._since_ms) if self.is_delegated else 0
+        return int(self.core.clock() - self._granted_ms) if self.is_delegated else 0
 
     # Recalls.
 
     @property
-    def is_kept(self) -> bool:
+    def needs_renewal(self) -> bool:
         # The group does not extend the lease of a recalled hold.
         return self.renews and not self.is_recalled
 
     @property
-    def _is_awaited(self) -> bool:
+    def _has_recall(self) -> bool:
         return self.is_recalled
 
     def query_ticket(self) -> None:
@@ -198,14 +207,14 @@ class DelegatedHold(Hold):
         """Turn the hold into an ordinary one for its current user. A release waits until the group has confirmed
         this."""
         assert self.state is HELD, "cannot settle a lock that is not held"
-        if self.is_delegated and self._settling is None:
+        if self.is_delegated and self._settle_request is None:
             self.is_recalled = True
-            self._settling = _Settling(self, SDK_HELD)
+            self._settle_request = _SettleRequest(self, SDK_HELD)
 
-    def settled(self, settling: _Settling, status: int, detail: object) -> None:
-        if self._settling is not settling:
+    def on_settled(self, request: _SettleRequest, status: int, detail: object) -> None:
+        if self._settle_request is not request:
             return
-        self._settling = None
+        self._settle_request = None
         self.last_token, self.is_recalled = 0, False
         if self.state is RELEASING:
             self._send_release()
@@ -215,21 +224,21 @@ class DelegatedHold(Hold):
             self.lease.schedule()
 
     def _send_release(self) -> None:
-        if self._settling is None:
+        if self._settle_request is None:
             super()._send_release()
 
-    def leave_to_its_caller(self) -> None:
+    def disown(self) -> None:
         """Stop relying on the lock, so that anyone who releases the current token frees the lock immediately."""
         if self.group.level >= DELEGATING:
-            _Settling(self, 0)
-        super().leave_to_its_caller()
+            _SettleRequest(self, 0)
+        super().disown()
 
-    def leave_to_its_user(self) -> None:
+    def disown_for_reclaim(self) -> None:
         """Stop renewing the lock. The current user keeps relying on it, and will take it over through another
         client."""
         if self.group.level >= DELEGATING:
-            _Settling(self, LEFT)
-        super().leave_to_its_caller()
+            _SettleRequest(self, LEFT_TO_USER)
+        super().disown()
 
     # Saving and resuming across an agent reload.
 
@@ -248,37 +257,37 @@ class DelegatedHold(Hold):
         self.recall()
 
 
-class _Settling:
+class _SettleRequest:
     """A SETTLE that is retried until it gets a response."""
 
-    __slots__ = ("_core", "_hold", "_mark", "_name", "_options", "_token")
+    __slots__ = ("_core", "_hold", "_holder_flags", "_name", "_options", "_token")
 
-    def __init__(self, hold: DelegatedHold, mark: int) -> None:
+    def __init__(self, hold: DelegatedHold, holder_flags: int) -> None:
         """Send the SETTLE.
 
-        ``mark`` says who keeps relying on the lock: this client, the lock's current user (``LEFT``), or neither (0).
+        ``holder_flags`` says who keeps relying on the lock: this client, the lock's current user (``LEFT_TO_USER``), or neither (0).
         """
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
         self._options = Options(metadata=hold.metadata, change=hold.process) if hold.metadata or hold.process else None
-        self._mark = mark
+        self._holder_flags = holder_flags
         self._issue()
 
     def _issue(self) -> None:
         if not self._core.closed:
             group = self._core.group_of(self._name)
             group.writes.call(
-                self, _SETTLE, self._name, self._mark, self._token, self._hold.used_ms, options=self._options
+                self, _SETTLE, self._name, self._holder_flags, self._token, self._hold.used_ms, options=self._options
             )
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status == MOVED:
-            self._core.repeat_after(ELSEWHERE_MS, self._issue)
+            self._core.retry_after(MOVED_RETRY_MS, self._issue)
         else:
-            self._hold.settled(self, status, detail)
+            self._hold.on_settled(self, status, detail)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
-            self._core.repeat_after(RETRY_MS_MAX, self._issue)
+            self._core.retry_after(RETRY_MS_MAX, self._issue)

@@ -16,8 +16,8 @@ from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 
 from .client import ClientCore
-from .late_loss import TAKEN, LossQuery
-from .lease import DRIFT, ELSEWHERE_MS, ROUNDING_MS, Lease
+from .late_loss import PREEMPTION_REASONS, LossQuery
+from .lease import DRIFT, MOVED_RETRY_MS, ROUNDING_MS, Lease
 from .refusals import refusal
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 from .trace import TraceContext
@@ -32,7 +32,7 @@ def mark_ttl_ms(needed_ms: int) -> int:
     return ttl_ms if needed_ms and ttl_ms <= MARK_TTL_MS_MAX else 0
 
 
-def identified(request: bytes) -> Options | None:
+def request_options(request: bytes) -> Options | None:
     """Return the options of a change that has this request id, or None if the id is empty."""
     return Options(request=request) if request else None
 
@@ -45,7 +45,7 @@ class Record(NamedTuple):
     ttl_ms: int = 0
 
 
-class Work(NamedTuple):
+class WorkGrant(NamedTuple):
     """The grant under which the work was done. No hold manages it any more."""
 
     name: str
@@ -71,16 +71,23 @@ class Finish:
     """
 
     def __init__(
-        self, core: ClientCore, work: Work, record: Record, waiter: Waiter, trace: TraceContext | None, *, patient: bool
+        self,
+        core: ClientCore,
+        work: WorkGrant,
+        record: Record,
+        waiter: Waiter,
+        trace: TraceContext | None,
+        *,
+        patient: bool,
     ) -> None:
         self._core = core
-        self._name, self._token, self._until_ms, self._lease, self._request = work
+        self._name, self._token, self._until_ms, self._lease, self._request_id = work
         self._record = record
         self._waiter = waiter
         self._trace = trace
-        self._patient = patient
+        self._waits_for_lease = patient
         self._has_timer = False
-        self._is_answered = False
+        self._has_record_response = False
         """Whether the operation that records the work got its response, so that only the release remains.
 
         Used below cluster level 5.
@@ -91,12 +98,12 @@ class Finish:
 
     def _send(self) -> None:
         group, record = self._core.group_of(self._name), self._record
-        if self._is_answered:
+        if self._has_record_response:
             batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
         elif group.level >= HARDENED:
             batch = group.writes.call(
                 self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value,
-                identified(self._request),
+                request_options(self._request_id),
             )  # fmt: skip
         elif record.kind == MarkKind.OFFER:
             batch = group.writes.call(self, Kind.WITHDRAW.value, self._name, 0, self._token)
@@ -108,67 +115,69 @@ class Finish:
 
     def _send_again(self) -> None:
         if self._core.closed or self._core.clock() >= self._until_ms:
-            self._give_up()
+            self._stop_retrying()
         else:
             self._send()
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status == Status.MOVED:
-            self._core.repeat_after(ELSEWHERE_MS, self._send_again)
+            self._core.retry_after(MOVED_RETRY_MS, self._send_again)
         elif kind == Kind.RELEASE:
-            self._report()
+            self._complete_waiter()
         else:
-            self._is_answered, self._error = True, self._error_of(kind, status, detail)
+            self._has_record_response, self._error = True, self._error_of(kind, status, detail)
             is_released = kind == Kind.FINISH and status in (Status.OK, Status.NOT_HELD)
-            then = self._report if is_released else self._send_again
+            next_step = self._complete_waiter if is_released else self._send_again
             if status == Status.NOT_HELD and self._lease is not None:
-                explained = partial(self._explained, then)
-                LossQuery(self._lease.group, self._name, self._lease.number, self._token, explained)
+                on_reason = partial(self._on_loss_reason, next_step)
+                LossQuery(self._lease.group, self._name, self._lease.number, self._token, on_reason)
             else:
-                then()
+                next_step()
 
-    def _explained(self, then: Callable[[], None], reason: Reason, text: str) -> None:
-        if reason in TAKEN:
-            self._error = unrecorded(self._name, self._token, reason)
-        then()
+    def _on_loss_reason(self, next_step: Callable[[], None], reason: Reason, text: str) -> None:
+        if reason in PREEMPTION_REASONS:
+            self._error = unrecorded_error(self._name, self._token, reason)
+        next_step()
 
     def _error_of(self, kind: int, status: int, detail: Any) -> HoldfastError | None:
         # CHANGED: the name was offered again after the grant. BUSY: the window has been recorded already.
         if status == Status.OK or (kind, status) in ((Kind.WITHDRAW, Status.CHANGED), (Kind.MARK, Status.BUSY)):
             return None
         if status in (Status.NOT_HELD, Status.UNREGISTERED):
-            return unrecorded(self._name, self._token, Reason.EXPIRED)
+            return unrecorded_error(self._name, self._token, Reason.EXPIRED)
         return refusal(status, detail, self._name, None)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        if self._is_answered:
-            self._report()
-        elif not self._patient:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
+        if self._has_record_response:
+            self._complete_waiter()
+        elif not self._waits_for_lease:
             fail(self._waiter, error)
         elif self._core.closing:
-            self._give_up()
+            self._stop_retrying()
         elif not self._has_timer:
             self._has_timer = True
-            self._core.after(self._until_ms - self._core.clock(), self._give_up)
+            self._core.after(self._until_ms - self._core.clock(), self._stop_retrying)
         if isinstance(error, Rejected) and not self._core.closed:  # After other errors the channel retries by itself.
-            self._core.repeat_after(RETRY_MS_MAX, self._send_again)
+            self._core.retry_after(RETRY_MS_MAX, self._send_again)
 
-    def _report(self) -> None:
+    def _complete_waiter(self) -> None:
         if self._error is None:
             settle(self._waiter)
         else:
             fail(self._waiter, self._error)
 
-    def _give_up(self) -> None:
-        if self._is_answered:
-            self._report()
+    def _stop_retrying(self) -> None:
+        if self._has_record_response:
+            self._complete_waiter()
         else:
-            text = f"the work on {self._name!r} may not be recorded as done, so it may run again: {self._core.trouble}"
+            text = (
+                f"the work on {self._name!r} may not be recorded as done, so it may run again: {self._core.last_error}"
+            )
             fail(self._waiter, OutcomeUnknown(text))
 
 
-def unrecorded(name: str, token: int, reason: Reason) -> LockLost:
+def unrecorded_error(name: str, token: int, reason: Reason) -> LockLost:
     """Return the error to raise when the lock was lost before the work was recorded as done."""
     return LockLost(name, token, reason, "the work is not recorded as done, so it may run again")

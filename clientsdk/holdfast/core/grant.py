@@ -17,8 +17,8 @@ from holdfast.protocol.levels import DELEGATING
 from .batch import Batch
 from .client import ClientCore
 from .duration import DurationLimit
-from .late_loss import TAKEN, LossQuery
-from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
+from .late_loss import PREEMPTION_REASONS, LossQuery
+from .lease import MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
 from .trace import TraceContext
 
@@ -34,7 +34,7 @@ class State(enum.IntEnum):
 
 # Looking up an enum member through its class costs 70 ns, and each operation makes a dozen lookups.
 IDLE: Final = State.IDLE
-ASKED: Final = State.ASKED
+ACQUIRING: Final = State.ASKED
 WAITING: Final = State.WAITING
 HELD: Final = State.HELD
 RELEASING: Final = State.RELEASING
@@ -70,7 +70,7 @@ class Grant(AbstractHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
-        "_is_released", "_listener", "_released_from", "_waiter", "core", "duration", "group", "lease", "name",
+        "_is_released", "_listener", "_releasing_lease", "_waiter", "core", "duration", "group", "lease", "name",
         "options", "reason", "renews", "seq", "state", "text", "token", "trace", "ttl_ms",
     )  # fmt: skip
 
@@ -103,7 +103,7 @@ class Grant(AbstractHold):
         collector.
         """
         self._waiter: Waiter | None = None
-        self._released_from: LockLease | None = None
+        self._releasing_lease: LockLease | None = None
         """The lease under which the lock was held. It is set only while the lock is being released."""
 
     @property
@@ -111,13 +111,13 @@ class Grant(AbstractHold):
         """The lease number with which the lock was requested."""
         raise NotImplementedError
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         """Handle the group's response to a request."""
         raise NotImplementedError
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         """Handle a request that was rejected or timed out."""
         raise NotImplementedError
 
@@ -128,12 +128,12 @@ class Grant(AbstractHold):
         return self._listener
 
     def listen(self, listener: Listener) -> Listener | None:
-        """Replace the listener that was passed with the acquire, and return the old one (see :meth:`_leave`)."""
+        """Replace the listener that was passed with the acquire, and return the old one (see :meth:`_detach`)."""
         old, self._listener = self._listener, listener
         return old
 
     @property
-    def is_kept(self) -> bool:
+    def needs_renewal(self) -> bool:
         """Whether the lease should be renewed."""
         return self.renews
 
@@ -176,7 +176,7 @@ class Grant(AbstractHold):
         self._notify_loss(reason, text)
 
     def _notify_loss(self, reason: Reason, text: str) -> None:
-        listener = self._leave()
+        listener = self._detach()
         if listener is not None:
             listener.hold_lost(reason, text)
 
@@ -205,19 +205,19 @@ class Grant(AbstractHold):
             self._is_released = True
             self.release_grant()
 
-    def leave_to_its_caller(self) -> None:
+    def disown(self) -> None:
         """Stop managing the lock without releasing it. The caller that has the token now renews and releases it."""
         assert self.state is HELD, "cannot hand over a lock that is not held"
         self.state = IDLE
-        self._leave()
+        self._detach()
 
     def hand_over(self) -> None:
         """Stop relying on the lock without releasing it. A release by its LockID then frees the lock at once."""
         if self.group.level >= DELEGATING:
             self.group.hand_over(self.name, self.token)
-        self.leave_to_its_caller()
+        self.disown()
 
-    def _leave(self) -> Listener | None:
+    def _detach(self) -> Listener | None:
         """Leave the lease, and remove and return the listener.
 
         The hold may have the last reference to a dropped lock object, and freeing that can run any code, in any thread.
@@ -227,10 +227,10 @@ class Grant(AbstractHold):
         if self.duration is not None:
             self.duration = None
             self.core.waits.discard(self)
-        self._leave_lease()
+        self._detach_lease()
         return listener
 
-    def _leave_lease(self) -> None:
+    def _detach_lease(self) -> None:
         lease, self.lease = self.lease, None
         if lease is not None:
             lease.detach(self)
@@ -259,7 +259,7 @@ class Grant(AbstractHold):
         """
         if self.state is LOST or (self.options is not None and self._may_be_duplicate):
             self.state = IDLE
-            self._leave()
+            self._detach()
             if not self._is_released:
                 self.release_grant()
             self._is_released = False
@@ -269,8 +269,8 @@ class Grant(AbstractHold):
         assert self.lease is not None
         self.state = RELEASING
         self._waiter = waiter
-        self._released_from = self.lease
-        self._leave()
+        self._releasing_lease = self.lease
+        self._detach()
         self._send_release()
 
     def release_lazily(self, within_ms: float) -> None:
@@ -278,16 +278,16 @@ class Grant(AbstractHold):
 
         The hold is idle at once. A lock that is lost or recalled is released without delay, as another client waits.
         """
-        if self.state is LOST or self._is_awaited or self._may_be_duplicate:
+        if self.state is LOST or self._has_recall or self._may_be_duplicate:
             self.release(None)
             return
         assert self.state is HELD
         LazyRelease(self, within_ms)
         self.state = IDLE
-        self._leave()
+        self._detach()
 
     @property
-    def _is_awaited(self) -> bool:
+    def _has_recall(self) -> bool:
         """Whether the group has recalled the lock for another client."""
         return False
 
@@ -297,7 +297,7 @@ class Grant(AbstractHold):
             batch.trace_last(self.trace)
 
     @property
-    def releasing(self) -> Waiter | None:
+    def release_waiter(self) -> Waiter | None:
         """The waiter for the lock's pending release, if there is one."""
         return self._waiter if self.state is RELEASING else None
 
@@ -308,47 +308,47 @@ class Grant(AbstractHold):
         if listener is not None:
             listener.hold_lost(Reason.RELEASED, "")
 
-    def _release_answered(self, status: int) -> None:
+    def _on_release_response(self, status: int) -> None:
         if status == OK:
-            self._released()
+            self._finish_release()
         elif status == MOVED:
-            self.core.repeat_after(ELSEWHERE_MS, self._release_again)
-        elif status == Status.NOT_HELD and self._waiter is not None and self._released_from is not None:
-            lease = self._released_from  # If the slot has moved since, only the lease's own group knows the reason.
-            LossQuery(lease.group, self.name, lease.number, self.token, self._released_too_late)
+            self.core.retry_after(MOVED_RETRY_MS, self._retry_release)
+        elif status == Status.NOT_HELD and self._waiter is not None and self._releasing_lease is not None:
+            lease = self._releasing_lease  # If the slot has moved since, only the lease's own group knows the reason.
+            LossQuery(lease.group, self.name, lease.number, self.token, self._on_late_release)
         else:
-            self._released()
+            self._finish_release()
 
-    def _released_too_late(self, reason: Reason, text: str) -> None:
+    def _on_late_release(self, reason: Reason, text: str) -> None:
         """Finish the release of a hold that had already ended, and report a loss if the lock had been taken."""
-        assert self._released_from is not None
+        assert self._releasing_lease is not None
         # A session may have seen and acknowledged the loss in the meantime, and then the group no longer lists it.
-        reason, text = self._released_from.loss_of(self.token, self.seq) or (reason, text)
-        if reason in TAKEN:
+        reason, text = self._releasing_lease.loss_of(self.token, self.seq) or (reason, text)
+        if reason in PREEMPTION_REASONS:
             self.reason, self.text = reason, text
-            self._released(LockLost(self.name, self.token, reason, text))
+            self._finish_release(LockLost(self.name, self.token, reason, text))
         else:
-            self._released()
+            self._finish_release()
 
-    def _release_failed(self, error: HoldfastError) -> None:
+    def _on_release_error(self, error: HoldfastError) -> None:
         waiter, self._waiter = self._waiter, None
         fail(waiter, error)
         if isinstance(error, Rejected):
-            self.core.repeat_after(RETRY_MS_MAX, self._release_again)
+            self.core.retry_after(RETRY_MS_MAX, self._retry_release)
 
-    def _release_again(self) -> None:
-        assert self._released_from is not None
-        if self.core.closed or self.core.clock() >= self._released_from.until_ms:
-            self._released()
+    def _retry_release(self) -> None:
+        assert self._releasing_lease is not None
+        if self.core.closed or self.core.clock() >= self._releasing_lease.until_ms:
+            self._finish_release()
         else:
             self.group = self.core.group_of(self.name)
             self._send_release()
 
-    def _released(self, loss: LockLost | None = None) -> None:
+    def _finish_release(self, loss: LockLost | None = None) -> None:
         """Finish the release, because the group has responded or the lease has expired."""
         assert self.state is RELEASING
         self.state = IDLE
-        self._released_from = None
+        self._releasing_lease = None
         waiter, self._waiter = self._waiter, None
         if loss is None:
             settle(waiter)
@@ -359,43 +359,43 @@ class Grant(AbstractHold):
 class LazyRelease(Grant):
     """Takes over the grant of a hold in order to release it, so that the hold can be acquired again at once."""
 
-    __slots__ = ("batch", "followers")
+    __slots__ = ("batch", "waiting_acquires")
 
     def __init__(self, hold: Grant, within_ms: float) -> None:
         super().__init__(hold.core, hold.name, hold.ttl_ms, None, False)
-        self.followers: list[Callable[[], None]] = []
+        self.waiting_acquires: list[Callable[[], None]] = []
         """The callbacks that send the acquires of the same name which wait for this release."""
         self.state = RELEASING
         self.group, self.token, self.trace = hold.group, hold.token, hold.trace
-        self._released_from = hold.lease
+        self._releasing_lease = hold.lease
         batch = self.group.writes.defer(self, self.name, self.token, within_ms)
         self.batch: Batch | None = batch
         """The batch that contains the release, until the first response or error."""
         if self.trace is not None:
             batch.trace_last(self.trace)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         self.core.round_trip_ms = self.core.now_ms - sent_ms
-        self._release_answered(status)
-        self._resume_followers()
+        self._on_release_response(status)
+        self._resume_acquires()
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        self._release_failed(error)
-        self._resume_followers()
+    def on_error(self, kind: int, error: HoldfastError) -> None:
+        self._on_release_error(error)
+        self._resume_acquires()
 
     def refuse(self, error: HoldfastError) -> None:
         """Do nothing. A client that closes still sends its releases."""
 
-    def limit_outage(self) -> None:
+    def start_outage_timer(self) -> None:
         """Do nothing. No caller waits for a lazy release."""
 
-    def _resume_followers(self) -> None:
+    def _resume_acquires(self) -> None:
         """Send the waiting acquires after the response or the first error, when an ordinary release returns."""
         self.batch = None
-        lazy = self.group.writes.lazy
+        lazy = self.group.writes.lazy_releases
         if lazy.get(self.name) is self:
             del lazy[self.name]
-        while self.followers:
-            self.followers.pop(0)()
+        while self.waiting_acquires:
+            self.waiting_acquires.pop(0)()

@@ -16,7 +16,7 @@ from holdfast.protocol.frames import HoldsView, Kind, Reason, Status
 
 from .lease import GroupClient
 
-TAKEN: Final = (Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
+PREEMPTION_REASONS: Final = (Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
 """The reasons for which a lock can end while its holder still relies on it."""
 
 
@@ -33,15 +33,15 @@ class LossQuery:
         self._report = report
         group.reads.call(self, int(Kind.HOLDS), name, lease)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if status != Status.OK:
             self._report(Reason.NONE, "")
             return
         view = msgspec.convert(detail, HoldsView)
-        in_session = [reason for _, lost_token, reason in view.lost if lost_token == self._token]
-        self._report(Reason(in_session[0] if in_session else view.ended), view.text)
+        session_reasons = [reason for _, lost_token, reason in view.lost if lost_token == self._token]
+        self._report(Reason(session_reasons[0] if session_reasons else view.ended), view.text)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         self._report(Reason.NONE, "")

@@ -27,13 +27,13 @@ from holdfast.protocol.levels import DISTRIBUTED, HARDENED
 from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
-from .batch import NOBODY
+from .batch import NO_CALLER
 from .channel import WriteChannel
-from .read_channel import OVERDUE_MS, ReadChannel
+from .read_channel import OVERDUE_MS, Channel
 from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, fail, settle
 from .trace import TraceContext
 
-ELSEWHERE_MS: Final = 20.0
+MOVED_RETRY_MS: Final = 20.0
 """The pause before retrying an operation that was routed with an outdated slot table, so that the new table can
 arrive."""
 BACKGROUND_PAUSE_MS_MAX: Final = 4000.0
@@ -72,9 +72,9 @@ RENEWALS_TOGETHER: Final = 32
 
 With 100,000 sessions this halves the cost for the service (docs/internals/adr/0008-batching.md).
 """
-_GOLDEN: Final = 0.618
+_GOLDEN_RATIO: Final = 0.618
 """The golden ratio's fractional part. Its multiples spread consecutive integers evenly between 0 and 1."""
-_COUNTED: Final = 0xFFFF
+_PHASE_MASK: Final = 0xFFFF
 """The mask for the low bits of a client number, which are enough to tell concurrent clients apart.
 
 Including higher bits would only cost floating-point precision.
@@ -97,7 +97,7 @@ def valid_until(first_sent_ms: float, deadline_ms: int) -> float:
     return first_sent_ms + deadline_ms * (1.0 - DRIFT) - ROUNDING_MS
 
 
-def renewed_together(first_sent_ms: float, due_ms: float, client: int) -> float:
+def batched_renewal_ms(first_sent_ms: float, due_ms: float, client: int) -> float:
     """Return when to send a keepalive that is due at ``due_ms``, so that it shares a batch with other keepalives.
 
     ``first_sent_ms`` is the send time of the last renewal. The result is never early, and is late by at most 1/32 of
@@ -108,7 +108,7 @@ def renewed_together(first_sent_ms: float, due_ms: float, client: int) -> float:
         return due_ms
     # With powers of two, every send time of a long lease is also a send time of shorter leases.
     grain_ms = 1 << bits
-    phase_ms = (client & _COUNTED) * _GOLDEN % 1 * grain_ms
+    phase_ms = (client & _PHASE_MASK) * _GOLDEN_RATIO % 1 * grain_ms
     return due_ms + (phase_ms - due_ms) % grain_ms
 
 
@@ -126,11 +126,11 @@ class AbstractHold(Timed):
 
     __slots__ = ()
 
-    def granted(self, token: int, name: str) -> None:
+    def on_granted(self, token: int, name: str) -> None:
         """Handle the grant of the lock ``name`` to this queued acquire. The lease deadline does not change."""
         raise NotImplementedError
 
-    def ticket_ended(self, reason: Reason, text: str = "") -> None:
+    def on_ticket_ended(self, reason: Reason, text: str = "") -> None:
         """Handle a queued acquire (a ticket) that ended without a grant. ``text`` names the holder or the limit."""
         raise NotImplementedError
 
@@ -146,12 +146,12 @@ class AbstractHold(Timed):
         """Leave the lock's queue, and fail the acquire with ``error``."""
         raise NotImplementedError
 
-    def limit_outage(self) -> None:
+    def start_outage_timer(self) -> None:
         """Start a local timer for the caller's wait, because the connection is down and may still be down when it
         ends."""
         raise NotImplementedError
 
-    def wait_over(self) -> None:
+    def on_wait_timer(self) -> None:
         """Handle the timer that fires when the caller's wait for the lock, or its ``max_duration``, is over."""
         raise NotImplementedError
 
@@ -165,8 +165,21 @@ class Lease(Timed):
     """
 
     __slots__ = (
-        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "change",
-        "doubted", "group", "number", "over", "renewed_ms", "text", "ttl_ms", "until_ms",
+        "_fetch_until_ms",
+        "_fetching",
+        "_latest_change",
+        "_offered_until_ms",
+        "_pending_ttl_ms",
+        "_waiters",
+        "change",
+        "doubted",
+        "end_reason",
+        "group",
+        "number",
+        "renewed_ms",
+        "text",
+        "ttl_ms",
+        "until_ms",
     )  # fmt: skip
 
     def __init__(self, group: GroupClient, number: int, ttl_ms: int, sent_ms: float, deadline_ms: int) -> None:
@@ -180,19 +193,19 @@ class Lease(Timed):
         """Whether the lease must be renewed before it counts as valid again."""
         self.change = 0
         """The number of the latest change to this lease's holds and tickets that the client has caught up with."""
-        self.over: Reason = NO_REASON
+        self.end_reason: Reason = NO_REASON
         """The reason why the lease ended, or ``NONE`` while it is active."""
         self.text = ""
         self.bucket = UNTIMED
-        self._busy = 0
+        self._pending_ttl_ms = 0
         """The TTL requested by the keepalive in flight, or 0 if there is none. At most one keepalive is in flight."""
         self._fetching = False
         self._latest_change = 0
         """The highest change number seen in an event."""
-        self._promise_ms = 0.0
+        self._offered_until_ms = 0.0
         """The deadline that a keepalive returned with ``CHANGED``. It takes effect once the holds have been fetched."""
-        self._redeemable_ms = 0.0
-        """The value of ``_promise_ms`` when the current fetch of the holds started. A later value needs another
+        self._fetch_until_ms = 0.0
+        """The value of ``_offered_until_ms`` when the current fetch of the holds started. A later value needs another
         fetch."""
         self._waiters: tuple[Waiter, ...] = ()
 
@@ -204,19 +217,19 @@ class Lease(Timed):
         raise NotImplementedError
 
     @property
-    def wanted(self) -> bool:
+    def needs_renewal(self) -> bool:
         """Whether the lease should be renewed."""
         raise NotImplementedError
 
-    def unwanted(self) -> None:
+    def on_unused(self) -> None:
         """Handle a lease that is due for renewal but is no longer wanted."""
         raise NotImplementedError
 
-    def give_up(self) -> None:
+    def release_at_exit(self) -> None:
         """Release the lease's lock if it is auto-renewed, and otherwise hand it over. A session releases its own
         locks."""
 
-    def expired_locally(self) -> None:
+    def on_local_expiry(self) -> None:
         """Handle the local expiry of the lease. The group may keep the lease slightly longer."""
 
     def reconcile(self, view: HoldsView) -> None:
@@ -227,16 +240,16 @@ class Lease(Timed):
         """Return the holds with this token. There are several if a session holds the lock reentrantly."""
         raise NotImplementedError
 
-    def lost(self, token: int, reason: Reason, text: str) -> None:
+    def on_lost(self, token: int, reason: Reason, text: str) -> None:
         """Handle the loss or revocation of the hold with this token. Token 0 means the whole lease."""
         raise NotImplementedError
 
-    def recalled(self, token: int) -> None:
+    def on_recalled(self, token: int) -> None:
         """Handle a recall of the hold with this token. By default this invalidates a negative cache entry."""
-        self.lost(token, Reason.NONE, "another client is waiting for the lock")
+        self.on_lost(token, Reason.NONE, "another client is waiting for the lock")
 
-    def ended(self) -> None:
-        """Handle the end of the lease. The reason is in ``over``."""
+    def on_ended(self) -> None:
+        """Handle the end of the lease. The reason is in ``end_reason``."""
         raise NotImplementedError
 
     @property
@@ -245,8 +258,8 @@ class Lease(Timed):
 
         That period is shorter than the TTL if the tenant's TTL limit has been lowered.
         """
-        given_ms = self.until_ms - self.renewed_ms
-        return self.renewed_ms + (given_ms if given_ms < self.ttl_ms else self.ttl_ms) / RENEWALS_PER_TTL
+        period_ms = self.until_ms - self.renewed_ms
+        return self.renewed_ms + (period_ms if period_ms < self.ttl_ms else self.ttl_ms) / RENEWALS_PER_TTL
 
     @property
     def confirmed_ms(self) -> float:
@@ -263,26 +276,26 @@ class Lease(Timed):
     def schedule(self) -> None:
         """Schedule the lease for its renewal or its expiry, whichever comes first."""
         due_ms = self.until_ms
-        if self.wanted and not self._busy and not self._fetching:
+        if self.needs_renewal and not self._pending_ttl_ms and not self._fetching:
             renewal_ms = self.renewal_ms
             if renewal_ms < due_ms:
                 due_ms = renewal_ms
         self.group.wheel.add(self, due_ms)
 
-    def due(self, now_ms: float) -> None:
+    def on_timer(self, now_ms: float) -> None:
         """Handle the lease's timer: expire, renew or reschedule the lease."""
         if now_ms >= self.until_ms:
-            self.end(Reason.EXPIRED, "the lease could not be renewed in time" if self.wanted else "")
-            self.expired_locally()
-        elif not self.wanted:
-            self.unwanted()
-        elif self._busy or self._fetching:
+            self.end(Reason.EXPIRED, "the lease could not be renewed in time" if self.needs_renewal else "")
+            self.on_local_expiry()
+        elif not self.needs_renewal:
+            self.on_unused()
+        elif self._pending_ttl_ms or self._fetching:
             self.group.wheel.add(self, self.until_ms)
         else:
             # Computed only now, because nearly every lock is released before its first renewal.
-            together_ms = renewed_together(self.renewed_ms, self.renewal_ms, self.group.writes.client)
-            if now_ms < together_ms < self.until_ms:
-                self.group.wheel.add(self, together_ms)
+            batched_ms = batched_renewal_ms(self.renewed_ms, self.renewal_ms, self.group.writes.client)
+            if now_ms < batched_ms < self.until_ms:
+                self.group.wheel.add(self, batched_ms)
             else:
                 self.renew()
 
@@ -290,25 +303,25 @@ class Lease(Timed):
         """Send a keepalive, or wait for the one that is already in flight."""
         if waiter is not None:
             self._waiters += (waiter,)
-        if not self._busy and not self._fetching:
-            self._busy = self.ttl_ms
+        if not self._pending_ttl_ms and not self._fetching:
+            self._pending_ttl_ms = self.ttl_ms
             batch = self.group.writes.call(self, KEEPALIVE, self.name, self.number, self.change, self.ttl_ms)
             if trace is not None:
                 batch.trace_last(trace)
             self.group.wheel.add(self, self.until_ms)
 
     def _renew_again(self) -> None:
-        if not self.over and self.group.leases.get(self.number) is self:
-            self._busy = 0
-            if self.wanted or self._waiters:
+        if not self.end_reason and self.group.leases.get(self.number) is self:
+            self._pending_ttl_ms = 0
+            if self.needs_renewal or self._waiters:
                 self.renew()
             else:
                 self.schedule()
 
-    def doubt(self) -> None:
+    def distrust_deadline(self) -> None:
         """Stop trusting the deadline, because the machine and its clock may have been paused since the last renewal."""
-        self._promise_ms = self._redeemable_ms = 0.0
-        if self.wanted:
+        self._offered_until_ms = self._fetch_until_ms = 0.0
+        if self.needs_renewal:
             self.doubted = True
             self.renewed_ms = 0.0  # This makes the renewal due immediately.
         else:
@@ -317,13 +330,13 @@ class Lease(Timed):
 
     def end(self, reason: Reason, text: str = "") -> None:
         """End the lease locally. Later calls do nothing."""
-        if self.over:
+        if self.end_reason:
             return
-        self.over, self.text = reason, text
+        self.end_reason, self.text = reason, text
         self.until_ms = 0.0
         waiters, self._waiters = self._waiters, ()
         self.close()
-        self.ended()
+        self.on_ended()
         # Complete the waiters last, because an agent's waiter immediately reports why the lock was lost.
         for waiter in waiters:
             settle(waiter)
@@ -343,30 +356,30 @@ class Lease(Timed):
 
     # Responses.
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        if self.over or self.group.leases.get(self.number) is not self:
+        if self.end_reason or self.group.leases.get(self.number) is not self:
             return
         if kind == HOLDS:
-            self._fetched(status, detail)
+            self._on_holds_fetched(status, detail)
             return
         if status == _MOVED:
             # The router has a different slot table. The lease itself is not affected.
-            self.group.runtime.after(ELSEWHERE_MS, self._renew_again)
+            self.group.runtime.after(MOVED_RETRY_MS, self._renew_again)
             return
         # A caller that changed the TTL must wait for a keepalive with the new TTL, not for the one already in flight.
-        is_extended = bool(self._waiters) and self._busy not in (0, self.ttl_ms)
+        is_extended = bool(self._waiters) and self._pending_ttl_ms not in (0, self.ttl_ms)
         if status in (_OK, _CHANGED) and (is_extended or sent_ms < self.group.runtime.jumped_ms):
             self._renew_again()
             return
-        self._busy = 0
+        self._pending_ttl_ms = 0
         if status == _OK:
             self.renewed_ms = sent_ms
             self._extend(valid_until(sent_ms, deadline_ms))
         elif status == _CHANGED:
             self.renewed_ms = sent_ms
-            self._promise_ms = max(self._promise_ms, valid_until(sent_ms, deadline_ms))
+            self._offered_until_ms = max(self._offered_until_ms, valid_until(sent_ms, deadline_ms))
             self.fetch()
         else:
             self.end(*reason_of(detail))
@@ -378,8 +391,8 @@ class Lease(Timed):
         self._settle_waiters()
         self.schedule()
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        if self.over or self.group.leases.get(self.number) is not self:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
+        if self.end_reason or self.group.leases.get(self.number) is not self:
             return
         waiters, self._waiters = self._waiters, ()
         for waiter in waiters:
@@ -404,22 +417,22 @@ class Lease(Timed):
         """Fetch the lease's holds from the group. The lease is not extended until they arrive."""
         if not self._fetching:
             self._fetching = True
-            self._redeemable_ms = self._promise_ms
+            self._fetch_until_ms = self._offered_until_ms
             self.before_fetch()
             self.group.reads.call(self, HOLDS, self.name, self.number)
 
     def _fetch_again(self) -> None:
-        if not self.over and self.group.leases.get(self.number) is self:
+        if not self.end_reason and self.group.leases.get(self.number) is self:
             self._fetching = False
             self.fetch()
 
     def before_fetch(self) -> None:
         """Prepare for a fetch of the holds. Subclasses may override this hook."""
 
-    def _fetched(self, status: int, detail: Any) -> None:
+    def _on_holds_fetched(self, status: int, detail: Any) -> None:
         if status == _MOVED:
             # Another name in the same batch was routed with an outdated slot table.
-            self.group.runtime.after(ELSEWHERE_MS, self._fetch_again)
+            self.group.runtime.after(MOVED_RETRY_MS, self._fetch_again)
             return
         self._fetching = False
         if status != _OK:
@@ -431,16 +444,16 @@ class Lease(Timed):
             return
         self.change = max(self.change, view.change)
         self.reconcile(view)
-        if self.over or self.group.leases.get(self.number) is not self:
+        if self.end_reason or self.group.leases.get(self.number) is not self:
             return
         if self._latest_change > self.change:
             self.fetch()
             return
-        self._extend(self._redeemable_ms)
-        if self._promise_ms > self._redeemable_ms:
+        self._extend(self._fetch_until_ms)
+        if self._offered_until_ms > self._fetch_until_ms:
             self.fetch()
         else:
-            self._promise_ms = 0.0
+            self._offered_until_ms = 0.0
 
 
 class GroupClient:
@@ -450,8 +463,8 @@ class GroupClient:
         self.runtime = runtime
         self.number = number
         self.wheel = wheel
-        self.writes = WriteChannel(runtime, number, self.unregistered)
-        self.reads = ReadChannel(runtime, number)
+        self.writes = WriteChannel(runtime, number, self.on_unregistered)
+        self.reads = Channel(runtime, number)
         self.leases: dict[int, Lease] = {}
         self.held: dict[int, Lease] = {}
         """The lease of each held lock, by token."""
@@ -459,24 +472,24 @@ class GroupClient:
         """The session leases whose OPEN has no response yet."""
         self.tickets: dict[int, AbstractHold] = {}
         """The waiting acquires, by sequence number."""
-        self.early: dict[int, list[Event]] = {}
+        self.early_events: dict[int, list[Event]] = {}
         """The events that arrived before the response to the acquire that they concern, by the acquire's sequence
         number."""
         self.paused: dict[_BackgroundOperation, None] = {}
         """The background operations that were rejected and wait for their next attempt."""
         self.level = 0
         """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
-        self.led_ms = -inf
+        self.leader_announced_ms = -inf
         """The time at which the router last announced the group's leader. Events for earlier operations may have been
         lost."""
-        self._queried = NOT_QUERIED
+        self._last_queried_seq = NOT_QUERIED
         """The newest ticket at the time of the last :meth:`query_tickets` call. It prevents duplicate queries before a
         flush."""
         self._is_described = False
         """Whether the group has been sent the description of this client's process."""
-        self._may_choose = True
+        self._may_choose_number = True
         """Whether the client may choose its next number. It may not if the group has just rejected such a number."""
-        self._registering = 0
+        self._register_request_id = 0
         """The number of the registration request in flight, or 0."""
         self._register_ms = 0.0
         """The time of the next registration attempt. While an attempt is in flight, this is when it will count as
@@ -485,16 +498,16 @@ class GroupClient:
     @property
     def busy(self) -> bool:
         """Whether a request to this group is in flight."""
-        return bool(self._registering) or self.writes.busy or self.reads.busy
+        return bool(self._register_request_id) or self.writes.busy or self.reads.busy
 
     @property
     def is_idle(self) -> bool:
         """Whether flushes and timers can skip this group. Its leases have their own timers."""
-        return self.writes.is_idle and self.reads.is_idle and not (self._registering or self.tickets)
+        return self.writes.is_idle and self.reads.is_idle and not (self._register_request_id or self.tickets)
 
     def flush(self, now_ms: float) -> None:
-        self._queried = NOT_QUERIED
-        if self.writes.client == 0 and not self._registering and self.writes.waiting:
+        self._last_queried_seq = NOT_QUERIED
+        if self.writes.client == 0 and not self._register_request_id and self.writes.waiting:
             self._register(now_ms)
         self.writes.flush(now_ms)
         self.reads.flush(now_ms)
@@ -502,14 +515,14 @@ class GroupClient:
     def advance(self, now_ms: float) -> None:
         self.writes.expire(now_ms)
         self.reads.expire(now_ms)
-        if self._registering and now_ms >= self._register_ms:
-            self._registering = 0
+        if self._register_request_id and now_ms >= self._register_ms:
+            self._register_request_id = 0
 
     def next_due_ms(self) -> float:
         return min(self.writes.next_due_ms(), self.reads.next_due_ms())
 
     def disconnected(self) -> None:
-        self._registering = 0
+        self._register_request_id = 0
         self._register_ms = 0.0
         self.writes.disconnected()
         self.reads.disconnected()
@@ -518,7 +531,7 @@ class GroupClient:
 
     def _register(self, now_ms: float) -> None:
         ahead_ms = self.runtime.router_ahead_ms
-        if self.level >= DISTRIBUTED and ahead_ms is not None and self._may_choose:
+        if self.level >= DISTRIBUTED and ahead_ms is not None and self._may_choose_number:
             self._choose_number(int(now_ms + ahead_ms))
         else:
             self._request_number(now_ms)
@@ -529,7 +542,7 @@ class GroupClient:
         rng = self.runtime.rng
         number = self.reads.client = rng.randint(CHOSEN_CLIENT_MIN, TOKEN_MAX)
         registration = Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms, change=self.runtime.process)
-        self.writes.registered(number, registration)
+        self.writes.set_client(number, registration)
         self._is_described = True
 
     def _request_number(self, now_ms: float) -> None:
@@ -540,46 +553,46 @@ class GroupClient:
         options = {0: Options(change=self.runtime.process)} if self._is_described and self.runtime.process else {}
         batch = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], options)
         body = encode(Request(int(self.runtime.timeout_ms), msgspec.Raw(encode(batch))))
-        self._registering = self.runtime.transmit(self, Msg.OPS, self.number, body)
+        self._register_request_id = self.runtime.transmit(self, Msg.OPS, self.number, body)
         self._register_ms = now_ms + self.runtime.timeout_ms + OVERDUE_MS
 
-    def _describe(self) -> None:
+    def _send_process_info(self) -> None:
         """Describe the process of a client that registered before the group was known to have level 5."""
         if not self._is_described and self.level >= HARDENED and self.writes.client and self.runtime.process:
             self._is_described = True
-            self.writes.call(NOBODY, KEEPALIVE, options=Options(change=self.runtime.process))
+            self.writes.call(NO_CALLER, KEEPALIVE, options=Options(change=self.runtime.process))
 
-    def answered(self, request: int, body: bytes) -> None:
+    def on_response(self, request_id: int, body: bytes) -> None:
         """Handle the response to the registration request."""
         answers = decode_answers(body)
-        if request != self._registering:
+        if request_id != self._register_request_id:
             return
-        self._registering = 0
+        self._register_request_id = 0
         self._register_ms = 0.0
         if answers.statuses == bytes([Status.OK]):
-            self.writes.registered(answers.tokens[0])
+            self.writes.set_client(answers.tokens[0])
             self.reads.client = answers.tokens[0]
-            self._describe()
+            self._send_process_info()
         else:
             self._register_ms = self.runtime.clock() + RETRY_MS_MAX
         self.runtime.flush_soon()
 
-    def refused(self, request: int, refusal: Refusal) -> None:
-        if request != self._registering:
+    def on_refusal(self, request_id: int, refusal: Refusal) -> None:
+        if request_id != self._register_request_id:
             return
-        self._registering = 0
-        self.runtime.trouble = refusal.message
+        self._register_request_id = 0
+        self.runtime.last_error = refusal.message
         if refusal.code == Code.THROTTLED:
-            self.writes.hold_back(refusal)
+            self.writes.throttle(refusal)
         self._register_ms = self.runtime.clock() + refusal.retry_after_ms + RETRY_MS_MAX * self.runtime.rng.random()
         self.runtime.wake(self._register_ms)
 
-    def unregistered(self) -> None:
+    def on_unregistered(self) -> None:
         """End all leases and register again. The group has forgotten this client, so its leases expired long ago."""
-        self._may_choose = self.writes.registration is None
+        self._may_choose_number = self.writes.registration is None
         self.writes.unregister()
         self.reads.client = 0
-        self.early.clear()
+        self.early_events.clear()
         for lease in list(self.leases.values()):
             lease.end(Reason.EXPIRED, "the service no longer knows this client")
         self.runtime.flush_soon()
@@ -587,7 +600,7 @@ class GroupClient:
     def end_all_leases(self) -> None:
         """End every lease immediately, because the client is closing."""
         for lease in list(self.opening):
-            lease.unwanted()
+            lease.on_unused()
         for lease in list(self.leases.values()):
             number = lease.number
             lease.end(Reason.RELEASED, "the client was closed")
@@ -609,80 +622,80 @@ class GroupClient:
 
     def cancel(self, seq: int, name: str, lease: int) -> None:
         """Undo the acquire ``seq``, whether it is in flight, waiting or already granted."""
-        self.early.pop(seq, None)
-        if self.writes.is_open(seq):
+        self.early_events.pop(seq, None)
+        if self.writes.may_get_response(seq):
             self.writes.pin(seq)
         _BackgroundOperation(self, CANCEL, name, lease, seq)
 
     # Events.
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if event.client != self.writes.client:
             return
-        self.writes.hurry()  # The event may be the recall or the loss of a lock whose lazy release is waiting.
+        self.writes.stop_deferring()  # The event may be the recall or the loss of a lock whose lazy release is waiting.
         if event.kind == EventKind.GRANTED:
-            self._granted(event)
+            self._on_granted(event)
         elif event.kind == EventKind.ENDED:
-            self._ended(event)
+            self._on_ticket_ended(event)
         elif event.kind == EventKind.LOST:
-            self._lost(event)
+            self._on_lost(event)
         elif event.kind == EventKind.RECALL:
             lease = self.leases.get(event.lease)
             if lease is not None:
-                lease.recalled(event.token)
+                lease.on_recalled(event.token)
             else:
-                self._keep_early(event, event.lease)
+                self._buffer_early_event(event, event.lease)
 
     def replay(self, seq: int) -> None:
         """Process the events that arrived before the response to the acquire ``seq``."""
-        for event in self.early.pop(seq, ()):
-            self.event(event)
+        for event in self.early_events.pop(seq, ()):
+            self.on_event(event)
 
-    def _keep_early(self, event: Event, seq: int) -> bool:
+    def _buffer_early_event(self, event: Event, seq: int) -> bool:
         if not self.writes.is_awaited(seq) or self.writes.is_pinned(seq):
             return False
-        self.early.setdefault(seq, []).append(event)
+        self.early_events.setdefault(seq, []).append(event)
         return True
 
-    def _granted(self, event: Event) -> None:
+    def _on_granted(self, event: Event) -> None:
         hold = self.tickets.get(event.seq)
         lease = self.leases.get(event.lease)
         if hold is not None:
-            hold.granted(event.token, event.name)
-        elif self._keep_early(event, event.seq):
+            hold.on_granted(event.token, event.name)
+        elif self._buffer_early_event(event, event.seq):
             return
         if lease is not None:
             lease.note_change(event.change)
 
-    def _ended(self, event: Event) -> None:
+    def _on_ticket_ended(self, event: Event) -> None:
         hold = self.tickets.get(event.seq)
-        if hold is None and self._keep_early(event, event.seq):
+        if hold is None and self._buffer_early_event(event, event.seq):
             return
         lease = self.leases.get(event.lease)
         if hold is not None:
-            hold.ticket_ended(Reason(event.reason), event.text)
-        self._note(lease, event.change)
+            hold.on_ticket_ended(Reason(event.reason), event.text)
+        self._note_change(lease, event.change)
 
-    def _lost(self, event: Event) -> None:
+    def _on_lost(self, event: Event) -> None:
         lease = self.leases.get(event.lease)
         if lease is None:
-            self._keep_early(event, event.lease)
+            self._buffer_early_event(event, event.lease)
             return
-        lease.lost(event.token, Reason(event.reason), event.text)
-        self._note(lease, event.change)
+        lease.on_lost(event.token, Reason(event.reason), event.text)
+        self._note_change(lease, event.change)
 
-    def _note(self, lease: Lease | None, change: int) -> None:
+    def _note_change(self, lease: Lease | None, change: int) -> None:
         if lease is not None and self.leases.get(lease.number) is lease:
             lease.note_change(change)
 
     # Recovering from lost events.
 
-    def role(self, role: GroupRole) -> None:
+    def on_role(self, role: GroupRole) -> None:
         """Handle a leader announcement from the router. Events may have been lost even if the leader is the same."""
         if role.ready:
             self.level = role.level
-            self._describe()
-            self.led_ms = self.runtime.clock()
+            self._send_process_info()
+            self.leader_announced_ms = self.runtime.clock()
             self.query_tickets()
             for operation in list(self.paused):
                 operation.resume()
@@ -693,21 +706,21 @@ class GroupClient:
         Of many held locks, only the rarely renewed ones are queried. The others catch up at their next renewal.
         """
         self.runtime.active[self.number] = None
-        youngest = next(reversed(self.tickets), 0)
-        if youngest == self._queried:
+        newest_seq = next(reversed(self.tickets), 0)
+        if newest_seq == self._last_queried_seq:
             return
-        self._queried = youngest
-        asked = list(self.tickets.values())
+        self._last_queried_seq = newest_seq
+        holds = list(self.tickets.values())
         for token, lease in self.held.items():
             if len(self.held) <= HELD_QUERIED_MAX or lease.is_renewed_rarely:
-                asked += lease.holds_of(token)
-        for hold in asked:
+                holds += lease.holds_of(token)
+        for hold in holds:
             hold.query_ticket()
-        if self.leases and not asked:
+        if self.leases and not holds:
             # The group sends events along the path of the client's last request. A client that only holds locks must
             # send something, or it would not be notified of losses.
             lease = next(iter(self.leases.values()))
-            self.reads.call(NOBODY, TICKETS, lease.name, lease.number, lease.number)
+            self.reads.call(NO_CALLER, TICKETS, lease.name, lease.number, lease.number)
 
 
 class _BackgroundOperation:
@@ -739,7 +752,7 @@ class _BackgroundOperation:
         if self._client and self._group.writes.client == self._client and not self._group.runtime.closed:
             self._group.writes.call(self, self._kind, self._name, self._lease, self._token)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if kind == CANCEL and self._group.writes.client == self._client:
@@ -749,8 +762,8 @@ class _BackgroundOperation:
             self._kind = RELEASE
             self._issue()
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
             self._group.paused[self] = None
-            self._group.runtime.repeat_after(self._pause_ms, self.resume)
+            self._group.runtime.retry_after(self._pause_ms, self.resume)
             self._pause_ms = min(2 * self._pause_ms, BACKGROUND_PAUSE_MS_MAX)

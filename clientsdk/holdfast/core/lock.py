@@ -35,7 +35,7 @@ from holdfast.protocol.limits import WAIT_MS_MAX
 from .batch import Batch
 from .client import ClientCore
 from .grant import (
-    ASKED,
+    ACQUIRING,
     HELD,
     IDLE,
     LOST,
@@ -47,8 +47,15 @@ from .grant import (
     Listener,
     LockLease,
 )
-from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, reason_of
-from .refusals import not_served, postponed_pause_ms, refusal, share_pause_ms, timed_out, too_old
+from .lease import MOVED_RETRY_MS, NO_REASON, RELEASE, TICKETS, reason_of
+from .refusals import (
+    level_too_low_error,
+    lock_timeout_error,
+    not_served_error,
+    postponed_pause_ms,
+    refusal,
+    share_pause_ms,
+)
 from .runtime import RETRY_MS_MAX, Waiter, fail
 from .saved import SavedHold
 
@@ -68,7 +75,7 @@ TICKET_GRACE_MS: Final = 500.0
 class SessionOfLocks(Protocol):
     """The interface that a hold needs from its session."""
 
-    def ask(self, hold: Hold, wait_ms: int) -> None:
+    def send_acquire(self, hold: Hold, wait_ms: int) -> None:
         """Call :meth:`Hold.issue` as soon as the session has a lease in the hold's group."""
 
 
@@ -80,7 +87,14 @@ class Hold(Grant):
     """
 
     __slots__ = (
-        "_at", "_attempt", "_batch", "_has_taken", "_out_of_share", "_postponed", "_wait_until_ms", "session",
+        "_attempt",
+        "_batch",
+        "_batch_index",
+        "_has_revoked_holder",
+        "_postponed",
+        "_quota_retries",
+        "_wait_until_ms",
+        "session",
         "wait_ms",
     )  # fmt: skip
 
@@ -97,10 +111,10 @@ class Hold(Grant):
         super().__init__(core, name, ttl_ms, options, renews)
         self.wait_ms = wait_ms
         self.session = session
-        self._has_taken = False
+        self._has_revoked_holder = False
         """Whether this acquire steals the lock and has already revoked it from its holder, even if not yet granted
         itself."""
-        self._out_of_share = 0
+        self._quota_retries = 0
         """The number of attempts that were rejected because the shard group's share of the tenant's quota was used
         up."""
         self._postponed: tuple[float, object] | None = None
@@ -111,14 +125,14 @@ class Hold(Grant):
         """The batch that contains the acquire in flight."""
 
     @staticmethod
-    def valid_in(core: ClientCore, name: str, token: int) -> list[Hold]:
+    def find_valid(core: ClientCore, name: str, token: int) -> list[Hold]:
         """Return this client's valid holds of ``name``. A nonzero ``token`` selects only the holds with that token."""
         found: list[Hold] = []
         for group in core.groups.values():
-            for held in [token] if token else group.held:
-                lease = group.held.get(held)
+            for held_token in [token] if token else group.held:
+                lease = group.held.get(held_token)
                 if lease is not None:
-                    holds = lease.holds_of(held)
+                    holds = lease.holds_of(held_token)
                     found += [hold for hold in holds if isinstance(hold, Hold) and hold.name == name]
         for hold in found:
             hold.check_clock()
@@ -132,8 +146,8 @@ class Hold(Grant):
         self._waiter = waiter
         self._listener = listener
         self.reason, self.text, self.token = NO_REASON, "", 0
-        self._has_taken = False
-        self._out_of_share = 0
+        self._has_revoked_holder = False
+        self._quota_retries = 0
         self._postponed = None
         # Even a non-blocking acquire may wait for negative caches, and its event may be lost. Limit it to the timeout.
         limit_ms = self.wait_ms or self.core.timeout_ms
@@ -145,7 +159,7 @@ class Hold(Grant):
 
     def _send_acquire(self, wait_ms: int) -> None:
         """Send the acquire to the group that currently owns the name."""
-        self.state = ASKED
+        self.state = ACQUIRING
         self._attempt += 1
         if self.core.closing:
             self._fail(ClientClosed("the client is closed"))
@@ -154,83 +168,83 @@ class Hold(Grant):
         if self.session is None:
             self.issue(0, wait_ms)
         else:
-            self.session.ask(self, wait_ms)
+            self.session.send_acquire(self, wait_ms)
         if not self.core.connected:
-            self.limit_outage()
+            self.start_outage_timer()
 
-    def limit_outage(self) -> None:
+    def start_outage_timer(self) -> None:
         if self.wait_ms and self._wait_until_ms != inf and self.state is not HELD:
             self.core.waits.add(self, self._wait_until_ms)
 
     def issue(self, lease: int, wait_ms: int) -> None:
         """Add the acquire to a batch. ``lease`` is the number of the session's lease in the group, or 0."""
-        if self.group.writes.lazy and self._follows_lazy_release(wait_ms):
+        if self.group.writes.lazy_releases and self._wait_for_lazy_release(wait_ms):
             return
         options = self.options
         # No lock object relies on a hold without a listener, and a negative cache entry expires soon anyway.
-        apart = self._listener is None or (options is not None and options.mode == CACHE)
+        is_unflagged = self._listener is None or (options is not None and options.mode == CACHE)
         batch = self._batch = self.group.writes.call(
-            self, ACQUIRE, self.name, lease, 0 if apart else self._mark, self.ttl_ms, wait_ms, options
+            self, ACQUIRE, self.name, lease, 0 if is_unflagged else self._holder_flags, self.ttl_ms, wait_ms, options
         )
-        self._at = len(batch.callers) - 1
+        self._batch_index = len(batch.callers) - 1
         if self.trace is not None:
             batch.trace_last(self.trace)
 
-    def _follows_lazy_release(self, wait_ms: int) -> bool:
+    def _wait_for_lazy_release(self, wait_ms: int) -> bool:
         """Delay the acquire if it could overtake a lazy release of the same name. Return whether it was delayed."""
         writes = self.group.writes
-        release = writes.lazy.get(self.name)
-        if not isinstance(release, LazyRelease) or writes.is_next(release.batch):
+        release = writes.lazy_releases.get(self.name)
+        if not isinstance(release, LazyRelease) or writes.is_open_batch(release.batch):
             return False
-        release.followers.append(partial(self._resume_attempt, self._attempt, wait_ms))
-        self.limit()
+        release.waiting_acquires.append(partial(self._resume_attempt, self._attempt, wait_ms))
+        self.start_deadline_timer()
         return True
 
     def _resume_attempt(self, attempt: int, wait_ms: int) -> None:
-        if attempt == self._attempt and self.state is ASKED:
+        if attempt == self._attempt and self.state is ACQUIRING:
             self._send_acquire(wait_ms)
 
     @property
-    def _mark(self) -> int:
+    def _holder_flags(self) -> int:
         """The value for the ACQUIRE's token column, which tells the group that a lock object relies on the grant."""
         return SDK_HELD
 
     def retry(self) -> None:
         """Retry an acquire that failed for a transient reason, if the caller still has time."""
-        if self.state is not ASKED:
+        if self.state is not ACQUIRING:
             return
         left_ms = self.wait_ms
         if self._wait_until_ms != inf:
             left_ms = int(self._wait_until_ms - self.core.clock())
             if left_ms <= 0:
-                self._fail(self._out_of_time())
+                self._fail(self._timeout_error())
                 return
         self._send_acquire(left_ms if self.wait_ms else 0)
-        self.limit()
+        self.start_deadline_timer()
 
-    def limit(self) -> None:
+    def start_deadline_timer(self) -> None:
         """Set a deadline for a delayed acquire: the end of the caller's wait, plus the timeout for a response.
 
         The deadline also applies to the later attempts of this acquire.
         """
         until_ms = self._wait_until_ms
         if until_ms != inf:
-            late_ms = self.core.timeout_ms if self.wait_ms else 0
-            self.core.after(until_ms + late_ms - self.core.clock(), partial(self._too_late, until_ms))
+            grace_ms = self.core.timeout_ms if self.wait_ms else 0
+            self.core.after(until_ms + grace_ms - self.core.clock(), partial(self._on_deadline, until_ms))
 
-    def _too_late(self, until_ms: float) -> None:
-        if self.state is ASKED and until_ms == self._wait_until_ms:  # A later acquire has its own deadline.
+    def _on_deadline(self, until_ms: float) -> None:
+        if self.state is ACQUIRING and until_ms == self._wait_until_ms:  # A later acquire has its own deadline.
             closed = ClientClosed("the client is closed") if self.core.closing else None
-            self._fail(closed or self._out_of_time())
+            self._fail(closed or self._timeout_error())
 
-    def _out_of_time(self) -> HoldfastError:
+    def _timeout_error(self) -> HoldfastError:
         """Return the error for an acquire that ran out of time without a response from the group.
 
         A non-blocking caller gets :class:`Unavailable`, because :class:`LockTimeout` would mean that the lock is held.
         """
         if self._postponed is not None and not self.wait_ms:
             subject = f"could not acquire {f'lock {self.name!r}' if self.name else 'a lock'}"
-            return not_served(subject, self.core.timeout_ms, self._postponed[1])
+            return not_served_error(subject, self.core.timeout_ms, self._postponed[1])
         if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
         if self._batch is not None and isinstance(error := self.group.writes.deadline_error(self._batch), Throttled):
@@ -257,7 +271,7 @@ class Hold(Grant):
     @property
     def was_out_of_share(self) -> bool:
         """Whether the latest acquire was retried because its shard group had used up its share of a quota."""
-        return self._out_of_share > 0
+        return self._quota_retries > 0
 
     @property
     def was_postponed(self) -> bool:
@@ -275,32 +289,32 @@ class Hold(Grant):
     def _retry_for_quota(self, status: int) -> bool:
         """Schedule a retry if the shard group may get a larger share of the quota in time. Return whether it was
         scheduled."""
-        pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng, self.group.writes.round_trip_s)
+        pause_ms = share_pause_ms(status, self._quota_retries, self.core.rng, self.group.writes.round_trip_s)
         if pause_ms is None or self.core.clock() + pause_ms >= self._wait_until_ms:
             return False
-        self._out_of_share += 1
+        self._quota_retries += 1
         self.core.after(pause_ms, partial(self._retry_attempt, self._attempt))
         return True
 
     def refuse(self, error: HoldfastError) -> None:
         """Fail an acquire that had no effect. If it was throttled and the caller can wait long enough, retry it
         instead."""
-        if self.state is not ASKED:
+        if self.state is not ACQUIRING:
             return
         if isinstance(error, Throttled) and self.wait_ms:
-            free_ms = self.core.clock() + error.retry_after_ms
-            if free_ms < self._wait_until_ms:
+            retry_at_ms = self.core.clock() + error.retry_after_ms
+            if retry_at_ms < self._wait_until_ms:
                 self.core.after(error.retry_after_ms, partial(self._retry_attempt, self._attempt))
                 return
         self._fail(error)
 
     def _fail(self, error: HoldfastError) -> None:
         """Cancel the acquire, and fail the waiter with ``error``."""
-        if self._is_steal and (self._has_taken or self._may_be_applied or self._may_be_duplicate):
+        if self._is_steal and (self._has_revoked_holder or self._may_be_applied or self._may_be_duplicate):
             error.definite = False
         self._cancel_request()
         self.state = IDLE
-        self._leave()
+        self._detach()
         waiter, self._waiter = self._waiter, None
         fail(waiter, error)
 
@@ -319,24 +333,28 @@ class Hold(Grant):
         if batch is None:
             return
         # The position may have changed, because a rejected batch is resent without its priority operations.
-        at = self._at if batch.callers[self._at : self._at + 1] == [self] else batch.callers.index(self)
-        batch.detach(at)
+        index = (
+            self._batch_index
+            if batch.callers[self._batch_index : self._batch_index + 1] == [self]
+            else batch.callers.index(self)
+        )
+        batch.detach(index)
         if batch.sent_ms and batch.client == self.group.writes.client:
-            self.group.cancel(batch.seqs[at], self.name, batch.leases[at])
+            self.group.cancel(batch.seqs[index], self.name, batch.leases[index])
 
     # Responses.
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         """Handle the group's response to an acquire, a release or a ticket query."""
         if kind == RELEASE:
-            self._release_answered(status)
+            self._on_release_response(status)
             return
         if kind == TICKETS:
-            self._ticket_answered(status, detail)
+            self._on_ticket_response(status, detail)
             return
-        assert self.state is ASKED, "a cancelled acquire must not get a response"
+        assert self.state is ACQUIRING, "a cancelled acquire must not get a response"
         batch, self._batch = self._batch, None
         self.seq = seq
         if status == OK:
@@ -344,19 +362,19 @@ class Hold(Grant):
                 self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
             self._held(token)
         elif status == QUEUED:
-            self._queued(seq, sent_ms, deadline_ms)
+            self._on_queued(seq, sent_ms, deadline_ms)
         elif status == MOVED:
             self._postpone(detail)
         elif status == Status.UNREGISTERED:
             self.core.after(0.0, partial(self._retry_attempt, self._attempt))
         else:
-            self._refused(status, detail)
-        if self.group.early:
+            self._on_refusal(status, detail)
+        if self.group.early_events:
             self.group.replay(seq)
-        if sent_ms <= self.group.led_ms or (batch is not None and batch.attempts > 1):
-            self._doubt_answer(seq)
+        if sent_ms <= self.group.leader_announced_ms or (batch is not None and batch.attempts > 1):
+            self._recheck_ticket(seq)
 
-    def _doubt_answer(self, seq: int) -> None:
+    def _recheck_ticket(self, seq: int) -> None:
         """Query the ticket's state after a response that may belong to an earlier transmission of the acquire.
 
         Events for that transmission took the same route as it did, and may have been lost. Routers also resend requests
@@ -367,32 +385,32 @@ class Hold(Grant):
         ):
             self.query_ticket()
 
-    def _refused(self, status: int, detail: Any) -> None:
+    def _on_refusal(self, status: int, detail: Any) -> None:
         self._postponed = None
         if status == Status.INVALID and detail == NO_TREE_MODES:
             # An unknown mode, unlike an unknown kind, does not fail its batch, so it is sent at any level. Trust the
             # response, because the level that the client knows may differ from the one that rejected the request.
-            self.refuse(too_old())
+            self.refuse(level_too_low_error())
         if status == Status.LEASE_ENDED and self.lease is not None:
             self.lease.end(*reason_of(detail))
-        if self.state is ASKED and not self._retry_for_quota(status):
+        if self.state is ACQUIRING and not self._retry_for_quota(status):
             self.refuse(refusal(status, detail, self.name, self.wait_s))
 
     def _held(self, token: int) -> None:
         lease = self.lease
         assert lease is not None
         self.token = token
-        lost = lease.loss_of(token, self.seq) if self.session is not None else None
+        loss = lease.loss_of(token, self.seq) if self.session is not None else None
         if lease.until_ms <= self.core.now_ms:
-            lost = (Reason.EXPIRED, "the lease expired before the grant arrived")
-        if lost is not None:
+            loss = (Reason.EXPIRED, "the lease expired before the grant arrived")
+        if loss is not None:
             self.release_grant()
-            self._fail(LockLost(self.name, token, *lost))
+            self._fail(LockLost(self.name, token, *loss))
             return
         if self.options is not None and self.options.now:
             # The previous holder's notification may arrive after this response, so notify holders in this client now.
             # Compare tokens, so that a late response does not affect a newer holder.
-            for other in Hold.valid_in(self.core, self.name, 0):
+            for other in Hold.find_valid(self.core, self.name, 0):
                 if other.token < token:
                     other.lose(Reason.STOLEN, self.options.reason)
         self.state = HELD
@@ -403,12 +421,12 @@ class Hold(Grant):
         else:
             waiter.set_result(None)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         if kind == RELEASE:
-            self._release_failed(error)
+            self._on_release_error(error)
         elif kind == TICKETS:
             self.core.after(RETRY_MS_MAX, partial(self._query_ticket_again, self.seq))
-        elif self._has_taken or not isinstance(error, Rejected):
+        elif self._has_revoked_holder or not isinstance(error, Rejected):
             self._fail(Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}"))
         else:
             self._batch = None
@@ -416,10 +434,10 @@ class Hold(Grant):
 
     # Waiting in the queue, with a ticket.
 
-    def _queued(self, seq: int, sent_ms: float, deadline_ms: int) -> None:
+    def _on_queued(self, seq: int, sent_ms: float, deadline_ms: int) -> None:
         self.state = WAITING
         self._postponed = None
-        self._has_taken = self._is_steal
+        self._has_revoked_holder = self._is_steal
         if self.session is None:
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
         self.group.tickets[seq] = self
@@ -429,26 +447,26 @@ class Hold(Grant):
         if self._wait_until_ms != inf:
             self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         if self._waiter is None or self._waiter.done():
-            self.give_up()
+            self.cancel_or_release()
 
     def _drop_ticket(self) -> None:
         self.group.tickets.pop(self.seq, None)
         self.core.waits.discard(self)
 
-    def granted(self, token: int, name: str) -> None:
+    def on_granted(self, token: int, name: str) -> None:
         self._drop_ticket()
         self._held(token)
 
-    def ticket_ended(self, reason: Reason, text: str = "") -> None:
+    def on_ticket_ended(self, reason: Reason, text: str = "") -> None:
         self._drop_ticket()
         if reason == Reason.TIMED_OUT:
-            self._fail(timed_out(self.name, self.wait_s, text))
+            self._fail(lock_timeout_error(self.name, self.wait_s, text))
         elif reason == Reason.CANCELLED:
             # A retry would in turn cancel the other copy.
             self._fail(Rejected(f"a duplicate of this request has replaced it in the queue of lock {self.name!r}"))
         elif reason == Reason.REFUSED:
-            self._leave_lease()
-            self.state = ASKED
+            self._detach_lease()
+            self.state = ACQUIRING
             if not self._retry_for_quota(Status.QUOTA_HELD):
                 self._fail(refusal(Status.QUOTA_HELD, int(text) if text.isdecimal() else None, self.name, self.wait_s))
         elif self.session is not None:
@@ -456,8 +474,8 @@ class Hold(Grant):
         elif self.wait_ms == 0 and self._is_steal:
             self._fail(LockTimeout(self.name, self.wait_s))
         else:
-            self._leave_lease()
-            self.state = ASKED
+            self._detach_lease()
+            self.state = ACQUIRING
             self.retry()
 
     def query_ticket(self) -> None:
@@ -474,34 +492,34 @@ class Hold(Grant):
         if self._has_ticket(seq) and not self.core.closed:
             self.query_ticket()
 
-    def _ticket_answered(self, status: int, detail: Any) -> None:
+    def _on_ticket_response(self, status: int, detail: Any) -> None:
         if status == MOVED:
-            self.core.after(ELSEWHERE_MS, partial(self._query_ticket_again, self.seq))
+            self.core.after(MOVED_RETRY_MS, partial(self._query_ticket_again, self.seq))
         if status != OK:
             return
         row = msgspec.convert(detail, TicketRow)
         if row.status == QUEUED or not self._has_ticket(row.seq):
             return
         if row.status == OK and self.state is WAITING:
-            self.granted(row.token, row.name)
+            self.on_granted(row.token, row.name)
         if self.state is HELD:
             if row.reason or row.status != OK:
                 self.lose(Reason(row.reason or Reason.EXPIRED))
             elif row.recalled:
                 self.recall()
         elif row.status != OK:
-            self.ticket_ended(Reason(row.reason))
+            self.on_ticket_ended(Reason(row.reason))
 
-    def wait_over(self) -> None:
+    def on_wait_timer(self) -> None:
         """End a held lock at its duration limit, or fail an acquire whose wait is over without an outcome."""
         self.check_duration()
         if self.core.now_ms < self._wait_until_ms:
             return  # The timer belongs to an earlier acquire.
         if self.state is not WAITING:
-            if self.state is ASKED and not self.core.connected:
-                self._fail(Unavailable(f"could not reach a router within {self.wait_s:g} s: {self.core.trouble}"))
+            if self.state is ACQUIRING and not self.core.connected:
+                self._fail(Unavailable(f"could not reach a router within {self.wait_s:g} s: {self.core.last_error}"))
             return
-        self.fail_wait(self._out_of_time())
+        self.fail_wait(self._timeout_error())
 
     def fail_wait(self, error: HoldfastError) -> None:
         """Leave the lock's queue, and fail the acquire with ``error``."""
@@ -509,9 +527,9 @@ class Hold(Grant):
         self.group.cancel(self.seq, self.name, self.lease_number)
         self._fail(error)
 
-    def give_up(self) -> None:
+    def cancel_or_release(self) -> None:
         """Cancel the acquire or release the lock, whichever applies. The request is retried in the background."""
-        if self.state is ASKED:
+        if self.state is ACQUIRING:
             self._cancel_request()
         elif self.state is WAITING:
             self._drop_ticket()
@@ -523,11 +541,11 @@ class Hold(Grant):
             return
         self._waiter = None
         self.state = IDLE
-        self._leave()
+        self._detach()
 
     # Endings that apply both to a held lock and to a pending acquire.
 
-    def lease_ended(self, reason: Reason, text: str) -> None:
+    def on_lease_ended(self, reason: Reason, text: str) -> None:
         """Handle the end of the lease under which this lock is held or awaited."""
         if self.state is HELD:
             self.lose(reason, text)
@@ -535,30 +553,30 @@ class Hold(Grant):
             if self.session is None:
                 # The lease may still exist in the group, so cancel the ticket to prevent an unnoticed grant.
                 self.group.cancel(self.seq, self.name, 0)
-                self.ticket_ended(reason)
+                self.on_ticket_ended(reason)
             else:
                 self._drop_ticket()
                 self._fail(SessionLost(reason, (), text))
         else:
             self.refuse(SessionLost(reason, (), text))
 
-    def session_closed(self) -> None:
+    def on_session_closed(self) -> None:
         """Update this hold because its owner has closed the session, which also releases the lock."""
         if self.state is HELD:
             self.state = IDLE
             self.reason = Reason.SESSION_ENDED
             self._notify_loss(Reason.SESSION_ENDED, "")
         else:
-            self.lease_ended(Reason.SESSION_ENDED, "")
+            self.on_lease_ended(Reason.SESSION_ENDED, "")
 
-    def end_at_exit(self, *, is_wanted: bool) -> None:
+    def release_at_exit(self, *, is_wanted: bool) -> None:
         """Release the lock at program exit, or hand it over if it is not renewed.
 
         Both count as a release by the owner, not as a loss. The listener's ``hold_released`` is called if it has one.
         """
         notify = getattr(self._listener, "hold_released", None) if self.state is HELD else None
         if is_wanted:
-            self.give_up()
+            self.cancel_or_release()
         elif self.state is HELD:
             self.hand_over()
         if notify is not None:
@@ -593,7 +611,7 @@ class Hold(Grant):
             lease.attach(self)
         else:
             self.state = WAITING
-            self._has_taken = self._is_steal
+            self._has_revoked_holder = self._is_steal
             self._waiter = waiter
             self.group.tickets[self.seq] = self
             if self._wait_until_ms != inf:
@@ -615,15 +633,15 @@ class PlainLease(LockLease):
         # The timer checks whether a renewal is wanted. Most locks are released long before it fires.
         group.wheel.add(self, self.renewal_ms)
         if sent_ms < group.runtime.jumped_ms:
-            self.doubt()
+            self.distrust_deadline()
 
     @property
     def name(self) -> str:
         return self._hold.name
 
     @property
-    def wanted(self) -> bool:
-        return self._hold.is_kept or self._hold.state is WAITING
+    def needs_renewal(self) -> bool:
+        return self._hold.needs_renewal or self._hold.state is WAITING
 
     @property
     def is_renewed_rarely(self) -> bool:
@@ -641,34 +659,34 @@ class PlainLease(LockLease):
             del self.group.held[hold.token]
         self.close()
 
-    def give_up(self) -> None:
-        self._hold.end_at_exit(is_wanted=self.wanted)
+    def release_at_exit(self) -> None:
+        self._hold.release_at_exit(is_wanted=self.needs_renewal)
 
-    def unwanted(self) -> None:
+    def on_unused(self) -> None:
         """Let the lease expire without renewing it."""
         self.group.wheel.add(self, self.until_ms)
 
-    def recalled(self, token: int) -> None:
+    def on_recalled(self, token: int) -> None:
         if not self._hold.recall():
-            super().recalled(token)
+            super().on_recalled(token)
 
-    def lost(self, token: int, reason: Reason, text: str) -> None:
+    def on_lost(self, token: int, reason: Reason, text: str) -> None:
         if self._hold.state is HELD:
             self._hold.lose(reason, text)
         elif self._hold.state is WAITING:
             # The lock was granted and lost again before the client learned of the grant.
-            self._hold.lease_ended(reason, text)
+            self._hold.on_lease_ended(reason, text)
 
     def reconcile(self, view: HoldsView) -> None:
         hold = self._hold
         row: HeldRow | None = view.held[0] if view.held else None
         if hold.state is WAITING:
             if row is not None and not row.leaving:
-                hold.granted(row.token, row.name)
+                hold.on_granted(row.token, row.name)
             elif row is not None:
-                self.lost(row.token, Reason(row.leaving), view.text)
+                self.on_lost(row.token, Reason(row.leaving), view.text)
             elif hold.seq not in view.waiting:
-                hold.ticket_ended(Reason.NONE)
+                hold.on_ticket_ended(Reason.NONE)
         elif hold.state is HELD:
             if row is None or not hold.is_listed_as(row):
                 hold.lose(Reason.EXPIRED)
@@ -677,5 +695,5 @@ class PlainLease(LockLease):
             elif row.recalled:
                 hold.recall()
 
-    def ended(self) -> None:
-        self._hold.lease_ended(self.over, self.text)
+    def on_ended(self) -> None:
+        self._hold.on_lease_ended(self.end_reason, self.text)

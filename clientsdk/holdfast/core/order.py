@@ -12,9 +12,9 @@ from typing import Final, Protocol
 
 from holdfast.protocol.frames import Kind
 
-_REPEATABLE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
+_COMMUTATIVE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
 """The operation kinds for which the order of two writes of the same kind does not matter."""
-ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE, Kind.UPDATE])
+ORDERED: Final = _COMMUTATIVE + bytes([Kind.PROCLAIM, Kind.FORCE, Kind.UPDATE])
 _MIXED: Final = 0
 
 
@@ -29,7 +29,7 @@ class Write(Protocol):
         """Add the operation to its channel."""
 
 
-class _Line:
+class _WriteQueue:
     """The pending writes to one lock name."""
 
     __slots__ = ("batch", "issued", "kind", "last", "waiting")
@@ -51,60 +51,60 @@ class WriteOrder:
     """The ordered writes of one client to the names that one group owns, according to the client's slot table."""
 
     def __init__(self) -> None:
-        self.lines: dict[str, _Line] = {}
+        self.queues: dict[str, _WriteQueue] = {}
         """The pending writes, by name. A name has an entry only while a write to it may still take effect."""
 
     def enter(self, name: str, write: Write, kind: int) -> None:
         """Queue a write until :meth:`next_to_issue` returns it."""
-        self.lines.setdefault(name, _Line()).waiting[write] = kind
+        self.queues.setdefault(name, _WriteQueue()).waiting[write] = kind
 
     def leave(self, name: str, write: Write) -> None:
         """Remove a write that got its response or will never take effect. Call :meth:`next_to_issue` afterwards."""
-        line = self.lines.get(name)
-        if line is not None:
-            line.issued.pop(write, None)
-            line.waiting.pop(write, None)
+        queue = self.queues.get(name)
+        if queue is not None:
+            queue.issued.pop(write, None)
+            queue.waiting.pop(write, None)
 
     def next_to_issue(self, name: str, open_batch: object) -> Write | None:
         """Return the next write that may be issued now. ``open_batch`` is the batch that it would join, if any."""
-        line = self.lines.get(name)
-        if line is None:
+        queue = self.queues.get(name)
+        if queue is None:
             return None
-        if not line.waiting:
-            if not line.issued:
-                del self.lines[name]
+        if not queue.waiting:
+            if not queue.issued:
+                del self.queues[name]
             return None
-        write, kind = next(iter(line.waiting.items()))
-        if not line.issued:
-            line.kind = kind if kind in _REPEATABLE else _MIXED
-        elif kind != line.kind:
-            if open_batch is None or line.batch is not open_batch:
+        write, kind = next(iter(queue.waiting.items()))
+        if not queue.issued:
+            queue.kind = kind if kind in _COMMUTATIVE else _MIXED
+        elif kind != queue.kind:
+            if open_batch is None or queue.batch is not open_batch:
                 return None
-            line.kind = _MIXED
-        del line.waiting[write]
-        line.issued[write] = None
-        line.last = write
+            queue.kind = _MIXED
+        del queue.waiting[write]
+        queue.issued[write] = None
+        queue.last = write
         return write
 
-    def joined(self, name: str, batch: object) -> None:
+    def record_batch(self, name: str, batch: object) -> None:
         """Record the batch to which a write was added. Pass None if a write has left its batch to be retried."""
-        line = self.lines[name]
-        line.batch = batch if len(line.issued) == 1 or line.batch is batch else None
+        queue = self.queues[name]
+        queue.batch = batch if len(queue.issued) == 1 or queue.batch is batch else None
 
     def is_waiting(self, name: str, write: Write) -> bool:
-        return name in self.lines and write in self.lines[name].waiting
+        return name in self.queues and write in self.queues[name].waiting
 
     def is_overtaken(self, name: str, write: Write) -> bool:
         """Return whether retrying this write would overwrite a later write that has already been issued."""
-        line = self.lines.get(name)
-        return line is not None and line.kind == _MIXED and line.last is not write
+        queue = self.queues.get(name)
+        return queue is not None and queue.kind == _MIXED and queue.last is not write
 
     def issued(self, name: str, caller: object) -> Write | None:
         """Return ``caller`` if it is an issued, ordered write to this lock name, and otherwise None."""
-        line = self.lines.get(name)
-        return caller if line is not None and caller in line.issued else None
+        queue = self.queues.get(name)
+        return caller if queue is not None and caller in queue.issued else None
 
     def has_abandoned(self, name: str) -> bool:
         """Return whether a write to this lock name may still take effect although its caller has stopped waiting."""
-        line = self.lines.get(name)
-        return line is not None and any(write.is_abandoned for write in line.issued)
+        queue = self.queues.get(name)
+        return queue is not None and any(write.is_abandoned for write in queue.issued)

@@ -32,7 +32,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import NO_NEW_WORK, Msg, Refusal, Request
 from holdfast.protocol.tracing import encode_traced_request
 
-from .batch import NOBODY, RELEASE, Batch, Caller
+from .batch import NO_CALLER, RELEASE, Batch, OperationCaller
 from .order import WriteOrder
 from .runtime import RETRY_MS_MAX, RetryPace, Runtime
 
@@ -60,7 +60,7 @@ OUT_LONG_MS: Final = 500.0
 
 The next batch is then sent without waiting any longer, so that keepalives are not delayed.
 """
-KEEPALIVE_WAIT_PART: Final = 8
+KEEPALIVE_WAIT_DIVISOR: Final = 8
 KEEPALIVE_BATCHES_MAX: Final = 2
 """The number of keepalive-only batches that may be in flight beyond the window.
 
@@ -71,7 +71,7 @@ TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
 """The time past a request's deadline after which the request counts as lost. A router responds by the deadline."""
 RETRY_MS: Final = 10.0
-SHARED_TIME: Final = 8
+BATCH_OPEN_DIVISOR: Final = 8
 """A queued batch accepts new operations only during the first ``1 / SHARED_TIME`` of the timeout.
 
 All operations in a batch share its deadline, so later ones would have too little time.
@@ -86,23 +86,23 @@ compete for the same quota."""
 _UNREGISTERED: Final = int(Status.UNREGISTERED)
 _MOVED: Final = int(Status.MOVED)
 _AGAIN: Final = int(Status.AGAIN)
-_FATAL: Final = frozenset(
+_FATAL_CODES: Final = frozenset(
     {
         *(Code.BAD_MESSAGE, Code.TOO_LARGE, Code.VERSION, Code.UNAUTHENTICATED, Code.WRONG_CLUSTER, Code.INVALID),
         Code.FORBIDDEN,
     }
 )
 """The error codes for which retrying the same batch is pointless, because it would fail in the same way."""
-_FOR_OTHERS: Final = frozenset({Code.OVERLOADED, Code.UNAVAILABLE})
+_PARTIAL_CODES: Final = frozenset({Code.OVERLOADED, Code.UNAVAILABLE})
 """The error codes that may apply to only some operations of a batch."""
-_ELSEWHERE: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP})
+_MOVED_CODES: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP})
 
 
-def earlier_write_unanswered(name: str) -> Unavailable:
+def pending_write_error(name: str) -> Unavailable:
     return Unavailable(f"an earlier write to {name!r} is still pending, so this write was not sent: try again")
 
 
-class ReadChannel:
+class Channel:
     """The channel for reads. Reads change nothing, so they need no sequence numbers and are dropped at their
     deadline."""
 
@@ -118,14 +118,14 @@ class ReadChannel:
         responded to one, because any of them may arrive first."""
         self.queue: deque[Batch] = deque()
         """The unsent batches, oldest first."""
-        self._open: Batch | None = None
+        self._open_batch: Batch | None = None
         """The newest batch in the queue, as long as it accepts more operations."""
         self.urgent: deque[Batch] = deque()
         """The unsent batches of priority operations. They bypass the queue while it is throttled."""
         self._open_urgent: Batch | None = None
-        self.free_ms = 0.0
+        self.throttled_until_ms = 0.0
         """The time until which only priority operations are sent because a tenant quota is exhausted, or 0."""
-        self._throttle: Refusal | None = None
+        self._throttle_refusal: Refusal | None = None
         """The rejection that caused the throttling."""
         self._in_flight: dict[int, Batch] = {}
         self._distance = Distance()
@@ -162,11 +162,11 @@ class ReadChannel:
     @property
     def is_idle(self) -> bool:
         """Whether the channel has no batch and is not throttled, so that it needs no flush and no timer."""
-        return not (self._in_flight or self.resend or self.free_ms or self.waiting)
+        return not (self._in_flight or self.resend or self.throttled_until_ms or self.waiting)
 
     def call(
         self,
-        caller: Caller,
+        caller: OperationCaller,
         kind: int,
         name: str = "",
         lease: int = 0,
@@ -180,18 +180,18 @@ class ReadChannel:
         A flush is requested when a batch is created, when it becomes full, and when the window may have room again.
         """
         if self._is_deferring:
-            self.hurry()
+            self.stop_deferring()
         if kind == _KEEPALIVE:
             self._expect_keepalive(ttl_ms)
         batch: Batch | None
-        if self.order.lines and self._must_park(kind, name, token):
+        if self.order.queues and self._must_park(kind, name, token):
             batch = self._park(name)
-        elif self.free_ms and is_priority(kind, options, token=token, vouched=self._runtime.vouched):
+        elif self.throttled_until_ms and is_priority(kind, options, token=token, vouched=self._runtime.vouched):
             batch = self._open_urgent
             if batch is None or batch.full:
                 batch = self._start_urgent_batch()
         else:
-            batch = self._open
+            batch = self._open_batch
             if batch is None or batch.full:
                 batch = self._start_batch()
         batch.add(caller, kind, name, lease, token, ttl_ms, wait_ms, options)
@@ -199,34 +199,34 @@ class ReadChannel:
             self._runtime.flush_soon()
         return batch
 
-    def hurry(self) -> None:
+    def stop_deferring(self) -> None:
         """End the wait of the lazy releases, if there are any, so that the next flush sends them."""
         if self._is_deferring:
             self._is_deferring = False
             del self._runtime.deferred[self]
             self._runtime.flush_soon()
 
-    def _new_batch(self, begun_ms: float, deadline_ms: float) -> Batch:
+    def _new_batch(self, created_ms: float, deadline_ms: float) -> Batch:
         """Return an empty batch, and make the client's flushes and timers visit this channel."""
         self._runtime.active[self.group] = None
-        return Batch(begun_ms, deadline_ms)
+        return Batch(created_ms, deadline_ms)
 
     def _start_batch(self) -> Batch:
-        now = self._runtime.clock()
-        batch = self._open = self._new_batch(now, now + self._runtime.timeout_ms)
+        now_ms = self._runtime.clock()
+        batch = self._open_batch = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         self.queue.append(batch)
         if self._runtime.deferred:
             # A caller that waits for this batch issues no other write meanwhile, so a timer would send these releases.
-            self._runtime.send_deferred(now + self._runtime.round_trip_ms)
-        self._runtime.wake(now + self._runtime.timeout_ms / SHARED_TIME)
+            self._runtime.send_deferred(now_ms + self._runtime.round_trip_ms)
+        self._runtime.wake(now_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
         self._runtime.flush_soon()
         return batch
 
     def _start_urgent_batch(self) -> Batch:
-        now = self._runtime.clock()
-        batch = self._open_urgent = self._new_batch(now, now + self._runtime.timeout_ms)
+        now_ms = self._runtime.clock()
+        batch = self._open_urgent = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         self.urgent.append(batch)
-        self._runtime.wake(now + self._runtime.timeout_ms / SHARED_TIME)
+        self._runtime.wake(now_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
         self._runtime.flush_soon()
         return batch
 
@@ -236,14 +236,14 @@ class ReadChannel:
         """Issue the waiting writes to this lock name that can no longer be reordered with an earlier write."""
         if name == self._issuing:
             return  # A write failed while it was being issued. The outer call continues with the next one.
-        before, self._issuing = self._issuing, name
+        outer_name, self._issuing = self._issuing, name
         while True:
-            batch = self._open
+            batch = self._open_batch
             write = self.order.next_to_issue(name, None if batch is None or batch.full else batch)
             if write is None:
                 break
             write.issue()
-        self._issuing = before
+        self._issuing = outer_name
         if name in self._parked and not self.order.has_abandoned(name):
             self._unpark(self._parked.pop(name))
 
@@ -260,57 +260,57 @@ class ReadChannel:
         if batch is None or batch.full:
             if batch is not None:
                 self._unpark(batch)
-            now = self._runtime.clock()
-            batch = self._parked[name] = self._new_batch(now, now + self._runtime.timeout_ms)
-            self._runtime.wake(now)  # The abandoned write may still be dropped.
+            now_ms = self._runtime.clock()
+            batch = self._parked[name] = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
+            self._runtime.wake(now_ms)  # The abandoned write may still be dropped.
         return batch
 
     def _unpark(self, batch: Batch) -> None:
-        self.hurry()
-        is_urgent = len(batch.priority(self._runtime.vouched)) == len(batch.callers)
+        self.stop_deferring()
+        is_urgent = len(batch.priority_indexes(self._runtime.vouched)) == len(batch.callers)
         (self.urgent if is_urgent else self.queue).append(batch)
-        self._open = self._open_urgent = None  # Later operations must not join a batch that is ahead of it.
+        self._open_batch = self._open_urgent = None  # Later operations must not join a batch that is ahead of it.
         self._runtime.flush_soon()
 
     def _drop_abandoned(self) -> None:
         """Drop the ordered writes whose callers have stopped waiting, provided that they have certainly not been
         applied."""
-        dropped: list[tuple[Caller, int]] = []
-        refused = [batch for batch in self.resend if not batch.maybe and batch.client == self.client]
+        dropped: list[tuple[OperationCaller, int]] = []
+        refused = [batch for batch in self.resend if not batch.may_be_applied and batch.client == self.client]
         for batch in [*refused, *self.queue]:
-            kept: list[int] = []
-            for at, caller in enumerate(batch.callers):
-                write = self.order.issued(batch.names[at], caller)
+            retained: list[int] = []
+            for index, caller in enumerate(batch.callers):
+                write = self.order.issued(batch.names[index], caller)
                 if write is not None and write.is_abandoned:
-                    dropped.append((caller, batch.kinds[at]))
+                    dropped.append((caller, batch.kinds[index]))
                 else:
-                    kept.append(at)
-            if len(kept) < len(batch.callers):
-                self._keep(batch, kept)
+                    retained.append(index)
+            if len(retained) < len(batch.callers):
+                self._retain(batch, retained)
         for caller, kind in dropped:
-            caller.failed(kind, Unavailable("the call was cancelled"))
+            caller.on_error(kind, Unavailable("the call was cancelled"))
 
-    def _keep(self, batch: Batch, kept: list[int]) -> None:
+    def _retain(self, batch: Batch, retained: list[int]) -> None:
         """Reduce a batch that is not in flight to the operations at these positions."""
         if batch.sent_ms:
             self._forget(batch)
-            if kept:
-                self._reseal(batch, batch.keep(kept), batch.sent_ms)
+            if retained:
+                self._reseal(batch, batch.keep(retained), batch.sent_ms)
             else:
                 self.resend.remove(batch)
-        elif kept:
-            batch.keep(kept)
+        elif retained:
+            batch.keep(retained)
         else:
             (self.urgent if batch in self.urgent else self.queue).remove(batch)
-            if batch is self._open:
-                self._open = None
+            if batch is self._open_batch:
+                self._open_batch = None
             elif batch is self._open_urgent:
                 self._open_urgent = None
 
     # Keepalives that are queued behind delayed batches.
 
     def _expect_keepalive(self, ttl_ms: int) -> None:
-        due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_PART
+        due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_DIVISOR
         if due_ms < self._keepalives_due_ms:
             self._keepalives_due_ms = due_ms
             if self._in_flight:
@@ -322,32 +322,32 @@ class ReadChannel:
         if len(self._keepalive_batches) >= KEEPALIVE_BATCHES_MAX:
             return
         self._keepalives_due_ms = inf
-        apart = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
+        keepalives = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         for batch in [*self.urgent, *self.queue]:
-            kept: list[int] = []
-            for at, kind in enumerate(batch.kinds):
-                if kind == _KEEPALIVE and not apart.full:
-                    apart.add_from(batch, at)
-                    apart.deadline_ms = min(apart.deadline_ms, batch.deadline_ms)
+            retained: list[int] = []
+            for index, kind in enumerate(batch.kinds):
+                if kind == _KEEPALIVE and not keepalives.full:
+                    keepalives.add_from(batch, index)
+                    keepalives.deadline_ms = min(keepalives.deadline_ms, batch.deadline_ms)
                 else:
-                    kept.append(at)
-            if len(kept) < len(batch.callers):
-                self._keep(batch, kept)
-        if not apart.callers:
+                    retained.append(index)
+            if len(retained) < len(batch.callers):
+                self._retain(batch, retained)
+        if not keepalives.callers:
             return
-        if self._seal(apart, now_ms):
-            self._keepalive_batches.append(apart)
-            self._send(apart, now_ms)
+        if self._seal(keepalives, now_ms):
+            self._keepalive_batches.append(keepalives)
+            self._send(keepalives, now_ms)
         else:
-            self.urgent.appendleft(apart)
+            self.urgent.appendleft(keepalives)
 
     # Sending.
 
     def flush(self, now_ms: float) -> None:
         """Send as many batches as the window allows."""
-        if not (self.queue or self.urgent or self.resend or self.free_ms):
+        if not (self.queue or self.urgent or self.resend or self.throttled_until_ms):
             return
-        if self.order.lines and self._may_send(now_ms):
+        if self.order.queues and self._may_send(now_ms):
             self._drop_abandoned()
         if self.resend:
             for batch in [batch for batch in self.resend if batch.resend_ms <= now_ms]:
@@ -355,26 +355,26 @@ class ReadChannel:
                     break
                 self.resend.remove(batch)
                 self._send(batch, now_ms)
-        if self.free_ms <= now_ms:
-            self.free_ms = 0.0
-        for queue in (self.urgent,) if self.free_ms or self._is_deferring else (self.urgent, self.queue):
-            while queue and (not self._in_flight or self._may_follow(queue[0], now_ms)):
-                batch, unwritable = queue[0], None
+        if self.throttled_until_ms <= now_ms:
+            self.throttled_until_ms = 0.0
+        for queue in (self.urgent,) if self.throttled_until_ms or self._is_deferring else (self.urgent, self.queue):
+            while queue and (not self._in_flight or self._may_pipeline(queue[0], now_ms)):
+                batch, encode_error = queue[0], None
                 try:
                     if not self._seal(batch, now_ms):
                         break
                 except (ValueError, OverflowError) as error:
                     # Arguments are validated earlier, so this only catches values that the validation missed.
-                    unwritable = InvalidArgument(f"cannot encode the request: {error}")
+                    encode_error = InvalidArgument(f"cannot encode the request: {error}")
                 queue.popleft()
-                if batch is self._open:
-                    self._open = None
+                if batch is self._open_batch:
+                    self._open_batch = None
                 elif batch is self._open_urgent:
                     self._open_urgent = None
-                if unwritable is None:
+                if encode_error is None:
                     self._send(batch, now_ms)
                 else:
-                    self._abandon(batch, unwritable)
+                    self._fail_batch(batch, encode_error)
         if not (self.queue or self.urgent):
             self._keepalives_due_ms = inf
             return
@@ -389,11 +389,11 @@ class ReadChannel:
         """Return whether a batch of ordinary operations is about to be sent."""
         if any(batch.resend_ms <= now_ms for batch in self.resend):
             return True
-        if not self.queue or self.free_ms > now_ms:
+        if not self.queue or self.throttled_until_ms > now_ms:
             return False
-        return not self._in_flight or self._may_follow(self.queue[0], now_ms)
+        return not self._in_flight or self._may_pipeline(self.queue[0], now_ms)
 
-    def _may_follow(self, batch: Batch, now_ms: float) -> bool:
+    def _may_pipeline(self, batch: Batch, now_ms: float) -> bool:
         """Return whether the batch may be sent while another batch is in flight."""
         if self._next_pipelined_ms() <= now_ms:
             return True
@@ -441,16 +441,16 @@ class ReadChannel:
         if batch.attempts == 1:
             self._retries.sent += 1
         elif runtime.on_retry is not None:
-            why = "throttled" if batch.throttled is not None else "unanswered" if batch.maybe else "refused"
-            runtime.on_retry(why, len(batch.callers))
-        if batch.throttled is not None and not batch.maybe:
+            reason = "throttled" if batch.throttled is not None else "unanswered" if batch.may_be_applied else "refused"
+            runtime.on_retry(reason, len(batch.callers))
+        if batch.throttled is not None and not batch.may_be_applied:
             # All earlier copies were rejected, so none of them was applied.
             batch.sent_ms = now_ms
         left_ms = runtime.timeout_ms if batch.expired else batch.deadline_ms - now_ms
         time_left_ms = int(min(max(left_ms, TIME_LEFT_MS_MIN), DEADLINE_MS_MAX))
         batch.resend_ms = now_ms + time_left_ms + OVERDUE_MS
         if batch.traces:
-            traced = [trace.sent(at, now_ms) for at, trace in batch.traces.items()]
+            traced = [trace.to_wire(index, now_ms) for index, trace in batch.traces.items()]
             body = encode_traced_request(time_left_ms, batch.encoded, traced)
         else:
             body = encode(Request(time_left_ms, msgspec.Raw(batch.encoded)))
@@ -458,13 +458,13 @@ class ReadChannel:
 
     # Receiving.
 
-    def answered(self, request: int, body: bytes) -> None:
+    def on_response(self, request_id: int, body: bytes) -> None:
         # Decode first. An invalid message closes the connection, and the batch must remain so that it is sent again.
         answers = decode_answers(body)
         statuses, tokens, deadlines, details = answers.statuses, answers.tokens, answers.deadlines, answers.details
         if not len(statuses) == len(tokens) == len(deadlines):
             raise ValueError("the columns of a response differ in length")
-        batch = self._in_flight.pop(request, None)
+        batch = self._in_flight.pop(request_id, None)
         if batch is None:
             return
         sent_ms = batch.sent_ms
@@ -476,93 +476,99 @@ class ReadChannel:
         if len(statuses) == len(batch.callers):
             self._forget(batch)
             if statuses and statuses[0] == _UNREGISTERED:
-                self._unregistered(batch)
+                self._handle_unregistered(batch)
             elif self.registration is not None and batch.client == self.client:
                 self.registration = None
             if batch.voided:
                 self._fail_voided(batch, statuses)
             # Compiled code indexes lists much faster than it iterates over a ``zip``.
             kinds, seqs = batch.kinds, list(batch.seqs)
-            for at, caller in enumerate(batch.callers):
-                status = statuses[at]
+            for index, caller in enumerate(batch.callers):
+                status = statuses[index]
                 if status == _AGAIN:
-                    self._again(batch, at)
+                    self._requeue_read(batch, index)
                 else:
-                    detail = details.get(at) if details else None
-                    caller.answered(kinds[at], status, tokens[at], deadlines[at], detail, seqs[at], sent_ms)
+                    detail = details.get(index) if details else None
+                    caller.on_response(
+                        kinds[index], status, tokens[index], deadlines[index], detail, seqs[index], sent_ms
+                    )
         else:
-            self._abandon(batch, OutcomeUnknown("the response does not match the request"))
+            self._fail_batch(batch, OutcomeUnknown("the response does not match the request"))
         # Flush last, so that operations which the callers have just issued are sent together with the queued ones.
         if self.queue or self.urgent or self.resend:
             self._runtime.flush_soon()
 
     def _fail_voided(self, batch: Batch, statuses: bytes) -> None:
         """Reject the voided operations of which the group had applied no earlier copy."""
-        for at in batch.voided:
-            if statuses[at] == Status.INVALID:
-                caller, batch.callers[at] = batch.callers[at], NOBODY
-                caller.failed(batch.kinds[at], NO_NEW_WORK.error())
+        for index in batch.voided:
+            if statuses[index] == Status.INVALID:
+                caller, batch.callers[index] = batch.callers[index], NO_CALLER
+                caller.on_error(batch.kinds[index], NO_NEW_WORK.error())
 
-    def _again(self, batch: Batch, at: int) -> None:
+    def _requeue_read(self, batch: Batch, index: int) -> None:
         """Queue a read again, with its original deadline, because its result did not fit into the response."""
-        if self._open is None or self._open.deadline_ms != batch.deadline_ms or self._open.full:
-            self._open = self._new_batch(batch.begun_ms, batch.deadline_ms)
-            self.queue.append(self._open)
+        if self._open_batch is None or self._open_batch.deadline_ms != batch.deadline_ms or self._open_batch.full:
+            self._open_batch = self._new_batch(batch.created_ms, batch.deadline_ms)
+            self.queue.append(self._open_batch)
             self._runtime.flush_soon()
-        self._open.add_from(batch, at)
+        self._open_batch.add_from(batch, index)
 
     def _forget(self, batch: Batch) -> None:
         """Stop tracking a batch that got its response or will certainly never be applied."""
 
-    def _unregistered(self, batch: Batch) -> None:
+    def _handle_unregistered(self, batch: Batch) -> None:
         """Handle a response which reports that the group does not know this client."""
 
-    def refused(self, request: int, refusal: Refusal) -> None:
-        batch = self._in_flight.pop(request, None)
+    def on_refusal(self, request_id: int, refusal: Refusal) -> None:
+        batch = self._in_flight.pop(request_id, None)
         if batch is None:
             return
         if self.waiting or self.resend:
             self._runtime.flush_soon()
         code = refusal.code
-        self._runtime.trouble = refusal.message
+        self._runtime.last_error = refusal.message
         batch.throttled = None
         if code == Code.THROTTLED:
-            self._throttled(batch, refusal)
+            self._on_throttled(batch, refusal)
             return
         if code == Code.OUTCOME_UNKNOWN:
-            batch.maybe = True
-        elif code in _FATAL and not batch.maybe:
-            self._abandon(batch, refusal.error())
+            batch.may_be_applied = True
+        elif code in _FATAL_CODES and not batch.may_be_applied:
+            self._fail_batch(batch, refusal.error())
             return
-        elif code in _ELSEWHERE and not batch.maybe:
+        elif code in _MOVED_CODES and not batch.may_be_applied:
             self._forget(batch)
-            for at, (caller, kind) in enumerate(zip(batch.callers, batch.kinds, strict=True)):
-                caller.answered(kind, _MOVED, 0, 0, None, batch.seqs[at], batch.sent_ms)
+            for index, (caller, kind) in enumerate(zip(batch.callers, batch.kinds, strict=True)):
+                caller.on_response(kind, _MOVED, 0, 0, None, batch.seqs[index], batch.sent_ms)
             return
-        if batch.expired and not batch.maybe:
+        if batch.expired and not batch.may_be_applied:
             # The deadline has passed, and no copy was or will be applied.
-            self._abandon(batch, self.deadline_error(batch))
+            self._fail_batch(batch, self.deadline_error(batch))
             return
-        if code in _FOR_OTHERS:
+        if code in _PARTIAL_CODES:
             # Overload and an unreachable meta group never reject priority operations, only the rest of their batch.
-            self._part(batch)
-            if batch.idle and not batch.maybe:
-                self._abandon(batch, self.deadline_error(batch))
+            self._split_priority(batch)
+            if batch.has_no_callers and not batch.may_be_applied:
+                self._fail_batch(batch, self.deadline_error(batch))
                 return
-            if refusal == NO_NEW_WORK and not batch.voided and (batch.idle or batch.expired or self._is_crowded()):
+            if (
+                refusal == NO_NEW_WORK
+                and not batch.voided
+                and (batch.has_no_callers or batch.expired or self._is_low_on_seqs())
+            ):
                 # The batch would hold back the watermark, and with it the keepalives, until the meta group returns.
-                if batch.maybe:
+                if batch.may_be_applied:
                     batch.void(self._runtime.vouched)
                     self._send_at(batch, self._runtime.clock())
                 else:
-                    self._abandon(batch, refusal.error())
+                    self._fail_batch(batch, refusal.error())
                 return
         pause_ms = min(RETRY_MS * 2 ** min(batch.attempts, 10), RETRY_MS_MAX)
         pause_ms = refusal.retry_after_ms + pause_ms * self._runtime.rng.random()
         now_ms = self._runtime.clock()
         self._send_at(batch, now_ms + max(pause_ms, self._retries.spend(now_ms)))
 
-    def _is_crowded(self) -> bool:
+    def _is_low_on_seqs(self) -> bool:
         """Return whether so many sequence numbers are in use that the next batch may have to wait."""
         return False
 
@@ -574,57 +580,57 @@ class ReadChannel:
 
     # Throttling.
 
-    def hold_back(self, refusal: Refusal) -> None:
+    def throttle(self, refusal: Refusal) -> None:
         """Pause new operations because a quota is exhausted. Move priority operations to the urgent queue."""
-        self.hurry()
+        self.stop_deferring()
         now_ms = self._runtime.clock()
-        self._throttle = refusal
+        self._throttle_refusal = refusal
         self._runtime.active[self.group] = None
-        self.free_ms = max(self.free_ms, now_ms + refusal.retry_after_ms)
-        self._runtime.wake(self.free_ms)
+        self.throttled_until_ms = max(self.throttled_until_ms, now_ms + refusal.retry_after_ms)
+        self._runtime.wake(self.throttled_until_ms)
         for batch in list(self.queue):
-            for at in batch.priority(self._runtime.vouched):
+            for index in batch.priority_indexes(self._runtime.vouched):
                 if self._open_urgent is None or self._open_urgent.full:
                     self._start_urgent_batch()
                 assert self._open_urgent is not None
-                self._open_urgent.add_from(batch, at)
-                batch.detach(at)
-            if batch.idle:
+                self._open_urgent.add_from(batch, index)
+                batch.detach(index)
+            if batch.has_no_callers:
                 self.queue.remove(batch)
-                if batch is self._open:
-                    self._open = None
+                if batch is self._open_batch:
+                    self._open_batch = None
 
-    def _throttled(self, batch: Batch, refusal: Refusal) -> None:
+    def _on_throttled(self, batch: Batch, refusal: Refusal) -> None:
         """Resend the batch's priority operations immediately, and the rest after the retry-after delay."""
-        self.hold_back(refusal)
+        self.throttle(refusal)
         batch.throttled = refusal
-        self._part(batch)
+        self._split_priority(batch)
         now_ms = self._runtime.clock()
         pause_ms = float(refusal.retry_after_ms)
         left_ms = batch.deadline_ms - TIME_LEFT_MS_MIN - now_ms
-        if not batch.maybe and (batch.expired or pause_ms >= left_ms or batch.idle):
-            self._abandon(batch, self.deadline_error(batch))
+        if not batch.may_be_applied and (batch.expired or pause_ms >= left_ms or batch.has_no_callers):
+            self._fail_batch(batch, self.deadline_error(batch))
             return
         jitter_ms = THROTTLE_JITTER * pause_ms + min(THROTTLE_BACKOFF_MS * batch.attempts, THROTTLE_BACKOFF_MS_MAX)
         jitter_ms *= self._runtime.rng.random()
         self._send_at(batch, now_ms + (pause_ms + jitter_ms if pause_ms + jitter_ms < left_ms else pause_ms))
 
-    def _part(self, batch: Batch) -> None:
+    def _split_priority(self, batch: Batch) -> None:
         """Split the priority operations off a rejected batch, and resend them with the same sequence numbers.
 
         If the original batch may have been applied, these operations also stay in it, where they have no further
         effect.
         """
-        apart = batch.priority(self._runtime.vouched)
-        if not apart or len(apart) == len(batch.callers) or batch.client != self.client:
+        indexes = batch.priority_indexes(self._runtime.vouched)
+        if not indexes or len(indexes) == len(batch.callers) or batch.client != self.client:
             return
-        part = self._new_batch(batch.begun_ms, batch.deadline_ms)
-        for at in apart:
-            part.add_from(batch, at)
-            batch.callers[at] = NOBODY
-        part.expired, part.maybe = batch.expired, batch.maybe
-        self._reseal(part, [batch.seqs[at] for at in apart], batch.sent_ms)
-        if not batch.maybe and not batch.idle:
+        part = self._new_batch(batch.created_ms, batch.deadline_ms)
+        for index in indexes:
+            part.add_from(batch, index)
+            batch.callers[index] = NO_CALLER
+        part.expired, part.may_be_applied = batch.expired, batch.may_be_applied
+        self._reseal(part, [batch.seqs[index] for index in indexes], batch.sent_ms)
+        if not batch.may_be_applied and not batch.has_no_callers:
             self._forget(batch)
             self._reseal(batch, batch.shrink(), batch.sent_ms)
         self.resend.insert(0, part)
@@ -634,13 +640,13 @@ class ReadChannel:
         """Encode a batch whose operations were already numbered as part of a larger batch."""
         self._encode(batch, sent_ms, 0, seqs)
 
-    def _abandon(self, batch: Batch, error: HoldfastError) -> None:
+    def _fail_batch(self, batch: Batch, error: HoldfastError) -> None:
         """Stop sending the batch, and fail its callers with ``error``."""
         self._forget(batch)
         batch.expired = True
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
-            caller.failed(kind, error)
-        if self.order.lines and isinstance(error, OutcomeUnknown):
+            caller.on_error(kind, error)
+        if self.order.queues and isinstance(error, OutcomeUnknown):
             # After OutcomeUnknown the writes keep their place until a response arrives, but none will.
             for caller, name in zip(batch.callers, batch.names, strict=True):
                 write = self.order.issued(name, caller)
@@ -658,99 +664,101 @@ class ReadChannel:
             self._drop_abandoned()
             for name in [name for name, batch in self._parked.items() if batch.deadline_ms <= now_ms]:
                 if name in self._parked:
-                    self._abandon(self._parked.pop(name), earlier_write_unanswered(name))
-        begun_ms = now_ms - self._runtime.timeout_ms / SHARED_TIME
-        if self._open is not None and self._open.begun_ms <= begun_ms:
-            self._open = None
-        if self._open_urgent is not None and self._open_urgent.begun_ms <= begun_ms:
+                    self._fail_batch(self._parked.pop(name), pending_write_error(name))
+        cutoff_ms = now_ms - self._runtime.timeout_ms / BATCH_OPEN_DIVISOR
+        if self._open_batch is not None and self._open_batch.created_ms <= cutoff_ms:
+            self._open_batch = None
+        if self._open_urgent is not None and self._open_urgent.created_ms <= cutoff_ms:
             self._open_urgent = None
         # A batch that is held back until just before its deadline would have no time left for a response.
-        held_ms = self.free_ms + TIME_LEFT_MS_MIN if self.free_ms else 0.0
-        for queue, until_ms in ((self.queue, max(now_ms, held_ms)), (self.urgent, now_ms)):
+        earliest_response_ms = self.throttled_until_ms + TIME_LEFT_MS_MIN if self.throttled_until_ms else 0.0
+        for queue, until_ms in ((self.queue, max(now_ms, earliest_response_ms)), (self.urgent, now_ms)):
             for batch in [batch for batch in queue if batch.deadline_ms <= until_ms]:
                 queue.remove(batch)
-                if batch is self._open:
-                    self._open = None
+                if batch is self._open_batch:
+                    self._open_batch = None
                 if batch is self._open_urgent:
                     self._open_urgent = None
-                self._abandon(batch, self.deadline_error(batch))
+                self._fail_batch(batch, self.deadline_error(batch))
         for batch in [batch for batch in self.resend if not batch.expired and batch.deadline_ms <= now_ms]:
-            if not batch.maybe:
+            if not batch.may_be_applied:
                 self.resend.remove(batch)
-                self._abandon(batch, self.deadline_error(batch))
+                self._fail_batch(batch, self.deadline_error(batch))
             else:
-                self._give_up(batch)
+                self._time_out(batch)
         for batch in [b for b in self._in_flight.values() if not b.expired and b.deadline_ms <= now_ms]:
-            self._give_up(batch)
-        overdue = [request for request, batch in self._in_flight.items() if batch.resend_ms <= now_ms]
-        self._lost([self._in_flight.pop(request) for request in overdue])
+            self._time_out(batch)
+        overdue = [request_id for request_id, batch in self._in_flight.items() if batch.resend_ms <= now_ms]
+        self._resend_lost([self._in_flight.pop(request_id) for request_id in overdue])
 
     def expire_all(self, now_ms: float) -> None:
         """Fail all operations of a disconnected client as if their deadlines had passed."""
-        self.hurry()
+        self.stop_deferring()
         for batch in (*self.resend, *self.urgent, *self.queue, *self._parked.values()):
             batch.deadline_ms = min(batch.deadline_ms, now_ms)
         self.expire(now_ms)
 
-    def _give_up(self, batch: Batch) -> None:
+    def _time_out(self, batch: Batch) -> None:
         """Fail a batch whose deadline has passed while it may still be in flight. Reads have no effect, so it is
         dropped."""
         self.resend = [other for other in self.resend if other is not batch]
-        self._in_flight = {request: other for request, other in self._in_flight.items() if other is not batch}
-        self._abandon(batch, self.deadline_error(batch))
+        self._in_flight = {request_id: other for request_id, other in self._in_flight.items() if other is not batch}
+        self._fail_batch(batch, self.deadline_error(batch))
 
     def deadline_error(self, batch: Batch) -> HoldfastError:
         """Return the error for a batch that reached its deadline and was certainly not applied."""
         if self._runtime.refusal is not None:
             return copy(self._runtime.refusal)
-        throttle = batch.throttled or (self._throttle if self.free_ms and not batch.sent_ms else None)
+        throttle = batch.throttled or (
+            self._throttle_refusal if self.throttled_until_ms and not batch.sent_ms else None
+        )
         if throttle is None:
-            return Unavailable(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
-        left_ms = max(int(self.free_ms - self._runtime.clock()), 1)
+            return Unavailable(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.last_error}")
+        left_ms = max(int(self.throttled_until_ms - self._runtime.clock()), 1)
         return Throttled(throttle.message, left_ms, throttle.quota, throttle.limit)
 
     def disconnected(self) -> None:
         """Queue the batches in flight to be sent again over the next connection."""
-        flying, self._in_flight = self._in_flight, {}
-        self._lost(flying.values())
+        in_flight, self._in_flight = self._in_flight, {}
+        self._resend_lost(in_flight.values())
 
-    def _lost(self, batches: Iterable[Batch]) -> None:
+    def _resend_lost(self, batches: Iterable[Batch]) -> None:
         for batch in batches:
-            batch.maybe = True
+            batch.may_be_applied = True
             batch.resend_ms = 0.0
             self.resend.append(batch)
 
-    def callers(self) -> list[Caller]:
+    def callers(self) -> list[OperationCaller]:
         """Return the callers of all operations that are queued or in flight."""
         batches = (*self._in_flight.values(), *self.resend, *self.urgent, *self.queue, *self._parked.values())
         return [caller for batch in batches for caller in batch.callers]
 
     def close(self, error: HoldfastError) -> None:
         """Stop sending. Fail sent operations with :class:`OutcomeUnknown`, and unsent operations with ``error``."""
-        self.hurry()
+        self.stop_deferring()
         sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue, *self._parked.values()]
         self._in_flight, self.resend, self.queue, self.urgent, self._parked = {}, [], deque(), deque(), {}
-        self._open = self._open_urgent = None
+        self._open_batch = self._open_urgent = None
         for batch in sent:
-            self._abandon(batch, OutcomeUnknown(f"{error} before the response arrived"))
+            self._fail_batch(batch, OutcomeUnknown(f"{error} before the response arrived"))
         for batch in unsent:
-            self._abandon(batch, error)
+            self._fail_batch(batch, error)
 
     def next_due_ms(self) -> float:
         if self.is_idle:
             return inf
-        due = min((batch.deadline_ms for batch in (*self.urgent, *self.queue, *self._parked.values())), default=inf)
+        due_ms = min((batch.deadline_ms for batch in (*self.urgent, *self.queue, *self._parked.values())), default=inf)
         if self._keepalives_due_ms > self._runtime.now_ms:
-            due = min(due, self._keepalives_due_ms)
-        if self.free_ms and self.queue:
-            due = min(due, self.free_ms)
-        for batch in (self._open, self._open_urgent):
+            due_ms = min(due_ms, self._keepalives_due_ms)
+        if self.throttled_until_ms and self.queue:
+            due_ms = min(due_ms, self.throttled_until_ms)
+        for batch in (self._open_batch, self._open_urgent):
             if batch is not None:
-                due = min(due, batch.begun_ms + self._runtime.timeout_ms / SHARED_TIME)
+                due_ms = min(due_ms, batch.created_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
         for batch in (*self.resend, *self._in_flight.values()):
             if not batch.expired:
-                due = min(due, batch.deadline_ms)
-        due = min(due, *(batch.resend_ms for batch in self._in_flight.values()), inf)
+                due_ms = min(due_ms, batch.deadline_ms)
+        due_ms = min(due_ms, *(batch.resend_ms for batch in self._in_flight.values()), inf)
         if self._runtime.connected and self.resend and len(self._in_flight) < self._window:
-            due = min(due, *(batch.resend_ms for batch in self.resend))
-        return due
+            due_ms = min(due_ms, *(batch.resend_ms for batch in self.resend))
+        return due_ms

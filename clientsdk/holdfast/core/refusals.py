@@ -20,10 +20,10 @@ from holdfast.errors import (
     Unavailable,
     VersionMismatch,
 )
-from holdfast.protocol.frames import PROCESS_MARK, Status
+from holdfast.protocol.frames import PROCESS_SEPARATOR, Status
 from holdfast.protocol.process_info import unpack_process
 
-from .lease import ELSEWHERE_MS, GroupClient, reason_of
+from .lease import MOVED_RETRY_MS, GroupClient, reason_of
 from .runtime import RETRY_MS_MAX
 
 _LIMITS = {
@@ -48,17 +48,17 @@ Raft log entries in each direction.
 """
 SHARE_PAUSE_ROUND_TRIPS: Final = 2
 """The round trips that are added to each pause if the group is distant, because those entries then take longer."""
-SHARED_OUT: Final = frozenset({Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS})
+QUOTA_SHARE_STATUSES: Final = frozenset({Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS})
 
 
-def share_pause_ms(status: int, asked: int, rng: Random, round_trip_s: float = 0.0) -> float | None:
-    """Return the pause before retrying a request that was already retried ``asked`` times, or None to give up."""
-    if status not in SHARED_OUT or asked >= len(SHARE_PAUSES_MS):
+def share_pause_ms(status: int, retries: int, rng: Random, round_trip_s: float = 0.0) -> float | None:
+    """Return the pause before retrying a request that was already retried ``retries`` times, or None to give up."""
+    if status not in QUOTA_SHARE_STATUSES or retries >= len(SHARE_PAUSES_MS):
         return None
-    return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25) + 1000 * SHARE_PAUSE_ROUND_TRIPS * round_trip_s
+    return SHARE_PAUSES_MS[retries] * rng.uniform(1.0, 1.25) + 1000 * SHARE_PAUSE_ROUND_TRIPS * round_trip_s
 
 
-POSTPONED_SHARE: Final = 8
+POSTPONED_DIVISOR: Final = 8
 """An acquire that keeps getting ``MOVED`` pauses for ``1 / POSTPONED_SHARE`` of the time that has passed so far."""
 
 
@@ -68,10 +68,10 @@ def postponed_pause_ms(postponed_ms: float, left_ms: float) -> float:
     Every retry is a write, and a restored cluster may stay closed for minutes, so the pause grows. It shrinks again
     towards the end of the ``left_ms`` that the caller has, so that the last attempt is made just before that end.
     """
-    return max(min(postponed_ms / POSTPONED_SHARE, RETRY_MS_MAX, left_ms / 2), ELSEWHERE_MS)
+    return max(min(postponed_ms / POSTPONED_DIVISOR, RETRY_MS_MAX, left_ms / 2), MOVED_RETRY_MS)
 
 
-def not_served(subject: str, timeout_ms: float, detail: object) -> Unavailable:
+def not_served_error(subject: str, timeout_ms: float, detail: object) -> Unavailable:
     """Return the error for an operation that got ``MOVED`` until its deadline. ``detail`` is from the last response."""
     if isinstance(detail, int):
         cause = f"the cluster has been restored from a backup, and stays closed for another {detail / 1000:.0f} s"
@@ -80,7 +80,7 @@ def not_served(subject: str, timeout_ms: float, detail: object) -> Unavailable:
     return Unavailable(f"{subject} within {timeout_ms / 1000:g} s: {cause}. Try again later")
 
 
-def too_old() -> VersionMismatch:
+def level_too_low_error() -> VersionMismatch:
     return VersionMismatch(
         "this feature requires cluster level 4: update the nodes and routers, then run 'holdfast upgrade'"
     )
@@ -92,19 +92,19 @@ def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | Non
     The operation cannot be sent, because an older router would reject the whole batch. Return None if the group's level
     may still be announced before the deadline.
     """
-    if group.led_ms != -inf:
-        return too_old()
+    if group.leader_announced_ms != -inf:
+        return level_too_low_error()
     if group.runtime.clock() < deadline_ms:
         return None
     return Unavailable(f"shard group {group.number} had no leader for {group.runtime.timeout_ms / 1000:g} s")
 
 
-def timed_out(name: str, wait_s: float | None, holder: object) -> LockTimeout:
+def lock_timeout_error(name: str, wait_s: float | None, holder: object) -> LockTimeout:
     """Return the error for a lock that was not free in time.
 
     From level 5 on, the group describes the first ``holder`` as "token count key address", followed by its process.
     """
-    head, _, packed = (holder if isinstance(holder, str) else "").partition(PROCESS_MARK)
+    head, _, packed = (holder if isinstance(holder, str) else "").partition(PROCESS_SEPARATOR)
     fields = head.split(" ")
     if len(fields) < 2 or not (fields[0].isdecimal() and fields[1].isdecimal()):
         return LockTimeout(name, wait_s)
@@ -116,17 +116,17 @@ def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> Holdfa
     """Return the exception for an acquire that was neither granted nor queued."""
     if status in _LIMITS:
         limit = detail if isinstance(detail, int) else None
-        return QuotaExceeded(_LIMITS[Status(status)], limit, status in SHARED_OUT)
+        return QuotaExceeded(_LIMITS[Status(status)], limit, status in QUOTA_SHARE_STATUSES)
     match status:
         case Status.BUSY | Status.TIMED_OUT:
-            return timed_out(name, wait_s, detail[-1] if isinstance(detail, list) and detail else "")
+            return lock_timeout_error(name, wait_s, detail[-1] if isinstance(detail, list) and detail else "")
         case Status.NOT_HELD:
             return NotHeld(f"this request was already granted lock {name!r}, and that hold has ended")
         case Status.ALREADY_HELD:
             return AlreadyHeld(f"the session already holds or awaits {name!r}; pass reentrant=True to hold it again")
         case Status.CAPACITY_MISMATCH:
-            capacity, asked = detail
-            return CapacityMismatch(name, capacity, asked)
+            capacity, requested = detail
+            return CapacityMismatch(name, capacity, requested)
         case Status.LEASE_ENDED:
             reason, text = reason_of(detail)
             return SessionLost(reason, (), text)

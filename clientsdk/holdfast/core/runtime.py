@@ -41,14 +41,14 @@ def fail(waiter: Waiter | None, error: BaseException) -> None:
 class Receiver(Protocol):
     """The receiver of the response to a request."""
 
-    def answered(self, request: int, body: bytes) -> None: ...
-    def refused(self, request: int, refusal: Refusal) -> None: ...
+    def on_response(self, request_id: int, body: bytes) -> None: ...
+    def on_refusal(self, request_id: int, refusal: Refusal) -> None: ...
 
 
 class Driver(Protocol):
     """The interface that the core needs from the transport that does its I/O."""
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Write a message to the connection. The core calls this only while connected."""
 
     def flush_soon(self) -> None:
@@ -57,14 +57,14 @@ class Driver(Protocol):
     def wake(self, due_ms: float) -> None:
         """Schedule a call of :meth:`ClientCore.advance` for ``due_ms``, replacing any earlier schedule."""
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         """Close the connection, which is no longer usable, and connect again."""
 
 
-class Deferring(Protocol):
+class DeferringChannel(Protocol):
     """A channel in which lazy releases wait for another write."""
 
-    def hurry(self) -> None:
+    def stop_deferring(self) -> None:
         """Stop waiting, and send the releases with the next flush."""
 
 
@@ -87,7 +87,7 @@ class Runtime:
         self.closing = False
         """Whether the client rejects new requests."""
         self.closed = False
-        self.trouble = "not connected to a router"
+        self.last_error = "not connected to a router"
         """The most recent connection problem or rejection, for use in error messages."""
         self.refusal: HoldfastError | None = None
         """The error with which the service has rejected the API key since the last connection, if it has."""
@@ -109,19 +109,19 @@ class Runtime:
         self.unread_bytes = 0
         """An upper bound for the memory used by changes that a router's watchers have not read yet."""
         self._requests: dict[int, Receiver] = {}
-        self._numbers = count()
+        self._request_ids = count()
         self._flushing = False
         self._wake_ms = inf
-        self._later: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._tiebreak = 0
-        self.repeats = 0
+        self.pending_retries = 0
         """The number of operations that are waiting for a retry timer. They are in no channel during that time."""
         self.active: dict[int, None] = {}
         """The numbers of the groups that may have a batch, a request in flight or a ticket.
 
         Flushes and timers visit only these groups. A group is added when it gets work, and removed by a flush.
         """
-        self.deferred: dict[Deferring, float] = {}
+        self.deferred: dict[DeferringChannel, float] = {}
         """The channels in which lazy releases are waiting, each with the time at which the wait ends."""
         self.wakes_for_deferred = True
         """Whether :meth:`wake` covers :attr:`deferred`. If not, the driver must call :meth:`send_deferred` in time.
@@ -144,10 +144,10 @@ class Runtime:
 
     def transmit(self, receiver: Receiver, kind: int, group: int, body: bytes) -> int:
         """Send a request and return its number. The receiver gets the response or rejection with that number."""
-        request = next(self._numbers) % REQUEST_MAX + 1
-        self._requests[request] = receiver
-        self.driver.send(kind, group, request, body)
-        return request
+        request_id = next(self._request_ids) % REQUEST_MAX + 1
+        self._requests[request_id] = receiver
+        self.driver.send(kind, group, request_id, body)
+        return request_id
 
     @property
     def requests_in_flight(self) -> int:
@@ -170,29 +170,29 @@ class Runtime:
     def send_deferred(self, until_ms: float = inf) -> None:
         """Send the lazy releases whose wait would end by ``until_ms``. By default, send all of them."""
         for channel in [channel for channel, due_ms in self.deferred.items() if due_ms <= until_ms]:
-            channel.hurry()
+            channel.stop_deferring()
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> None:
         """Run the callback after a delay. Use this for rare timers; leases and waits use a :class:`Wheel`."""
-        self._at(self.clock() + delay_ms, callback)
+        self._call_at(self.clock() + delay_ms, callback)
 
-    def _at(self, due_ms: float, callback: Callable[[], None]) -> None:
+    def _call_at(self, due_ms: float, callback: Callable[[], None]) -> None:
         self._tiebreak += 1
-        heappush(self._later, (due_ms, self._tiebreak, callback))
+        heappush(self._timers, (due_ms, self._tiebreak, callback))
         self.wake(due_ms)
 
-    def repeat_after(self, delay_ms: float, send: Callable[[], None]) -> None:
+    def retry_after(self, delay_ms: float, send: Callable[[], None]) -> None:
         """Retry an operation after a delay.
 
-        The operation is counted in :attr:`repeats` meanwhile, because it would be lost if the client's state were
+        The operation is counted in :attr:`pending_retries` meanwhile, because it would be lost if the client's state were
         saved. The delay counts from the arrival of the current message, so operations that had one response and the
         same delay are sent again together, and stay in order.
         """
-        self.repeats += 1
-        self._at(self.now_ms + delay_ms, partial(self._repeat, send))
+        self.pending_retries += 1
+        self._call_at(self.now_ms + delay_ms, partial(self._run_retry, send))
 
-    def _repeat(self, send: Callable[[], None]) -> None:
-        self.repeats -= 1
+    def _run_retry(self, send: Callable[[], None]) -> None:
+        self.pending_retries -= 1
         send()
 
 
@@ -219,25 +219,25 @@ Item = TypeVar("Item", bound=Timed)
 class Wheel(Generic[Item]):
     """A timer wheel. It calls ``on_earlier(due_ms)`` when a new item is due before all other items."""
 
-    __slots__ = ("_buckets", "_on_earlier", "_order")
+    __slots__ = ("_bucket_heap", "_buckets", "_on_earlier")
 
     def __init__(self, on_earlier: Callable[[float], None]) -> None:
         self._buckets: dict[int, dict[Item, None]] = {}
-        self._order: list[int] = []
+        self._bucket_heap: list[int] = []
         self._on_earlier = on_earlier
 
     def add(self, item: Item, due_ms: float) -> None:
         """Schedule ``item`` for ``due_ms``, replacing any earlier schedule."""
-        number = int(due_ms) >> GRAIN_BITS
+        bucket_id = int(due_ms) >> GRAIN_BITS
         if item.bucket != UNTIMED:
             del self._buckets[item.bucket][item]
-        item.bucket = number
-        bucket = self._buckets.get(number)
+        item.bucket = bucket_id
+        bucket = self._buckets.get(bucket_id)
         if bucket is None:
-            self._buckets[number] = {item: None}
-            heappush(self._order, number)
-            if self._order[0] == number:
-                self._on_earlier(float((number + 1) << GRAIN_BITS))
+            self._buckets[bucket_id] = {item: None}
+            heappush(self._bucket_heap, bucket_id)
+            if self._bucket_heap[0] == bucket_id:
+                self._on_earlier(float((bucket_id + 1) << GRAIN_BITS))
         else:
             bucket[item] = None
 
@@ -248,18 +248,18 @@ class Wheel(Generic[Item]):
             item.bucket = UNTIMED
 
     def next_due_ms(self) -> float:
-        """Return when to call :meth:`take` next, or infinity if nothing is scheduled."""
-        order = self._order
-        while order and not self._buckets[order[0]]:
-            del self._buckets[heappop(order)]
-        return float((order[0] + 1) << GRAIN_BITS) if order else inf
+        """Return when to call :meth:`pop_due` next, or infinity if nothing is scheduled."""
+        heap = self._bucket_heap
+        while heap and not self._buckets[heap[0]]:
+            del self._buckets[heappop(heap)]
+        return float((heap[0] + 1) << GRAIN_BITS) if heap else inf
 
-    def take(self, now_ms: float) -> list[Item]:
+    def pop_due(self, now_ms: float) -> list[Item]:
         """Remove and return the items that are due."""
-        order = self._order
+        heap = self._bucket_heap
         due: list[Item] = []
-        while order and (order[0] + 1) << GRAIN_BITS <= now_ms:
-            bucket = self._buckets.pop(heappop(order))
+        while heap and (heap[0] + 1) << GRAIN_BITS <= now_ms:
+            bucket = self._buckets.pop(heappop(heap))
             for item in bucket:
                 item.bucket = UNTIMED
             due.extend(bucket)
@@ -281,17 +281,17 @@ class RetryPace:
     are no sign of overload. Each channel has its own, so that a group that is down delays no retry to another group.
     """
 
-    __slots__ = ("_at_ms", "_left", "sent")
+    __slots__ = ("_budget", "_updated_ms", "sent")
 
     def __init__(self, now_ms: float) -> None:
-        self._at_ms = now_ms
-        self._left = RETRIES_SAVED_MAX
+        self._updated_ms = now_ms
+        self._budget = RETRIES_SAVED_MAX
         self.sent = 0
         """The number of batches sent for the first time since the last retry."""
 
     def spend(self, now_ms: float) -> float:
         """Spend the budget for one retry, and return the minimum delay before it in milliseconds."""
-        earned = max(now_ms - self._at_ms, 0.0) / 1000 * RETRIES_PER_S + self.sent * RETRIES_PER_SEND
-        self._at_ms, self.sent = now_ms, 0
-        self._left = min(self._left + earned, RETRIES_SAVED_MAX) - 1.0
-        return max(-self._left, 0.0) * 1000 / RETRIES_PER_S
+        earned = max(now_ms - self._updated_ms, 0.0) / 1000 * RETRIES_PER_S + self.sent * RETRIES_PER_SEND
+        self._updated_ms, self.sent = now_ms, 0
+        self._budget = min(self._budget + earned, RETRIES_SAVED_MAX) - 1.0
+        return max(-self._budget, 0.0) * 1000 / RETRIES_PER_S

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from holdfast.protocol.frames import Options
 from holdfast.protocol.messages import SlotTable
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 
 
 class SavedGroup(Struct, array_like=True):
@@ -27,7 +27,7 @@ class SavedClient(Struct, array_like=True):
     """The offset of the wall clock from the lease clock."""
 
     def __repr__(self) -> str:
-        return redacted(self, "signing_key")
+        return redacted_repr(self, "signing_key")
 
 
 class SavedHold(Struct, array_like=True):

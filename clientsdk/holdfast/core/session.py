@@ -43,35 +43,35 @@ class SessionCore:
         self.ttl_ms = ttl_ms
         self.metadata = metadata
         self.closed = False
-        self.over = Reason.NONE
+        self.end_reason = Reason.NONE
         """The reason why the session lost its lease in a shard group, or ``NONE``. After a loss it cannot acquire new
         locks."""
         self.text = ""
         self._parts: dict[int, SessionPart] = {}
-        self._ending: list[Waiter] = []
+        self._end_waiters: list[Waiter] = []
 
-    def ask(self, hold: Hold, wait_ms: int) -> None:
+    def send_acquire(self, hold: Hold, wait_ms: int) -> None:
         """Send the hold's acquire as soon as the session has a lease in the hold's group."""
-        part = self._part(hold.group)
+        part = self._get_or_create_part(hold.group)
         if hold.lease is not None and hold.lease is not part:
             # The acquire is repeated under another lease, because its slot has moved or its lease was ending.
             hold.lease.detach(hold)
         hold.lease = part
-        part.ask(hold, wait_ms)
+        part.send_acquire(hold, wait_ms)
 
-    def _part(self, group: GroupClient) -> SessionPart:
-        found = self._parts.get(group.number)
-        if found is None:
-            found = self._parts[group.number] = SessionPart(self, group)
+    def _get_or_create_part(self, group: GroupClient) -> SessionPart:
+        part = self._parts.get(group.number)
+        if part is None:
+            part = self._parts[group.number] = SessionPart(self, group)
             self.core.sessions[self.id] = self
-        return found
+        return part
 
     def reopen(self, part: SessionPart, deferred: dict[Hold, int]) -> None:
         """Open a new lease in the shard group for the acquires that arrived while ``part`` was ending.
 
         ``part`` cannot be reused, because its state and pending responses refer to the old lease.
         """
-        if self.closed or self.over or self.core.closing:
+        if self.closed or self.end_reason or self.core.closing:
             for hold in deferred:
                 hold.refuse(self.refusal())
             self.drop(part)
@@ -79,26 +79,26 @@ class SessionCore:
         if self._parts.get(part.group.number) is part:
             del self._parts[part.group.number]
         for hold, wait_ms in deferred.items():
-            self.ask(hold, wait_ms)
+            self.send_acquire(hold, wait_ms)
 
     def refusal(self) -> HoldfastError:
         """Return the error that explains why this session cannot acquire locks any more."""
         if self.core.closing:
             return ClientClosed("the client was closed")
-        return SessionLost(self.over or Reason.RELEASED, (), self.text or "the session was ended")
+        return SessionLost(self.end_reason or Reason.RELEASED, (), self.text or "the session was ended")
 
     def drop(self, part: SessionPart) -> None:
         if self._parts.get(part.group.number) is part:
             del self._parts[part.group.number]
             if not self._parts:
                 self.core.sessions.pop(self.id, None)
-        self._settle_ending()
+        self._settle_end_waiters()
 
-    def lost(self, part: SessionPart, names: tuple[str, ...]) -> None:
+    def on_part_lost(self, part: SessionPart, names: tuple[str, ...]) -> None:
         self.drop(part)
         if not self.closed:
-            self.over, self.text = part.over, part.text
-            self.listener.session_lost(part.over, names, part.text)
+            self.end_reason, self.text = part.end_reason, part.text
+            self.listener.session_lost(part.end_reason, names, part.text)
 
     def revoke(self, text: str) -> list[tuple[GroupClient, int]]:
         """Invalidate the session because this client is about to end it by id. Return the leases that the caller must
@@ -119,28 +119,28 @@ class SessionCore:
             settle(waiter)
             return
         if waiter is not None:
-            self._ending.append(waiter)
+            self._end_waiters.append(waiter)
             due_ms = self.core.clock() + self.core.timeout_ms
-            self.core.after(self.core.timeout_ms, partial(self._end_overdue, waiter, due_ms))
+            self.core.after(self.core.timeout_ms, partial(self._on_end_timeout, waiter, due_ms))
         for part in list(self._parts.values()):
             part.finish()
-        self._settle_ending()
+        self._settle_end_waiters()
 
-    def _settle_ending(self) -> None:
+    def _settle_end_waiters(self) -> None:
         if self.closed and not self._parts:
-            waiters, self._ending = self._ending, []
+            waiters, self._end_waiters = self._end_waiters, []
             for waiter in waiters:
                 settle(waiter)
 
-    def _end_overdue(self, waiter: Waiter, due_ms: float) -> None:
-        if waiter not in self._ending:
+    def _on_end_timeout(self, waiter: Waiter, due_ms: float) -> None:
+        if waiter not in self._end_waiters:
             return
         left_ms = due_ms - self.core.clock()
         if left_ms > 0 and not self.core.closed:
             # The timer ran early because the client is closing. The responses may still arrive in time.
-            self.core.after(left_ms, partial(self._end_overdue, waiter, due_ms))
+            self.core.after(left_ms, partial(self._on_end_timeout, waiter, due_ms))
             return
-        self._ending.remove(waiter)
+        self._end_waiters.remove(waiter)
         fail(
             waiter,
             OutcomeUnknown(
@@ -149,7 +149,7 @@ class SessionCore:
         )
 
     def end_failed(self, error: HoldfastError) -> None:
-        waiters, self._ending = self._ending, []
+        waiters, self._end_waiters = self._end_waiters, []
         for waiter in waiters:
             fail(waiter, error)
 
@@ -161,8 +161,17 @@ class SessionPart(LockLease):
     """
 
     __slots__ = (
-        "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_overdue",
-        "_unreleased", "_users", "session",
+        "_active_holds",
+        "_deferred",
+        "_ending",
+        "_fetched_tokens",
+        "_holds",
+        "_losses",
+        "_opening",
+        "_quota_retries",
+        "_timeout_message",
+        "_unreleased",
+        "session",
     )  # fmt: skip
 
     def __init__(self, session: SessionCore, group: GroupClient) -> None:
@@ -170,7 +179,7 @@ class SessionPart(LockLease):
         self.session = session
         self._holds: dict[int, tuple[Hold, ...]] = {}
         """The holds by token. A token has several holds if the lock is held reentrantly."""
-        self._users: dict[Hold, None] = {}
+        self._active_holds: dict[Hold, None] = {}
         """The holds that are requesting, awaiting or holding a lock under this lease."""
         self._unreleased: dict[Hold, float] = {}
         """The lost holds whose holders may still be cleaning up, each with the last deadline that it knew.
@@ -187,10 +196,10 @@ class SessionPart(LockLease):
         lost.
         """
         self._opening = False
-        self._out_of_share = 0
+        self._quota_retries = 0
         """The number of OPENs that were rejected because the group's share of the session quota was exhausted."""
         self._ending = False
-        self._overdue = ""
+        self._timeout_message = ""
         """The error message for new acquires while an OPEN or END is still pending after its timeout."""
 
     @property
@@ -198,35 +207,35 @@ class SessionPart(LockLease):
         return ""
 
     @property
-    def wanted(self) -> bool:
-        is_used = bool(self._users) or any(hold.state is LOST for hold in self._unreleased)
+    def needs_renewal(self) -> bool:
+        is_used = bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased)
         return is_used and not self._ending
 
     # Opening.
 
-    def ask(self, hold: Hold, wait_ms: int) -> None:
+    def send_acquire(self, hold: Hold, wait_ms: int) -> None:
         """Send an acquire under this lease as soon as the group has opened the lease."""
         session = self.session
-        if session.closed or session.over or session.core.closing:
-            if not (self._users or self.number or self._opening):
+        if session.closed or session.end_reason or session.core.closing:
+            if not (self._active_holds or self.number or self._opening):
                 session.drop(self)
             hold.refuse(session.refusal())
             return
-        self._users[hold] = None
+        self._active_holds[hold] = None
         if self.number and not self._ending:
             hold.issue(self.number, wait_ms)
             return
         self._deferred[hold] = wait_ms
-        hold.limit()
-        if self._overdue:
+        hold.start_deadline_timer()
+        if self._timeout_message:
             # The pending request does not time out a second time.
-            session.core.after(session.core.timeout_ms, partial(self._stop_waiting, hold, hold.attempt))
+            session.core.after(session.core.timeout_ms, partial(self._fail_if_waiting, hold, hold.attempt))
         elif not self._opening and not self._ending:
             self._open()
 
-    def _stop_waiting(self, hold: Hold, attempt: int) -> None:
-        if self._overdue and hold in self._deferred and hold.attempt == attempt:
-            hold.refuse(self.session.refusal() if self.session.core.closing else Unavailable(self._overdue))
+    def _fail_if_waiting(self, hold: Hold, attempt: int) -> None:
+        if self._timeout_message and hold in self._deferred and hold.attempt == attempt:
+            hold.refuse(self.session.refusal() if self.session.core.closing else Unavailable(self._timeout_message))
 
     def _open(self) -> None:
         self._opening = True
@@ -234,12 +243,12 @@ class SessionPart(LockLease):
         options = Options(session=self.session.id, metadata=self.session.metadata)
         self.group.writes.call(self, OPEN, ttl_ms=self.ttl_ms, options=options)
 
-    def _opened(self, status: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> None:
+    def _on_open_response(self, status: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> None:
         if status == _UNREGISTERED:
             self._open()
             return
         if status != _OK:
-            self._not_opened(status, detail)
+            self._on_open_refused(status, detail)
             return
         self._opening = False
         self.group.opening.pop(self, None)
@@ -252,23 +261,23 @@ class SessionPart(LockLease):
             return
         self.schedule()
         if sent_ms < self.group.runtime.jumped_ms:
-            self.doubt()
+            self.distrust_deadline()
         deferred, self._deferred = self._deferred, {}
         for hold, wait_ms in deferred.items():
-            if hold in self._users:
+            if hold in self._active_holds:
                 hold.issue(seq, wait_ms)
 
-    def _not_opened(self, status: int, detail: Any) -> None:
+    def _on_open_refused(self, status: int, detail: Any) -> None:
         core, round_trip_s = self.group.runtime, self.group.writes.round_trip_s
-        pause_ms = None if self._ending else share_pause_ms(status, self._out_of_share, core.rng, round_trip_s)
+        pause_ms = None if self._ending else share_pause_ms(status, self._quota_retries, core.rng, round_trip_s)
         if pause_ms is not None:
-            self._out_of_share += 1
+            self._quota_retries += 1
             core.after(pause_ms, self._open_again)
             return
         self._opening = False
         self.group.opening.pop(self, None)
         if self._ending:
-            self._end_answered()
+            self._finish_ending()
         else:
             self._refuse_deferred(refusal(status, detail, "", None))
 
@@ -276,7 +285,7 @@ class SessionPart(LockLease):
         if self._ending or self.group.runtime.closing:
             self._opening = False
             self.group.opening.pop(self, None)
-            self._end_answered()
+            self._finish_ending()
         else:
             self._open()
 
@@ -285,7 +294,7 @@ class SessionPart(LockLease):
         if not self._opening and not self._ending:
             self.session.drop(self)
         for hold in deferred:
-            if hold in self._users:
+            if hold in self._active_holds:
                 hold.refuse(error)
 
     # Holds.
@@ -300,7 +309,7 @@ class SessionPart(LockLease):
 
     def detach(self, hold: Grant) -> None:
         assert isinstance(hold, Hold)
-        self._users.pop(hold, None)
+        self._active_holds.pop(hold, None)
         self._deferred.pop(hold, None)
         if hold.state is LOST:
             self._unreleased[hold] = self.until_ms
@@ -311,7 +320,7 @@ class SessionPart(LockLease):
             self._holds.pop(hold.token, None)
             self.group.held.pop(hold.token, None)
 
-    def unwanted(self) -> None:
+    def on_unused(self) -> None:
         """End this lease, because no lock has been held or awaited under it for a third of the TTL."""
         self.finish()
 
@@ -323,29 +332,29 @@ class SessionPart(LockLease):
 
     def schedule(self) -> None:
         due_ms = self.renewal_ms
-        if self._busy or self._fetching or due_ms > self.until_ms:
+        if self._pending_ttl_ms or self._fetching or due_ms > self.until_ms:
             due_ms = self.until_ms
         self.group.wheel.add(self, due_ms)
 
-    def due(self, now_ms: float) -> None:
+    def on_timer(self, now_ms: float) -> None:
         for hold, until_ms in list(self._unreleased.items()):
             if hold.state is not LOST or until_ms <= now_ms:
                 del self._unreleased[hold]
-        super().due(now_ms)
+        super().on_timer(now_ms)
 
-    def answered(
+    def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if kind == OPEN:
-            self._overdue = ""
-            self._opened(status, deadline_ms, detail, seq, sent_ms)
+            self._timeout_message = ""
+            self._on_open_response(status, deadline_ms, detail, seq, sent_ms)
         elif kind == END:
-            self._overdue = ""
-            self._end_answered()
+            self._timeout_message = ""
+            self._finish_ending()
         elif not self._ending:
-            super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+            super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
-    def failed(self, kind: int, error: HoldfastError) -> None:
+    def on_error(self, kind: int, error: HoldfastError) -> None:
         is_pending = isinstance(error, OutcomeUnknown)
         if kind == OPEN:
             if isinstance(error, Rejected):
@@ -353,7 +362,7 @@ class SessionPart(LockLease):
                 self.group.opening.pop(self, None)
             else:
                 error = Unavailable(f"the session could not be opened: {error}")
-            self._overdue = str(error) if is_pending else ""
+            self._timeout_message = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif kind == END:
             self.session.end_failed(error)
@@ -361,12 +370,12 @@ class SessionPart(LockLease):
                 self.group.runtime.after(RETRY_MS_MAX, self._end_again)
             if not isinstance(error, ClientClosed):
                 error = Unavailable(f"the session could not be reopened: {error}")
-            self._overdue = str(error) if is_pending else ""
+            self._timeout_message = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif not self._ending:
-            super().failed(kind, error)
+            super().on_error(kind, error)
 
-    def lost(self, token: int, reason: Reason, text: str) -> None:
+    def on_lost(self, token: int, reason: Reason, text: str) -> None:
         if token == 0:
             self.end(reason, text)
             return
@@ -378,13 +387,13 @@ class SessionPart(LockLease):
         losses, writes = self._losses, self.group.writes
         losses.setdefault(token, (writes.next_seq, reason, text))
         # The watermark has already passed the responses that are being delivered now, so leave a margin for them.
-        heard = writes.watermark - ANSWERS_PER_CLIENT_MAX
-        while losses and next(iter(losses.values()))[0] <= heard:
+        delivered_seq = writes.watermark - ANSWERS_PER_CLIENT_MAX
+        while losses and next(iter(losses.values()))[0] <= delivered_seq:
             losses.popitem(last=False)
 
     def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
-        before, reason, text = self._losses.get(token, (0, Reason.NONE, ""))
-        return (reason, text) if seq < before else None
+        seq_at_loss, reason, text = self._losses.get(token, (0, Reason.NONE, ""))
+        return (reason, text) if seq < seq_at_loss else None
 
     def before_fetch(self) -> None:
         self._fetched_tokens = set(self._holds)
@@ -396,39 +405,39 @@ class SessionPart(LockLease):
             seen.add(row.token)
             if row.token in self._holds:
                 if row.leaving:
-                    self.lost(row.token, Reason(row.leaving), view.text)
+                    self.on_lost(row.token, Reason(row.leaving), view.text)
                 continue
             # Do not release an unknown hold by its token: a reentrant acquire in flight may be about to get the same
             # token. The CANCEL that followed the hold's acquire removes it.
             hold = group.tickets.get(row.seq)
-            if hold is not None and hold in self._users and not row.leaving:
-                hold.granted(row.token, row.name)
+            if hold is not None and hold in self._active_holds and not row.leaving:
+                hold.on_granted(row.token, row.name)
         reasons = {token: Reason(reason) for _, token, reason in view.lost}
-        gone = set(reasons)
+        lost_tokens = set(reasons)
         if len(view.lost) >= LOST_REMEMBERED_MAX:
             # The list of losses may be truncated, so treat every unlisted hold as lost, even a new one.
-            gone |= self._holds.keys() - seen
+            lost_tokens |= self._holds.keys() - seen
         elif len(view.held) < HOLDS_PAGE_MAX:
-            gone |= self._fetched_tokens - seen
-        for token in gone:
-            self.lost(token, reasons.get(token, Reason.EXPIRED), "")
+            lost_tokens |= self._fetched_tokens - seen
+        for token in lost_tokens:
+            self.on_lost(token, reasons.get(token, Reason.EXPIRED), "")
         if len(view.waiting) < HOLDS_PAGE_MAX:
             self._reconcile_tickets(set(view.waiting))
 
     def _reconcile_tickets(self, waiting: set[int]) -> None:
         """Query the state of each queued acquire that the group no longer lists as waiting."""
         for seq, hold in list(self.group.tickets.items()):
-            if hold in self._users and seq not in waiting:
+            if hold in self._active_holds and seq not in waiting:
                 hold.query_ticket()
 
-    def ended(self) -> None:
+    def on_ended(self) -> None:
         names = tuple(hold.name for holds in self._holds.values() for hold in holds[:1])
-        users = list(self._users)
-        self.session.lost(self, names)
-        for hold in users:
-            hold.lease_ended(self.over, self.text)
+        active_holds = list(self._active_holds)
+        self.session.on_part_lost(self, names)
+        for hold in active_holds:
+            hold.on_lease_ended(self.end_reason, self.text)
 
-    def expired_locally(self) -> None:
+    def on_local_expiry(self) -> None:
         # End the lease in the group too, so that it cannot receive grants that the client would not notice.
         self.group.end_lease(self.number)
 
@@ -439,19 +448,19 @@ class SessionPart(LockLease):
         if self._ending:
             return
         self._ending = True
-        for hold in list(self._users):
-            hold.session_closed()
+        for hold in list(self._active_holds):
+            hold.on_session_closed()
         if self.number:
             self._send_end()
         elif not self._opening:
-            self._end_answered()
+            self._finish_ending()
 
     def _send_end(self) -> None:
         self.group.wheel.discard(self)
         self.group.leases.pop(self.number, None)
         self.group.writes.call(self, END, "", self.number)
 
-    def _end_answered(self) -> None:
+    def _finish_ending(self) -> None:
         deferred, self._deferred = self._deferred, {}
         if deferred:
             self.session.reopen(self, deferred)
@@ -462,6 +471,6 @@ class SessionPart(LockLease):
         # Retry without a time limit. The clock of a group without a leader stops, so the lease may still exist there
         # after it has expired here, and the group would refuse to open a new part.
         if self.group.runtime.closed:
-            self._end_answered()
+            self._finish_ending()
         else:
             self._send_end()

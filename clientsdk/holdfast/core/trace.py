@@ -15,8 +15,8 @@ class TraceContext:
     at_ms: float = 0.0
     """The time on the client's clock at which the ages of the open spans (the hops) were measured."""
 
-    def sent(self, position: int, now_ms: float) -> Traced:
+    def to_wire(self, position: int, now_ms: float) -> Traced:
         """Return the wire form of the context, with the ages of its open spans updated to ``now_ms``."""
-        passed_us = max(int((now_ms - self.at_ms) * 1000), 0)
-        hops = tuple(Hop(hop.service, hop.name, hop.span_id, hop.age_us + passed_us) for hop in self.hops)
+        elapsed_us = max(int((now_ms - self.at_ms) * 1000), 0)
+        hops = tuple(Hop(hop.service, hop.name, hop.span_id, hop.age_us + elapsed_us) for hop in self.hops)
         return Traced(position, self.traceparent, self.tracestate, hops)

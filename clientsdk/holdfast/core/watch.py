@@ -28,10 +28,10 @@ from .client import ClientCore
 from .refusals import refusal
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 
-_AGAIN: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code.UNAVAILABLE, Code.THROTTLED})
+_TRANSIENT_CODES: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code.UNAVAILABLE, Code.THROTTLED})
 """The transient error codes, after which the watch is retried."""
 
-CROWDED_RETRY_MS: Final = 1000
+OVERLOADED_RETRY_MS: Final = 1000
 UNREAD_BYTES_MAX: Final = 64 << 20
 """The limit on a router's memory for changes that one tenant's watchers have not read yet."""
 _ROW_BYTES: Final = 320
@@ -48,13 +48,13 @@ def _end_slowest(core: ClientCore) -> None:
     watches = [watch for watch in core.watches if isinstance(watch, Watch)]
     sizes = {watch: sum(_size_of(view) for view in watch.changed.values()) for watch in watches}
     core.unread_bytes = sum(sizes.values())
-    for watch in sorted(watches, key=lambda each: -sizes[each]):
+    for watch in sorted(watches, key=lambda watch: -sizes[watch]):
         if 4 * core.unread_bytes <= 3 * UNREAD_BYTES_MAX:
             return
         core.unread_bytes -= sizes[watch]
         watch.changed.clear()
         text = "this tenant's watchers have too many unread changes: read faster, or watch longer prefixes"
-        watch.end(Overloaded(text, CROWDED_RETRY_MS))
+        watch.end(Overloaded(text, OVERLOADED_RETRY_MS))
 
 
 def _digest(view: LockView) -> bytes:
@@ -72,13 +72,13 @@ def _digest(view: LockView) -> bytes:
     return blake2b(state, digest_size=_DIGEST_BYTES + bool(marks)).digest()
 
 
-_FREE: Final = _digest(LockView("", 0, 0, []))
+_FREE_DIGEST: Final = _digest(LockView("", 0, 0, []))
 
 
 class Watch:
     """A watch on one name or, with ``prefix``, on all names that start with ``target``.
 
-    Call :meth:`take` while :attr:`changed` has entries, and :meth:`wait` when it is empty.
+    Call :meth:`pop_change` while :attr:`changed` has entries, and :meth:`wait` when it is empty.
     """
 
     def __init__(self, core: ClientCore, target: str, *, prefix: bool, patient: bool = True) -> None:
@@ -89,14 +89,14 @@ class Watch:
         self.core = core
         self.target = target
         self.prefix = prefix
-        self.patient = patient
+        self.retries_overload = patient
         self.changed: OrderedDict[str, LockView] = OrderedDict()
         """The latest state of each lock that has changed since it was last reported."""
         self._error: HoldfastError | None = None
         self._waiter: Waiter | None = None
         self._parts: list[_Part] = []
         core.watches[self] = None
-        self.place()
+        self.update_groups()
 
     @property
     def lives(self) -> bool:
@@ -111,7 +111,7 @@ class Watch:
         """Return the groups that own the watched names."""
         return [part.group for part in self._parts]
 
-    def take(self) -> LockView:
+    def pop_change(self) -> LockView:
         """Remove and return the oldest entry of :attr:`changed`."""
         return self.changed.popitem(last=False)[1]
 
@@ -120,25 +120,25 @@ class Watch:
         self._waiter = waiter
         self._wake()
 
-    def place(self) -> None:
+    def update_groups(self) -> None:
         """Subscribe to each group that owns watched names. This runs at the start and whenever slots have moved."""
         if not self.core.ready:
             return  # This method is called again when the slot table arrives.
         groups = self.core.all_groups() if self.prefix else [self.core.group_of(self.target)]
-        known = {part.group: part for part in self._parts}
-        parts = {group.number: known.get(group.number) or _Part(self, group.number) for group in groups}
+        old_parts = {part.group: part for part in self._parts}
+        parts = {group.number: old_parts.get(group.number) or _Part(self, group.number) for group in groups}
         self._parts = list(parts.values())
-        for part in known.values():
-            part.pass_on_moved(parts)
+        for part in old_parts.values():
+            part.transfer_moved(parts)
             if part.group not in parts:
-                part.leave()
+                part.close()
         for part in self._parts:
             part.catch_up()
 
     def connected(self) -> None:
         """Subscribe again over a new connection, whose router does not know this watch."""
         for part in self._parts:
-            part.ask()
+            part.subscribe()
 
     def end(self, error: HoldfastError | None = None) -> None:
         """Stop watching. If ``error`` is given, current and future waiters fail with it."""
@@ -146,12 +146,12 @@ class Watch:
         self.core.watches.pop(self, None)
         parts, self._parts = self._parts, []
         for part in parts:
-            part.leave()
+            part.close()
         self._wake()
 
-    def note(self, view: LockView) -> None:
+    def add_change(self, view: LockView) -> None:
         self.changed[view.name] = view
-        if not self.patient:
+        if not self.retries_overload:
             self.core.unread_bytes += _size_of(view)
             if self.core.unread_bytes > UNREAD_BYTES_MAX:
                 _end_slowest(self.core)
@@ -174,42 +174,42 @@ class _Part:
         self._core = watch.core
         self.group = group
         self.is_read = False
-        self._request = 0
+        self._request_id = 0
         self._reported: dict[str, bytes] = {}
         """The digest of the last reported state of each lock. A prefix watch drops a lock from here once it is free
         again."""
         self._pushed: set[str] = set()
         """The locks for which a change was pushed since the current read started. The read may return older states for
         them."""
-        self._reading: _Reading | None = None
+        self._scan: _Scan | None = None
         self._is_behind = False
         """Whether the group must be read again after the next slot table, because names may have moved to it."""
-        self._has_left = False
-        self.ask()
+        self._is_closed = False
+        self.subscribe()
 
-    def ask(self) -> None:
+    def subscribe(self) -> None:
         # The router may be the same as before, so cancel the old subscription first.
-        self.end()
+        self.unsubscribe()
         if self._core.connected:
             body = encode(WatchRequest(self._watch.target, self._watch.prefix))
-            self._request = self._core.watching(self, self.group, body)
+            self._request_id = self._core.watching(self, self.group, body)
         else:
             self._core.flush_soon()  # This ends the pause before the client reconnects.
 
-    def end(self) -> None:
-        if self._request and self._core.connected:
+    def unsubscribe(self) -> None:
+        if self._request_id and self._core.connected:
             body = encode(WatchRequest(self._watch.target, self._watch.prefix, on=False))
-            self._core.driver.send(Msg.WATCH, self.group, self._request, body)
-        self._forget()
+            self._core.driver.send(Msg.WATCH, self.group, self._request_id, body)
+        self._clear_subscription()
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Unsubscribe from this shard group, and forget the locks that were reported from it."""
-        self.end()
-        self._has_left = True
+        self.unsubscribe()
+        self._is_closed = True
         self._core.watched_names -= len(self._reported)
         self._reported.clear()
 
-    def pass_on_moved(self, parts: dict[int, _Part]) -> None:
+    def transfer_moved(self, parts: dict[int, _Part]) -> None:
         """Give the digests of the locks that now belong to other groups to the ``parts`` of those groups."""
         for name in [name for name in self._reported if not self._owns(name)]:
             owner = parts[self._core.group_of(name).number]
@@ -219,156 +219,156 @@ class _Part:
     def catch_up(self) -> None:
         """Read the group again if it has gained reported locks, or has shown locks before the table gave them to it."""
         is_behind, self._is_behind = self._is_behind, False
-        if is_behind and (self.is_read or self._reading is not None):
+        if is_behind and (self.is_read or self._scan is not None):
             self._read()
 
     def _owns(self, name: str) -> bool:
         return self._core.group_of(name).number == self.group
 
-    def _forget(self) -> None:
-        self._core.stop_watching(self._request)
-        self._request = 0
-        self._reading = None
+    def _clear_subscription(self) -> None:
+        self._core.stop_watching(self._request_id)
+        self._request_id = 0
+        self._scan = None
 
     # Messages from the router.
 
-    def answered(self, request: int, body: bytes) -> None:
+    def on_response(self, request_id: int, body: bytes) -> None:
         """Handle a WATCHED message. Raise one of ``UNREADABLE`` if it is invalid."""
         pushed = decode_watched(body)
         if pushed.refusal is not None:
-            self.refused(request, pushed.refusal)
+            self.on_refusal(request_id, pushed.refusal)
             return
         if pushed.fresh:
             self._read()
         for view in pushed.views:
-            if self._reading is not None:
+            if self._scan is not None:
                 self._pushed.add(view.name)
-                if not (self._reading.cursor or self._reading.unlisted):
-                    self._reading.held_back[view.name] = view
+                if not (self._scan.cursor or self._scan.unlisted):
+                    self._scan.held_back[view.name] = view
                     continue
-            self._see(view)
+            self._report_if_changed(view)
 
-    def refused(self, request: int, refused: Refusal) -> None:
-        self._forget()
-        if refused.code in _AGAIN and (self._watch.patient or refused.code != Code.OVERLOADED):
+    def on_refusal(self, request_id: int, refused: Refusal) -> None:
+        self._clear_subscription()
+        if refused.code in _TRANSIENT_CODES and (self._watch.retries_overload or refused.code != Code.OVERLOADED):
             pause_ms = refused.retry_after_ms + RETRY_MS_MAX * (1 + self._core.rng.random())
-            self._core.after(pause_ms, self._again)
+            self._core.after(pause_ms, self._resubscribe)
         else:
             self._watch.end(refused.error())
 
-    def _again(self) -> None:
-        if not self._has_left and not self._request:
-            self.ask()
+    def _resubscribe(self) -> None:
+        if not self._is_closed and not self._request_id:
+            self.subscribe()
 
     # Reading all watched names.
 
     def _read(self) -> None:
         """Start a new read of all watched names. Results of earlier reads are ignored from now on."""
         self._pushed.clear()
-        self._reading = _Reading(self, "" if self._watch.prefix else None)
-        self._issue(self._reading)
+        self._scan = _Scan(self, "" if self._watch.prefix else None)
+        self._issue(self._scan)
 
-    def _issue(self, reading: _Reading) -> None:
+    def _issue(self, scan: _Scan) -> None:
         """Request the watched name, or the next page of the watched prefix."""
-        if reading is not self._reading:
+        if scan is not self._scan:
             return
         target = self._watch.target
-        if reading.cursor is None:
-            Call(self._core, reading, int(Kind.GET), target)
+        if scan.cursor is None:
+            Call(self._core, scan, int(Kind.GET), target)
         else:
-            options = Options(cursor=reading.cursor, limit=LIST_PAGE_MAX)
-            Call(self._core, reading, int(Kind.LIST), target, 0, options, self._core.group(self.group))
+            options = Options(cursor=scan.cursor, limit=LIST_PAGE_MAX)
+            Call(self._core, scan, int(Kind.LIST), target, 0, options, self._core.group(self.group))
 
-    def read_one(self, reading: _Reading, view: LockView) -> None:
-        if reading is self._reading:
-            self._found(reading, [view])
+    def on_view(self, scan: _Scan, view: LockView) -> None:
+        if scan is self._scan:
+            self._report_views(scan, [view])
             self.is_read = True
-            self._reading = None
+            self._scan = None
 
-    def read_page(self, reading: _Reading, page: LockPage) -> None:
-        if reading is not self._reading:
+    def on_page(self, scan: _Scan, page: LockPage) -> None:
+        if scan is not self._scan:
             return
-        reading.seen.update(view.name for view in page.locks)
-        self._found(reading, page.locks)
-        reading.cursor = page.cursor
+        scan.seen.update(view.name for view in page.locks)
+        self._report_views(scan, page.locks)
+        scan.cursor = page.cursor
         if page.cursor:
-            self._issue(reading)
+            self._issue(scan)
         else:
-            self._handle_unlisted(reading)
+            self._handle_unlisted(scan)
 
-    def _handle_unlisted(self, reading: _Reading) -> None:
+    def _handle_unlisted(self, scan: _Scan) -> None:
         """Report the locks that were reported earlier but are no longer listed.
 
         Such a lock has become free. But if it had marks, it may instead have moved with them, ahead of the new slot
         table. It is then read by its name, from whichever group has it.
         """
-        for name in [name for name in self._reported if name not in reading.seen and name not in self._pushed]:
+        for name in [name for name in self._reported if name not in scan.seen and name not in self._pushed]:
             if len(self._reported.get(name, b"")) > _DIGEST_BYTES:
-                reading.unlisted.add(name)
-                self._look_up(reading, name)
+                scan.unlisted.add(name)
+                self._look_up(scan, name)
             else:
-                self._see(LockView(name, 0, 0, []))
+                self._report_if_changed(LockView(name, 0, 0, []))
         self.is_read = True
-        if not reading.unlisted:
-            self._reading = None
+        if not scan.unlisted:
+            self._scan = None
 
-    def _look_up(self, reading: _Reading, name: str) -> None:
-        if reading is self._reading:
-            Call(self._core, _Lookup(self, reading, name), int(Kind.GET), name)
+    def _look_up(self, scan: _Scan, name: str) -> None:
+        if scan is self._scan:
+            Call(self._core, _Lookup(self, scan, name), int(Kind.GET), name)
 
-    def looked_up(self, reading: _Reading, view: LockView) -> None:
-        if reading is self._reading:
-            self._found(reading, [view])
-            reading.unlisted.discard(view.name)
-            if not reading.unlisted:
-                self._reading = None
+    def on_lookup(self, scan: _Scan, view: LockView) -> None:
+        if scan is self._scan:
+            self._report_views(scan, [view])
+            scan.unlisted.discard(view.name)
+            if not scan.unlisted:
+                self._scan = None
 
-    def _found(self, reading: _Reading, views: list[LockView]) -> None:
-        held_back, reading.held_back = reading.held_back, {}
+    def _report_views(self, scan: _Scan, views: list[LockView]) -> None:
+        held_back, scan.held_back = scan.held_back, {}
         for view in held_back.values():
-            self._see(view)
+            self._report_if_changed(view)
         for view in views:
             if view.name not in self._pushed:
-                self._see(view)
+                self._report_if_changed(view)
 
-    def failed(self, reading: _Reading, error: BaseException, name: str = "") -> None:
+    def on_error(self, scan: _Scan, error: BaseException, name: str = "") -> None:
         """Retry a request of the read, or end the watch. ``name`` is given if an unlisted lock was being looked up."""
-        if reading is not self._reading:
+        if scan is not self._scan:
             return
         if isinstance(error, Unavailable | OutcomeUnknown | Overloaded | Throttled):
             pause_ms = getattr(error, "retry_after_ms", 0) + RETRY_MS_MAX * self._core.rng.random()
-            self._core.after(pause_ms, partial(self._look_up, reading, name) if name else partial(self._issue, reading))
+            self._core.after(pause_ms, partial(self._look_up, scan, name) if name else partial(self._issue, scan))
         elif isinstance(error, HoldfastError):
             self._watch.end(error)
 
-    def _see(self, view: LockView) -> None:
+    def _report_if_changed(self, view: LockView) -> None:
         if self._watch.prefix and not self._owns(view.name):
             self._is_behind = True
             return
         digest = _digest(view)
-        before = self._reported.get(view.name, _FREE if self._watch.prefix else None)
-        if digest == before or not self._watch.lives:
+        previous = self._reported.get(view.name, _FREE_DIGEST if self._watch.prefix else None)
+        if digest == previous or not self._watch.lives:
             return
-        if digest == _FREE and self._watch.prefix:
+        if digest == _FREE_DIGEST and self._watch.prefix:
             del self._reported[view.name]
             self._core.watched_names -= 1
-        elif view.name in self._reported or self._remember():
+        elif view.name in self._reported or self._reserve_name():
             self._reported[view.name] = digest
         else:
             return
-        self._watch.note(view)
+        self._watch.add_change(view)
 
-    def _remember(self) -> bool:
+    def _reserve_name(self) -> bool:
         """Count one more tracked name and return True. If the limit is reached, end the watch and return False."""
         if self._core.watched_names < WATCHED_NAMES_MAX:
             self._core.watched_names += 1
             return True
         text = f"too many watched names (limit: {WATCHED_NAMES_MAX}): watch longer prefixes or single names"
-        self._watch.end(Overloaded(text, CROWDED_RETRY_MS))
+        self._watch.end(Overloaded(text, OVERLOADED_RETRY_MS))
         return False
 
 
-class _Reading:
+class _Scan:
     """One read of all watched locks in one shard group. This object is the waiter for each request of that read."""
 
     def __init__(self, part: _Part, cursor: str | None) -> None:
@@ -391,21 +391,21 @@ class _Reading:
     def set_result(self, result: tuple[int, int, Any], /) -> None:
         status, _, detail = result
         if status != Status.OK:
-            self._part.failed(self, refusal(status, detail, "", None))
+            self._part.on_error(self, refusal(status, detail, "", None))
         elif self.cursor is None:
-            self._part.read_one(self, msgspec.convert(detail, LockView))
+            self._part.on_view(self, msgspec.convert(detail, LockView))
         else:
-            self._part.read_page(self, msgspec.convert(detail, LockPage))
+            self._part.on_page(self, msgspec.convert(detail, LockPage))
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._part.failed(self, exception)
+        self._part.on_error(self, exception)
 
 
 class _Lookup:
     """The waiter for the read of one lock that a listing has left out."""
 
-    def __init__(self, part: _Part, reading: _Reading, name: str) -> None:
-        self._part, self._reading, self._name = part, reading, name
+    def __init__(self, part: _Part, scan: _Scan, name: str) -> None:
+        self._part, self._scan, self._name = part, scan, name
 
     def done(self) -> bool:
         return False
@@ -413,9 +413,9 @@ class _Lookup:
     def set_result(self, result: tuple[int, int, Any], /) -> None:
         status, _, detail = result
         if status == Status.OK:
-            self._part.looked_up(self._reading, msgspec.convert(detail, LockView))
+            self._part.on_lookup(self._scan, msgspec.convert(detail, LockView))
         else:
             self.set_exception(refusal(status, detail, self._name, None))
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._part.failed(self._reading, exception, self._name)
+        self._part.on_error(self._scan, exception, self._name)

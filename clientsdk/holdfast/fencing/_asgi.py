@@ -19,9 +19,9 @@ from holdfast.fencing._http import (
     MEMORY_BYTES_MAX,
     Refusal,
     SharableGuard,
-    bytes_to_hold,
+    bytes_to_buffer,
     check_body_size,
-    number_in,
+    parse_int_header,
     refusing_if_busy,
 )
 
@@ -31,7 +31,7 @@ Send: TypeAlias = Callable[[Message], Awaitable[None]]
 ASGIApplication: TypeAlias = Callable[[Message, Receive, Send], Awaitable[None]]
 T = TypeVar("T")
 
-_MESSAGE_BYTES: Final = 256
+_MESSAGE_OVERHEAD_BYTES: Final = 256
 """The memory overhead of one ASGI message, not counting its body."""
 _CHECK_EVERY_S: Final = 0.25
 _GRACE_S: Final = 1.0
@@ -47,15 +47,15 @@ def _deadline(seconds: float) -> AbstractAsyncContextManager[object]:
     return nullcontext() if current_task() is None else asyncio.timeout(seconds)
 
 
-class _Body:
+class _BufferedBody:
     """A request body that is received before the guard is entered, and replayed to the application."""
 
     def __init__(self) -> None:
         self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
         self.is_replayed = False
         self._size = 0
-        self._replayed = 0
-        self._reading = threading.Lock()
+        self._replayed_bytes = 0
+        self._read_lock = threading.Lock()
 
     async def receive_all(self, receive: Receive, size_max: int, timeout_s: float) -> bool:
         """Receive and store the whole body. Return False if the client disconnected first."""
@@ -71,25 +71,25 @@ class _Body:
             chunk = message.get("body", b"")
             self._size += len(chunk)
             check_body_size(self._size, size_max)
-            await self._call(partial(self._file.write, chunk))
+            await self._run_file_io(partial(self._file.write, chunk))
             if not message.get("more_body"):
                 return True
 
     async def replay(self) -> Message:
-        chunk = await self._call(partial(self._read_at, self._replayed))
-        self._replayed += len(chunk)  # only now, so that a cancelled call loses nothing
-        self.is_replayed = self._replayed == self._size
+        chunk = await self._run_file_io(partial(self._read_at, self._replayed_bytes))
+        self._replayed_bytes += len(chunk)  # only now, so that a cancelled call loses nothing
+        self.is_replayed = self._replayed_bytes == self._size
         return {"type": "http.request", "body": chunk, "more_body": not self.is_replayed}
 
     async def close(self) -> None:
-        await self._call(self._file.close)
+        await self._run_file_io(self._file.close)
 
     def _read_at(self, start: int) -> bytes:
-        with self._reading:
+        with self._read_lock:
             self._file.seek(start)
             return self._file.read(MEMORY_BYTES_MAX)
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _run_file_io(self, function: Callable[[], T]) -> T:
         return await in_thread(function) if self._size > MEMORY_BYTES_MAX else function()
 
 
@@ -109,15 +109,15 @@ class ASGIExchange:
         self._server_receive = receive
         self._server_send = send
         self._timeout_s = timeout_s
-        self._body = _Body()
-        self._sharable: SharableGuard | None = None
+        self._body = _BufferedBody()
+        self._sharable_guard: SharableGuard | None = None
         self._failure: Exception | None = None
         """The error that has ended the response early. Each further ``send`` raises it."""
         self._watcher: asyncio.Task[None] | None = None
         self._client_waits: set[asyncio.Timeout] = set()
         self._last_send: asyncio.Task[None] | None = None
         self._unsent: deque[Message] = deque()
-        self._hold_bytes = 0
+        self._bytes_to_buffer = 0
         self._status = 0
         self._is_error_page = False
         self._bytes_left: int | None = None
@@ -126,7 +126,7 @@ class ASGIExchange:
 
     async def run(self, app: ASGIApplication, scope: Message, body_bytes_max: int) -> None:
         try:
-            check_body_size(number_in(header_of(scope, b"content-length")) or 0, body_bytes_max)
+            check_body_size(parse_int_header(header_of(scope, b"content-length")) or 0, body_bytes_max)
             if (header_of(scope, b"expect") or "").lower() == "100-continue":
                 with refusing_if_busy():
                     async with self._new_guard():  # refuse a late request before its upload
@@ -151,20 +151,20 @@ class ASGIExchange:
         error."""
         guard, app_error = self._new_guard(), None
         if isinstance(guard, SharableGuard):
-            self._sharable = guard
+            self._sharable_guard = guard
         try:
-            async with AsyncExitStack() as guarded:
+            async with AsyncExitStack() as stack:
                 with refusing_if_busy():
-                    await guarded.enter_async_context(guard)
+                    await stack.enter_async_context(guard)
                 try:
                     await app(scope, self._receive, self._send)
                 except Exception as error:
                     app_error = error
-                    if self._sharable is None or self._is_error_page or not self._is_complete:
+                    if self._sharable_guard is None or self._is_error_page or not self._is_complete:
                         raise  # a transaction must roll back
                     return error
         except Exception as error:
-            may_be_undone = self._sharable is None and self._status < HTTPStatus.BAD_REQUEST
+            may_be_undone = self._sharable_guard is None and self._status < HTTPStatus.BAD_REQUEST
             if error is not app_error or isinstance(error, TokenTooOld) or may_be_undone:
                 raise
             return error
@@ -181,29 +181,29 @@ class ASGIExchange:
     async def _send(self, message: Message) -> None:
         if self._failure is not None:
             raise self._failure
-        self._track(message)
+        self._track_response(message)
         self._unsent.append(message)
         is_start = message["type"] == "http.response.start"
         if self._is_error_page and (is_start or self._is_complete):
             pass  # Starlette raises the error after its page: a transaction must see it, and TokenTooOld becomes 409
-        elif self._sharable is not None:
+        elif self._sharable_guard is not None:
             if is_start:
-                await in_thread(self._sharable.share)
-                self._watcher = asyncio.create_task(self._watch(self._sharable))
+                await in_thread(self._sharable_guard.share)
+                self._watcher = asyncio.create_task(self._watch_for_newer_token(self._sharable_guard))
             await self._flush_until_superseded()
-        elif not self._is_complete and self._hold_bytes <= 0 and not is_start:
+        elif not self._is_complete and self._bytes_to_buffer <= 0 and not is_start:
             async with _deadline(self._timeout_s):
                 await self._flush()
 
-    def _track(self, message: Message) -> None:
+    def _track_response(self, message: Message) -> None:
         kind, size = message["type"], len(message.get("body", b""))
-        self._hold_bytes -= size + _MESSAGE_BYTES
+        self._bytes_to_buffer -= size + _MESSAGE_OVERHEAD_BYTES
         if kind == "http.response.start":
-            may_be_replaced = self._sharable is None or isinstance(sys.exception(), TokenTooOld)
+            may_be_replaced = self._sharable_guard is None or isinstance(sys.exception(), TokenTooOld)
             self._status = message["status"]
             self._is_error_page = may_be_replaced and self._status == HTTPStatus.INTERNAL_SERVER_ERROR
-            self._bytes_left = number_in(header_of(message, b"content-length"))
-            self._hold_bytes = bytes_to_hold(header_of(message, b"content-type"))
+            self._bytes_left = parse_int_header(header_of(message, b"content-length"))
+            self._bytes_to_buffer = bytes_to_buffer(header_of(message, b"content-type"))
         elif kind in ("http.response.body", "http.response.pathsend", "http.response.zerocopysend"):
             if self._bytes_left is not None:
                 self._bytes_left -= size
@@ -222,11 +222,11 @@ class ASGIExchange:
         """Send the response, but do not let a client that is not reading delay a request with a newer token."""
         if self._is_complete and self._watcher is not None:
             # The end of a response is never cut off. If the client is slow, it is sent after the guard has ended.
-            self._last_send = sending = asyncio.create_task(self._flush(after=self._last_send))
-            await asyncio.wait([sending, self._watcher], return_when=asyncio.FIRST_COMPLETED)
-            if sending.done():
+            self._last_send = send_task = asyncio.create_task(self._flush(after=self._last_send))
+            await asyncio.wait([send_task, self._watcher], return_when=asyncio.FIRST_COMPLETED)
+            if send_task.done():
                 self._last_send = None
-                sending.result()
+                send_task.result()
             return
         async with self._until_superseded():
             await self._flush()
@@ -235,8 +235,8 @@ class ASGIExchange:
 
     @asynccontextmanager
     async def _until_superseded(self) -> AsyncIterator[None]:
-        """Leave the block early if :meth:`_watch` ends the response."""
-        if self._sharable is None:
+        """Leave the block early if :meth:`_watch_for_newer_token` ends the response."""
+        if self._sharable_guard is None:
             yield
             return
         wait = asyncio.timeout(None)
@@ -250,7 +250,7 @@ class ASGIExchange:
         finally:
             self._client_waits.discard(wait)
 
-    async def _watch(self, guard: SharableGuard) -> None:
+    async def _watch_for_newer_token(self, guard: SharableGuard) -> None:
         """Return once a request with a newer token has waited long enough. End the response if it is still
         unfinished."""
         try:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from holdfast._util.fork import after_fork_in_child
 from holdfast.errors import InvalidArgument
-from holdfast.protocol._durable import sync_whole
+from holdfast.protocol._durable import full_sync
 
 T = TypeVar("T")
 
@@ -62,9 +62,9 @@ def sleep(seconds: float) -> None:
 
 def fsync(descriptor: int) -> None:
     if (gevent := _gevent()) is None:
-        sync_whole(descriptor)
+        full_sync(descriptor)
     else:
-        gevent.get_hub().threadpool.apply(sync_whole, (descriptor,))
+        gevent.get_hub().threadpool.apply(full_sync, (descriptor,))
 
 
 def _gevent() -> Any:

@@ -52,7 +52,7 @@ class _LockFile:
         try:
             self._open()
         except FileNotFoundError:
-            _create(path, target)
+            _create_guard_file(path, target)
             try:
                 self._open()
             except FileNotFoundError:
@@ -60,7 +60,7 @@ class _LockFile:
 
     def _open(self) -> None:
         try:
-            with _no_fork:
+            with _fork_lock:
                 self.descriptor = os.open(self.path, os.O_RDWR)
                 _open_files.add(self)
         except PermissionError as error:
@@ -72,17 +72,17 @@ class _LockFile:
         with suppress(OSError):
             grant_to_writers(self.descriptor, self.path, self._target, created=False)
 
-    def lock(self, how: int) -> bool:
+    def lock(self, operation: int) -> bool:
         """Take or convert the lock, and return whether that succeeded."""
         try:
-            fcntl.flock(self.descriptor, how | fcntl.LOCK_NB)
+            fcntl.flock(self.descriptor, operation | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         except OSError as error:
             if error.errno == errno.ESTALE:  # another NFS client has deleted the file
                 raise Busy from None
             raise
-        if self._temporary and not names(self.path, self.descriptor):
+        if self._temporary and not is_same_file(self.path, self.descriptor):
             raise Busy  # its last user has deleted it
         return True
 
@@ -101,19 +101,19 @@ class _LockFile:
 
 
 _open_files: Final[set[_LockFile]] = set()
-_no_fork: Final = threading.RLock()
+_fork_lock: Final = threading.RLock()
 """A mutex that prevents forks between opening a file and recording it in ``_open_files``."""
 
 
 def _close_in_child() -> None:
-    _no_fork.release()
+    _fork_lock.release()
     while _open_files:
         with suppress(OSError):
             os.close(_open_files.pop().descriptor)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_in_child)
+    os.register_at_fork(before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_close_in_child)
 
 
 class Admission:
@@ -123,11 +123,11 @@ class Admission:
         self.file = file
         self._target = target
         self._resource = resource
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._mutex = threading.Lock()
-        self._users = 1
+        self._user_count = 1
         self._exclusive = True
-        self._is_first = False
+        self._is_first_token = False
         self._locks: list[_LockFile] = []
 
     @property
@@ -136,21 +136,21 @@ class Admission:
 
     @property
     def is_inherited(self) -> bool:
-        return self._process != os.getpid()
+        return self._pid != os.getpid()
 
     @property
     def is_held(self) -> bool:
-        return self._users > 0 and not self.is_inherited
+        return self._user_count > 0 and not self.is_inherited
 
     def acquire(self, token: int) -> None:
         """Take the exclusive lock and record ``token``. Raise :class:`Busy` or ``TokenTooOld`` with nothing held."""
         try:
-            self._lock_a_level(token)
+            self._lock_first_free_level(token)
             newest = self.check(token)
             if len(self._locks) > 1:
                 os.close(os.open(self.file.parent, os.O_RDONLY))  # makes an NFS client check its cached names
             self._clear_drafts(revoke=token > newest)
-            self._record(token, newest)
+            self._record_token(token, newest)
             if len(self._locks) > 1 and Path(f"{self.file}.use").exists():
                 self._check_sharers(token)
         except BaseException:
@@ -164,21 +164,21 @@ class Admission:
         with self._mutex:
             if not self.is_held or not self._exclusive:
                 return False
-            self._record(token, self.check(token))
-            self._users += 1
+            self._record_token(token, self.check(token))
+            self._user_count += 1
             return True
 
     def leave(self) -> None:
         if self.is_inherited:
             return
         with self._mutex:
-            self._users -= 1
-            while not self._users and self._locks:
+            self._user_count -= 1
+            while not self._user_count and self._locks:
                 self._locks.pop().close()
 
     def check(self, token: int) -> int:
         """Return the newest token, or raise ``TokenTooOld`` if it is newer than ``token``."""
-        stored = _read(self._locks[0].descriptor)
+        stored = _read_token(self._locks[0].descriptor)
         if stored and not stored.isdigit():
             raise ValueError(f"{self.file} holds no fencing token: write the newest one of {self._resource!r} into it")
         newest = int(stored or b"0")
@@ -198,7 +198,7 @@ class Admission:
         """Sync the token to disk, because the process that recorded it may have died before doing so."""
         self._locks[0].repair_permissions()
         fsync(self._locks[0].descriptor)
-        if self._is_first:
+        if self._is_first_token:
             sync_directory(self.file.parent)
 
     def allow_takeover(self) -> None:
@@ -212,16 +212,16 @@ class Admission:
         if self.is_inherited:
             return
         with self._mutex:
-            if self._users != 1 or not self._exclusive:
+            if self._user_count != 1 or not self._exclusive:
                 return
             with suppress(Busy, OSError), ExitStack() as on_failure:
-                sharers = self._open(".use")
-                on_failure.callback(sharers.close)
-                if not sharers.lock(fcntl.LOCK_SH):
+                sharers_file = self._open(".use")
+                on_failure.callback(sharers_file.close)
+                if not sharers_file.lock(fcntl.LOCK_SH):
                     return
-                _write(sharers.descriptor, token)
+                _write_token(sharers_file.descriptor, token)
                 on_failure.pop_all()
-                self._locks.insert(1, sharers)
+                self._locks.insert(1, sharers_file)
                 self._exclusive = False
                 self._locks[0].lock(fcntl.LOCK_SH)
                 while len(self._locks) > 2:
@@ -235,14 +235,14 @@ class Admission:
                 raise Busy from None  # a user who cannot write to the directory waits until the guard file is free
             raise
 
-    def _lock_a_level(self, token: int) -> None:
+    def _lock_first_free_level(self, token: int) -> None:
         while True:
             level = self._open(f".{len(self._locks)}" if self._locks else "")
             self._locks.append(level)
             if level.lock(fcntl.LOCK_EX):
                 return
             if not level.lock(fcntl.LOCK_SH):
-                newest = _read(self._locks[0].descriptor)
+                newest = _read_token(self._locks[0].descriptor)
                 raise BusyWithoutOlderToken if newest.isdigit() and int(newest) >= token else Busy
 
     def _draft_at(self, level: int) -> Path:
@@ -263,21 +263,21 @@ class Admission:
             except PermissionError:
                 raise Busy from None
 
-    def _record(self, token: int, newest: int) -> None:
+    def _record_token(self, token: int, newest: int) -> None:
         if token > newest:
-            _write(self._locks[0].descriptor, token)
-            self._is_first = self._is_first or not newest
+            _write_token(self._locks[0].descriptor, token)
+            self._is_first_token = self._is_first_token or not newest
 
     def _check_sharers(self, token: int) -> None:
-        sharers = self._open(".use")
+        sharers_file = self._open(".use")
         try:
-            if not sharers.lock(fcntl.LOCK_EX) and int(_read(sharers.descriptor) or b"0") != token:
+            if not sharers_file.lock(fcntl.LOCK_EX) and int(_read_token(sharers_file.descriptor) or b"0") != token:
                 raise Busy
         finally:
-            sharers.close()
+            sharers_file.close()
 
 
-def names(path: Path, descriptor: int) -> bool:
+def is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether ``path`` still leads to the open file."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
@@ -293,30 +293,30 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def _create(path: Path, target: Path | None) -> None:
+def _create_guard_file(path: Path, target: Path | None) -> None:
     """Create an empty guard file unless it exists. Permissions are set first, so no user is ever locked out."""
     if not path.is_symlink():
-        blank = path.with_name(f".{secrets.token_hex(8)}.fence.new")
+        temp_path = path.with_name(f".{secrets.token_hex(8)}.fence.new")
         try:
-            descriptor = os.open(blank, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+            descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(path)) from None
         try:
             grant_to_writers(descriptor, path, target, created=True)
             with suppress(OSError):
                 with suppress(FileExistsError):
-                    os.link(blank, path)
+                    os.link(temp_path, path)
                 return
         finally:
             os.close(descriptor)
-            blank.unlink()
+            temp_path.unlink()
     os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o666))  # a dangling link, or a file system without hard links
 
 
-def _read(descriptor: int) -> bytes:
+def _read_token(descriptor: int) -> bytes:
     return os.pread(descriptor, 64, 0).strip(b"\0\n")  # zeros: created just before the power failed
 
 
-def _write(descriptor: int, token: int) -> None:
+def _write_token(descriptor: int, token: int) -> None:
     # Write in place, because the flock belongs to this inode. A write this small at offset 0 is atomic.
     os.pwrite(descriptor, b"%020d\n" % token, 0)

@@ -14,9 +14,9 @@ from holdfast.fencing import TokenTooOld, check_token
 CHUNK_BYTES: Final = 1 << 16
 MEMORY_BYTES_MAX: Final = 1 << 20
 """The most bytes of a request body that are kept in memory."""
-_HELD_BYTES_MAX: Final = 1 << 26
+_BUFFERED_BYTES_MAX: Final = 1 << 26
 
-_READS: Final = {"GET", "HEAD", "OPTIONS"}
+_READ_METHODS: Final = {"GET", "HEAD", "OPTIONS"}
 
 
 @runtime_checkable
@@ -63,21 +63,21 @@ def check_body_size(size: int, size_max: int) -> None:
         raise Refusal(HTTPStatus(413), "too-large", f"the request body must be at most {size_max} bytes, got {size}")
 
 
-def bytes_to_hold(content_type: str | None) -> int:
+def bytes_to_buffer(content_type: str | None) -> int:
     """Return how many bytes of a response to buffer until the guard exits, for a guard that may be a transaction."""
-    return 0 if (content_type or "").lower().startswith("text/event-stream") else _HELD_BYTES_MAX
+    return 0 if (content_type or "").lower().startswith("text/event-stream") else _BUFFERED_BYTES_MAX
 
 
-def number_in(header: str | None) -> int | None:
+def parse_int_header(header: str | None) -> int | None:
     """Return the value of a header that consists of digits."""
     return int(header) if header and header.isascii() and header.isdigit() and len(header) < 20 else None
 
 
 def token_of(method: str, header: str | None) -> int | None:
     """Return the request's token, or None for a request that only reads and has none."""
-    if header is None and method in _READS:
+    if header is None and method in _READ_METHODS:
         return None
-    token = number_in(header) or 0
+    token = parse_int_header(header) or 0
     try:
         check_token(token)
     except InvalidArgument:

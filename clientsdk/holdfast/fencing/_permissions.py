@@ -45,30 +45,40 @@ def grant_to_writers(descriptor: int, path: Path, target: Path | None, created: 
 
     An existing guard file is changed only if it is this user's own and shuts such users out.
     """
-    own = os.fstat(descriptor)
-    if not created and own.st_uid != os.geteuid():
+    guard_stat = os.fstat(descriptor)
+    if not created and guard_stat.st_uid != os.geteuid():
         return
-    models = [(path.parent, path.parent.stat())]
+    templates = [(path.parent, path.parent.stat())]
     if target is not None:
         with suppress(FileNotFoundError):
-            models.insert(0, (target, target.stat()))
-    owner = models[0][1].st_uid
-    shared = next(((model, status.st_gid) for model, status in models if _grants(status, stat.S_IWGRP)), None)
-    access = 0o7 if stat.S_ISDIR(own.st_mode) else 0o6
-    wanted = access << 6 | (access << 3 if shared else 0)
-    if any(_grants(status, stat.S_IWOTH) for _, status in models):
-        wanted |= access << 3 | access
-    shuts_out = wanted & ~own.st_mode or own.st_uid == 0 != owner or (shared and shared[1] != own.st_gid)
-    if not created and not (shuts_out and _is_only_name(path, own)):
+            templates.insert(0, (target, target.stat()))
+    owner = templates[0][1].st_uid
+    group_writable = next(
+        ((template, status.st_gid) for template, status in templates if _allows_write(status, stat.S_IWGRP)), None
+    )
+    access = 0o7 if stat.S_ISDIR(guard_stat.st_mode) else 0o6
+    wanted_mode = access << 6 | (access << 3 if group_writable else 0)
+    if any(_allows_write(status, stat.S_IWOTH) for _, status in templates):
+        wanted_mode |= access << 3 | access
+    excludes_writers = (
+        wanted_mode & ~guard_stat.st_mode
+        or guard_stat.st_uid == 0 != owner
+        or (group_writable and group_writable[1] != guard_stat.st_gid)
+    )
+    if not created and not (excludes_writers and _is_only_link(path, guard_stat)):
         return
-    _set_owner(descriptor, owner, shared[1] if shared else models[0][1].st_gid if created else -1)
-    if shared:
+    _set_owner(descriptor, owner, group_writable[1] if group_writable else templates[0][1].st_gid if created else -1)
+    if group_writable:
         if hasattr(os, "getxattr"):
-            _copy_attribute(shared[0], descriptor, _ACL)
-        if os.fstat(descriptor).st_gid != shared[1] and not wanted & stat.S_IWOTH and not _has_acl(descriptor):
-            wanted &= ~stat.S_IRWXG  # it would go to another group
+            _copy_attribute(group_writable[0], descriptor, _ACL)
+        if (
+            os.fstat(descriptor).st_gid != group_writable[1]
+            and not wanted_mode & stat.S_IWOTH
+            and not _has_acl(descriptor)
+        ):
+            wanted_mode &= ~stat.S_IRWXG  # it would go to another group
     with suppress(OSError):  # some file systems have no modes
-        os.fchmod(descriptor, stat.S_IMODE(own.st_mode) | wanted)
+        os.fchmod(descriptor, stat.S_IMODE(guard_stat.st_mode) | wanted_mode)
 
 
 def make_directory(path: Path) -> None:
@@ -89,7 +99,7 @@ def make_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def _grants(status: os.stat_result, bit: int) -> bool:
+def _allows_write(status: os.stat_result, bit: int) -> bool:
     """Check for write permission.
 
     A sticky directory such as /tmp does not count, because it does not let users replace each other's files.
@@ -97,7 +107,7 @@ def _grants(status: os.stat_result, bit: int) -> bool:
     return bool(status.st_mode & bit) and not (stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX)
 
 
-def _is_only_name(path: Path, status: os.stat_result) -> bool:
+def _is_only_link(path: Path, status: os.stat_result) -> bool:
     """Return whether ``path`` is the file's only link. The permissions of a file with other links must not be
     widened."""
     return status.st_nlink == 1 and os.path.samestat(status, path.lstat())

@@ -71,7 +71,7 @@ class _Asyncpg(Driver):
         return self.is_idle()
 
     def execute(self, statement: str, values: Values = None) -> Any:
-        return self.connection.execute(_numbered(statement, values), *(values or ()))
+        return self.connection.execute(_with_numbered_placeholders(statement, values), *(values or ()))
 
     def commit(self) -> None:
         """Do nothing: outside a transaction, asyncpg commits each statement."""
@@ -91,12 +91,12 @@ class _Django(Driver):
         self.connection.ensure_connection()
         # pytest-django begins a test with one block, which sends nothing. Its rollback has to remove the token.
         blocks = getattr(self.connection, "atomic_blocks", ())  # since Django 4.1
-        return not any(map(_is_around_test, blocks)) and _is_idle(self.connection.connection)
+        return not any(map(_is_testcase_block, blocks)) and _is_idle(self.connection.connection)
 
     def in_transaction(self) -> bool:
         if blocks := getattr(self.connection, "atomic_blocks", ()):
             # The blocks that TestCase puts around a test do not count, as for atomic(durable=True).
-            return not _is_around_test(blocks[-1])
+            return not _is_testcase_block(blocks[-1])
         return not self.is_idle()
 
     def begin(self) -> None:
@@ -136,7 +136,7 @@ class _SQLAlchemy(Driver):
     def execute(self, statement: str, values: Values = None) -> Any:
         core = self.core()
         if core.dialect.paramstyle == "numeric_dollar":
-            statement = _numbered(statement, values)
+            statement = _with_numbered_placeholders(statement, values)
         # Without no_parameters, % has a meaning even if there are no values.
         return core.exec_driver_sql(statement, values, {"no_parameters": True})
 
@@ -146,16 +146,16 @@ class _SQLAlchemySession(_SQLAlchemy):
         super().__init__(session)
         # Test suites bind a session to a connection whose transaction they roll back. The session may not commit it.
         bind = session.get_bind()
-        self._joined = hasattr(bind, "in_transaction") and bind.in_transaction()
+        self._has_outer_transaction = hasattr(bind, "in_transaction") and bind.in_transaction()
 
     def core(self) -> Any:
         return self.connection.connection()
 
     def is_idle(self) -> bool:
-        return not self._joined and super().is_idle()
+        return not self._has_outer_transaction and super().is_idle()
 
     def in_transaction(self) -> bool:
-        return self._joined or super().in_transaction()
+        return self._has_outer_transaction or super().in_transaction()
 
 
 def run(connection: Any, operation: Callable[[Driver], Steps]) -> Coroutine[Any, Any, None] | None:
@@ -211,9 +211,9 @@ def _is_idle(connection: Any) -> bool:
     return getattr(info, "transaction_status", None) == 0 and not getattr(info, "pipeline_status", 0)
 
 
-def _is_around_test(atomic_block: Any) -> bool:
+def _is_testcase_block(atomic_block: Any) -> bool:
     return getattr(atomic_block, "_from_testcase", False)
 
 
-def _numbered(statement: str, values: Values) -> str:
+def _with_numbered_placeholders(statement: str, values: Values) -> str:
     return statement % ("$1", "$2") if values else statement

@@ -60,29 +60,29 @@ def keys_of(command: Command) -> Command:
     """Return the keys of a command. For a malformed command return any of its words; Redis reports the mistake."""
     name = keyword(command[0])
     if name in _KEY_COUNT_POSITION:
-        at = _KEY_COUNT_POSITION[name]
-        count = keyword(command[at]) if at < len(command) else ""
+        index = _KEY_COUNT_POSITION[name]
+        count = keyword(command[index]) if index < len(command) else ""
         destination = command[1:2] if name.endswith("STORE") else ()
-        return destination + (command[at + 1 : at + 1 + int(count)] if count.isdecimal() else ())
+        return destination + (command[index + 1 : index + 1 + int(count)] if count.isdecimal() else ())
     if name in _FIRST_OPTION_POSITION:
-        return command[1:2] + _after(command, _FIRST_OPTION_POSITION[name], "STORE", "STOREDIST")[:1]
+        return command[1:2] + _words_after_option(command, _FIRST_OPTION_POSITION[name], "STORE", "STOREDIST")[:1]
     if name in {"XREAD", "XREADGROUP"}:
-        keys_and_ids = _after(command, 1, "STREAMS")
+        keys_and_ids = _words_after_option(command, 1, "STREAMS")
         return keys_and_ids[: len(keys_and_ids) // 2]
     if name == "MIGRATE":
-        return _after(command, 6, "KEYS") or command[3:4]
+        return _words_after_option(command, 6, "KEYS") or command[3:4]
     if name == "MSETEX":
         count = keyword(command[1]) if len(command) > 1 else ""
         return command[2 : 2 + 2 * int(count) : 2] if count.isdecimal() else ()
     return command[_KEY_POSITIONS.get(name, slice(1, 2))]
 
 
-def _after(command: Command, at: int, *options: str) -> Command:
-    """Return the words that follow the first of ``options``, searching from position ``at``."""
-    while at < len(command):
-        option = keyword(command[at])
+def _words_after_option(command: Command, index: int, *options: str) -> Command:
+    """Return the words that follow the first of ``options``, searching from position ``index``."""
+    while index < len(command):
+        option = keyword(command[index])
         if option in options:
-            return command[at + 1 :]
+            return command[index + 1 :]
         # Skip the arguments that the caller chooses freely, since they can be spelled like an option.
-        at += 1 + {"BY": 1, "GET": 1, "AUTH": 1, "AUTH2": 2, "GROUP": 2}.get(option, 0)
+        index += 1 + {"BY": 1, "GET": 1, "AUTH": 1, "AUTH2": 2, "GROUP": 2}.get(option, 0)
     return ()

@@ -22,9 +22,9 @@ def with_exact_reads(command: Command) -> Command:
     if keyword(command[0]) not in _BITFIELDS:
         return command
     words = list(command[:2])
-    for operation, halves in _bitfield_operations(command):
+    for operation, half_reads in _bitfield_operations(command):
         # INCRBY returns the value after the operation, GET and SET the value before it.
-        words += operation + halves if keyword(operation[0]) == "INCRBY" else halves + operation
+        words += operation + half_reads if keyword(operation[0]) == "INCRBY" else half_reads + operation
     return tuple(words)
 
 
@@ -48,10 +48,10 @@ def _is_rounded(reply: Any) -> bool:
 
 def _bitfield_operations(command: Command) -> Iterator[tuple[Command, Command]]:
     """Yield each operation, and the operations that read the halves of its field if the field is too wide for Lua."""
-    at = 2
-    while at < len(command):
-        operation = command[at : at + _OPERATION_WORDS.get(keyword(command[at]), len(command))]
-        at += len(operation)
+    index = 2
+    while index < len(command):
+        operation = command[index : index + _OPERATION_WORDS.get(keyword(command[index]), len(command))]
+        index += len(operation)
         try:
             encoding, offset = keyword(operation[1]).lower(), keyword(operation[2])
             bits = int(encoding[1:])
@@ -66,11 +66,11 @@ def _bitfield_operations(command: Command) -> Iterator[tuple[Command, Command]]:
 
 
 def _bitfield_values(command: Command, replies: Iterator[Any]) -> Iterator[int | None]:
-    for operation, halves in _bitfield_operations(command):
+    for operation, half_reads in _bitfield_operations(command):
         name = keyword(operation[0])
-        if halves:
-            three = next(replies), next(replies), next(replies)
-            rounded, high, low = three if name == "INCRBY" else (three[2], *three[:2])
+        if half_reads:
+            values = next(replies), next(replies), next(replies)
+            rounded, high, low = values if name == "INCRBY" else (values[2], *values[:2])
             yield None if rounded is None else (high << _LOW_BITS) + low
         elif name != "OVERFLOW":
             yield next(replies)

@@ -19,9 +19,9 @@ from holdfast.fencing._http import (
     MEMORY_BYTES_MAX,
     Refusal,
     SharableGuard,
-    bytes_to_hold,
+    bytes_to_buffer,
     check_body_size,
-    number_in,
+    parse_int_header,
     refusing_if_busy,
 )
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 
-_SOCKET_BYTES: Final = 1 << 16
+_SOCKET_BUFFER_BYTES: Final = 1 << 16
 """The largest response that fits into the socket buffers, so that the server need not wait for the client to read
 it."""
 _IDLE_S: Final = 0.25
@@ -37,7 +37,7 @@ _IDLE_S: Final = 0.25
 
 The server may be blocked by a client that has stopped reading.
 """
-_CLOSE_S: Final = 10.0
+_CLOSE_WAIT_S: Final = 10.0
 """The time that a finished response waits for ``close`` if no newer token arrives. Some test clients never call it."""
 
 
@@ -55,47 +55,47 @@ class WSGIExchange:
         self._new_guard = guard
         self._server_start_response = start_response
         self._server_write: Callable[[bytes], object] | None = None
-        self._guarded = ExitStack()
+        self._guard_stack = ExitStack()
         self._is_guarded = False
-        self._sharable: Any = None
+        self._sharable_guard: Any = None
         self._mutex = threading.RLock()
         self._idle_since: float | None = None
         self._watchdog_stop: threading.Event | None = None
-        self._body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
-        weakref.finalize(self, self._body.close)  # some test clients never call close
-        self._head: tuple[Any, ...] | None = None
-        self._length: int | None = None
-        self._size = 0
-        self._hold_bytes = 0
-        self._close: Callable[[], object] | None = None
+        self._request_body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
+        weakref.finalize(self, self._request_body.close)  # some test clients never call close
+        self._start_response_args: tuple[Any, ...] | None = None
+        self._content_length: int | None = None
+        self._response_bytes = 0
+        self._bytes_to_buffer = 0
+        self._close_iterable: Callable[[], object] | None = None
         self._chunks: Iterator[bytes] | None = None
         self._is_finished = False
-        self._ready: deque[bytes] = deque()
-        self._late_error: Exception | None = None
+        self._unsent: deque[bytes] = deque()
+        self._deferred_error: Exception | None = None
 
     def start(self, app: WSGIApplication, environ: WSGIEnvironment, body_bytes_max: int) -> Iterable[bytes]:
         """Read the request, and run the application up to the first part of its response."""
         try:
             if environ.get("HTTP_EXPECT", "").lower() == "100-continue":
-                self._enter()  # refuse a late request before its upload
-                self._exit()
+                self._enter_guard()  # refuse a late request before its upload
+                self._exit_guard()
             self._read_body(environ, body_bytes_max)
-            self._enter()
+            self._enter_guard()
             result = app(environ, self._start_response)
-            self._close = getattr(result, "close", None)
+            self._close_iterable = getattr(result, "close", None)
             if self._adopt_file(result, environ.get("wsgi.file_wrapper")):
-                self._pause()
-                self._send_head()
+                self._yield_to_server()
+                self._send_headers()
                 return result
             self._chunks = iter(result)
-            self._advance(whole=isinstance(result, list | tuple) or getattr(result, "streaming", None) is False)
-            self._send_head()
+            self._pull_chunks(read_all=isinstance(result, list | tuple) or getattr(result, "streaming", None) is False)
+            self._send_headers()
         except BaseException as error:
             self._end(error)
             raise
         if type(result) in (list, tuple):
-            self._body.close()
-            return list(self._ready)  # servers derive Content-Length from a list with one element
+            self._request_body.close()
+            return list(self._unsent)  # servers derive Content-Length from a list with one element
         return self
 
     def __iter__(self) -> Iterator[bytes]:
@@ -103,23 +103,23 @@ class WSGIExchange:
 
     def __next__(self) -> bytes:
         try:
-            if not self._ready and self._chunks is not None:
-                self._resume()
-                self._advance()
-            self._send_head()
+            if not self._unsent and self._chunks is not None:
+                self._resume_app()
+                self._pull_chunks()
+            self._send_headers()
         except BaseException as error:
             self._chunks = None
-            if self._sharable is None:
+            if self._sharable_guard is None:
                 self._end(error)
-            self._pause()
+            self._yield_to_server()
             raise
-        if not self._ready:
+        if not self._unsent:
             raise StopIteration
-        return self._ready.popleft()
+        return self._unsent.popleft()
 
     def close(self) -> None:
         self._end(None if self._chunks is None else GeneratorExit())
-        error, self._late_error = self._late_error, None
+        error, self._deferred_error = self._deferred_error, None
         if error is not None:
             raise error
 
@@ -127,17 +127,21 @@ class WSGIExchange:
         """Close the application's iterable, as WSGI requires even if the guard can no longer be entered."""
         with self._mutex:
             self._idle_since = None
-            close, self._close, self._chunks = self._close, None, None
-        with self._body, ExitStack() as stack:
-            stack.callback(self._exit, error)
+            close, self._close_iterable, self._chunks = self._close_iterable, None, None
+        with self._request_body, ExitStack() as stack:
+            stack.callback(self._exit_guard, error)
             if close is not None:
                 stack.callback(close)
                 with suppress(TokenTooOld, TimeoutError):
-                    self._resume()
+                    self._resume_app()
 
     def _adopt_file(self, result: Any, wrapper: object) -> bool:
         """Return whether the server may send ``result`` itself, as with sendfile. If so, take over its ``close``."""
-        if self._sharable is None or self._ready or not (isinstance(wrapper, type) and isinstance(result, wrapper)):
+        if (
+            self._sharable_guard is None
+            or self._unsent
+            or not (isinstance(wrapper, type) and isinstance(result, wrapper))
+        ):
             return False
         try:
             result.close = self.close  # type: ignore[attr-defined]
@@ -146,7 +150,7 @@ class WSGIExchange:
         return True
 
     def _read_body(self, environ: WSGIEnvironment, size_max: int) -> None:
-        length = number_in(str(environ.get("CONTENT_LENGTH") or "").strip())
+        length = parse_int_header(str(environ.get("CONTENT_LENGTH") or "").strip())
         is_terminated = environ.get("wsgi.input_terminated")
         is_chunked = "chunked" in environ.get("HTTP_TRANSFER_ENCODING", "").lower()
         if length is None and not is_terminated:
@@ -158,146 +162,154 @@ class WSGIExchange:
         size, limit = 0, size_max + 1 if length is None or is_terminated else length
         while size < limit and (chunk := environ["wsgi.input"].read(min(CHUNK_BYTES, limit - size))):
             size += len(chunk)
-            self._body.write(chunk)
+            self._request_body.write(chunk)
         check_body_size(size, size_max)
         if length is not None and size < length:
             detail = f"the request body must have {length} bytes, got {size}"
             raise Refusal(HTTPStatus.BAD_REQUEST, "body-incomplete", detail)
-        self._body.seek(0)
-        environ["wsgi.input"] = self._body
+        self._request_body.seek(0)
+        environ["wsgi.input"] = self._request_body
 
-    def _enter(self) -> None:
+    def _enter_guard(self) -> None:
         guard = self._new_guard()
-        self._sharable = guard if isinstance(guard, SharableGuard) else None
+        self._sharable_guard = guard if isinstance(guard, SharableGuard) else None
         with refusing_if_busy():
-            self._guarded.enter_context(guard)
+            self._guard_stack.enter_context(guard)
         self._is_guarded = True
 
-    def _exit(self, error: BaseException | None = None) -> None:
+    def _exit_guard(self, error: BaseException | None = None) -> None:
         with self._mutex:
             self._is_guarded = False
             if self._watchdog_stop is not None:
                 self._watchdog_stop.set()
                 self._watchdog_stop = None
             if error is None:
-                self._guarded.close()
+                self._guard_stack.close()
             else:
-                self._guarded.__exit__(type(error), error, error.__traceback__)
+                self._guard_stack.__exit__(type(error), error, error.__traceback__)
 
-    def _pause(self) -> None:
+    def _yield_to_server(self) -> None:
         """Prepare to give control to the server."""
         with self._mutex:
-            if self._sharable is not None and self._is_guarded:
-                self._sharable.share()
+            if self._sharable_guard is not None and self._is_guarded:
+                self._sharable_guard.share()
                 self._idle_since = time.monotonic()
                 if self._watchdog_stop is None:
                     self._watchdog_stop = stop = threading.Event()
-                    threading.Thread(target=self._watch, args=(stop,), name="holdfast-fencing", daemon=True).start()
+                    threading.Thread(
+                        target=self._run_watchdog, args=(stop,), name="holdfast-fencing", daemon=True
+                    ).start()
 
-    def _watch(self, stop: threading.Event) -> None:
+    def _run_watchdog(self, stop: threading.Event) -> None:
         while not stop.wait(_IDLE_S / 2):
             with self._mutex:
                 idle_s = 0 if self._idle_since is None else time.monotonic() - self._idle_since
                 if stop.is_set() or idle_s <= _IDLE_S:
                     continue
                 if not self._is_finished:
-                    self._exit()  # only the server's thread may close a generator that is still running
-                elif idle_s > _CLOSE_S or self._is_superseded():
+                    self._exit_guard()  # only the server's thread may close a generator that is still running
+                elif idle_s > _CLOSE_WAIT_S or self._is_superseded():
                     self._close_early()
-                    self._exit()
+                    self._exit_guard()
 
     def _is_superseded(self) -> bool:
         try:
-            self._sharable.check()
+            self._sharable_guard.check()
         except (TokenTooOld, OSError, ValueError):
             return True
         return False
 
-    def _resume(self) -> None:
+    def _resume_app(self) -> None:
         """Prepare to give control to the application. Raise ``TokenTooOld`` if a newer token has arrived."""
         with self._mutex:
             self._idle_since = None
-        if self._sharable is None:
+        if self._sharable_guard is None:
             return
         if self._is_guarded:
-            self._sharable.check()
+            self._sharable_guard.check()
         else:
-            self._guarded.enter_context(self._sharable)
+            self._guard_stack.enter_context(self._sharable_guard)
             self._is_guarded = True
-            self._sharable.share()
+            self._sharable_guard.share()
 
-    def _advance(self, whole: bool = False) -> None:
+    def _pull_chunks(self, read_all: bool = False) -> None:
         """Take the next chunk from the application, or all of them if the response is known to be complete."""
         try:
             for chunk in self._chunks or ():
-                self._add(chunk)
-                if not whole and self._may_send:
-                    self._pause()
+                self._queue_chunk(chunk)
+                if not read_all and self._may_send:
+                    self._yield_to_server()
                     return
         except Exception as error:
-            if self._size != self._length or self._sharable is None or isinstance(error, TokenTooOld):
+            if (
+                self._response_bytes != self._content_length
+                or self._sharable_guard is None
+                or isinstance(error, TokenTooOld)
+            ):
                 raise
-            self._late_error = error  # Send the complete response to the client first.
+            self._deferred_error = error  # Send the complete response to the client first.
         self._chunks = None
         self._finish()
 
     def _finish(self) -> None:
         """End the guard after the last chunk, or keep it for ``close``, which runs the application's callbacks."""
         self._is_finished = True
-        may_stall = self._ready and self._size > _SOCKET_BYTES
-        if self._close is None or self._sharable is None or may_stall:
+        may_stall = self._unsent and self._response_bytes > _SOCKET_BUFFER_BYTES
+        if self._close_iterable is None or self._sharable_guard is None or may_stall:
             self._close_early()
-            self._exit()
+            self._exit_guard()
         else:
-            self._pause()
+            self._yield_to_server()
 
     def _close_early(self) -> None:
         """Close the application's iterable inside the guard. Save any error until the server calls ``close``."""
-        close, self._close = self._close, None
+        close, self._close_iterable = self._close_iterable, None
         try:
             if close is not None:
                 close()
         except Exception as error:
-            if self._sharable is None:
+            if self._sharable_guard is None:
                 raise  # a transaction must roll back
-            self._late_error = error
+            self._deferred_error = error
 
     @property
     def _may_send(self) -> bool:
         """Whether the chunks so far may be sent while the application has yet to finish."""
-        return self._size != self._length and self._size >= self._hold_bytes
+        return self._response_bytes != self._content_length and self._response_bytes >= self._bytes_to_buffer
 
-    def _add(self, chunk: bytes) -> None:
-        if chunk or not self._ready:
-            self._ready.append(chunk)
-        self._size += len(chunk)
+    def _queue_chunk(self, chunk: bytes) -> None:
+        if chunk or not self._unsent:
+            self._unsent.append(chunk)
+        self._response_bytes += len(chunk)
 
     def _start_response(
         self, status: str, headers: list[tuple[str, str]], exc_info: Any = None
     ) -> Callable[[bytes], object]:
-        self._head = (status, headers) if exc_info is None else (status, headers, exc_info)
+        self._start_response_args = (status, headers) if exc_info is None else (status, headers, exc_info)
         if self.has_responded:
-            self._server_write = self._server_start_response(*self._head)  # raises if it is too late
-        self._ready.clear()
-        self._size = 0
-        lengths = (number_in(str(value)) for name, value in headers if name.lower() == "content-length")
-        self._length = next(lengths, None)
-        if self._sharable is None:
-            self._hold_bytes = bytes_to_hold({name.lower(): value for name, value in headers}.get("content-type"))
+            self._server_write = self._server_start_response(*self._start_response_args)  # raises if it is too late
+        self._unsent.clear()
+        self._response_bytes = 0
+        lengths = (parse_int_header(str(value)) for name, value in headers if name.lower() == "content-length")
+        self._content_length = next(lengths, None)
+        if self._sharable_guard is None:
+            self._bytes_to_buffer = bytes_to_buffer(
+                {name.lower(): value for name, value in headers}.get("content-type")
+            )
         return self._write
 
-    def _send_head(self) -> None:
-        if not self.has_responded and self._head is not None:
+    def _send_headers(self) -> None:
+        if not self.has_responded and self._start_response_args is not None:
             self.has_responded = True
-            self._server_write = self._server_start_response(*self._head)
+            self._server_write = self._server_start_response(*self._start_response_args)
 
     def _write(self, chunk: bytes) -> None:
-        self._add(chunk)
+        self._queue_chunk(chunk)
         if self._may_send:
-            self._pause()
+            self._yield_to_server()
             try:
-                self._send_head()
-                while self._ready and self._server_write is not None:
-                    self._server_write(self._ready.popleft())
+                self._send_headers()
+                while self._unsent and self._server_write is not None:
+                    self._server_write(self._unsent.popleft())
             finally:
-                self._resume()
+                self._resume_app()

@@ -31,7 +31,7 @@ from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
-from holdfast.fencing._guard_file import Admission, Busy, BusyWithoutOlderToken, names, sync_directory
+from holdfast.fencing._guard_file import Admission, Busy, BusyWithoutOlderToken, is_same_file, sync_directory
 from holdfast.fencing._permissions import copy_permissions, make_directory
 from holdfast.protocol._error_messages import QUOTED, accepts_message
 
@@ -93,48 +93,48 @@ class Guard:
         self._target = target
         self._is_synced = False
         self._blocks: list[Block | None] = []
-        self._entered: list[Admission] = []
+        self._admissions: list[Admission] = []
 
     def __repr__(self) -> str:
         return f"<Guard {self._resource!r} token={self._token}>"
 
     def __enter__(self) -> None:
         block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
-        self._enter(self._retry(self._admit_durably))
+        self._push_admission(self._retry(self._admit_durably))
         if block is not None:
-            block.clean_up = self._leave
+            block.clean_up = self._leave_block
         self._blocks.append(block)
 
     @watched
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._leave()
+        self._leave_block()
 
     async def __aenter__(self) -> None:
         with closing(_Wait(self)) as wait:
             while True:
                 attempt = executor().submit(copy_context().run, self._admit_durably)
                 try:
-                    self._enter(await asyncio.wrap_future(attempt))
+                    self._push_admission(await asyncio.wrap_future(attempt))
                     break
                 except Busy as busy:
                     await asyncio.sleep(wait.pause_after(busy))
                 except asyncio.CancelledError:
-                    attempt.add_done_callback(_abandon)
+                    attempt.add_done_callback(_release_abandoned_attempt)
                     raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        await in_thread(self._exit().leave)
+        await in_thread(self._pop_admission().leave)
 
     def share(self) -> None:
         """Admit other blocks with the same token from now on. Newer tokens still wait for the end of this block."""
-        for admission in self._entered[-1:]:
+        for admission in self._admissions[-1:]:
             admission.share(self._token)
 
     def check(self) -> None:
         """Raise :class:`~holdfast.fencing.TokenTooOld` if a newer token waits for the end of this shared block."""
-        for admission in self._entered[-1:]:
+        for admission in self._admissions[-1:]:
             admission.check_while_held(self._token)
 
     def _retry(self, attempt: Callable[[], T]) -> T:
@@ -146,7 +146,7 @@ class Guard:
                     pause_s = wait.pause_after(busy)
                 sleep(pause_s)
 
-    def _join(self) -> Admission | None:
+    def _join_enclosing(self) -> Admission | None:
         return next((each for each in _enclosing.get() if each.file == self._file and each.join(self._token)), None)
 
     def _acquire(self) -> Admission:
@@ -155,7 +155,7 @@ class Guard:
         return admission
 
     def _admit_durably(self) -> Admission:
-        admission = self._join() or self._acquire()
+        admission = self._join_enclosing() or self._acquire()
         try:
             if not self._is_synced:
                 admission.sync()
@@ -165,17 +165,17 @@ class Guard:
             raise
         return admission
 
-    def _leave(self) -> None:
+    def _leave_block(self) -> None:
         """End a ``with`` block, even one that an exception from a signal handler has left without ``__exit__``."""
         self._blocks.pop()
-        self._exit().leave()
+        self._pop_admission().leave()
 
-    def _enter(self, admission: Admission) -> None:
-        self._entered.append(admission)
+    def _push_admission(self, admission: Admission) -> None:
+        self._admissions.append(admission)
         _enclosing.set((*(each for each in _enclosing.get() if each.is_held), admission))
 
-    def _exit(self) -> Admission:
-        admission, enclosing = self._entered.pop(), list(_enclosing.get())
+    def _pop_admission(self) -> Admission:
+        admission, enclosing = self._admissions.pop(), list(_enclosing.get())
         with suppress(ValueError):  # the block may end in another context than it began in
             enclosing.remove(admission)
         _enclosing.set(tuple(enclosing))
@@ -184,13 +184,13 @@ class Guard:
     def _replace(self, target: Path, content: memoryview) -> None:
         """Make one attempt to write ``target``. Raise :class:`Busy` if the guard is in use or was taken over."""
         with ExitStack() as stack:
-            joined = self._join()
+            joined = self._join_enclosing()
             admission = joined or self._acquire()
             stack.callback(admission.leave)
             draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.new") if joined else admission.draft
             descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if target.exists() else 0o666)
             stack.callback(os.close, descriptor)
-            stack.callback(_discard, draft, descriptor)
+            stack.callback(_delete_draft, draft, descriptor)
             if not joined:
                 admission.allow_takeover()
                 admission.check(self._token)  # flock does not promise to convert a lock in one step
@@ -200,7 +200,7 @@ class Guard:
             copy_permissions(target, descriptor)
             fsync(descriptor)
             try:
-                if not names(draft, descriptor):
+                if not is_same_file(draft, descriptor):
                     raise FileNotFoundError
                 os.replace(draft, target)
             except FileNotFoundError:
@@ -211,7 +211,7 @@ class Guard:
     def _unlink(self, target: Path) -> None:
         """Make one attempt to delete ``target``. A deletion cannot be undone, so the token is synced to disk first."""
         with ExitStack() as stack:
-            joined = self._join()
+            joined = self._join_enclosing()
             admission = joined or self._acquire()
             stack.callback(admission.leave)
             if not joined:
@@ -251,14 +251,14 @@ class _Wait:
         self._waiters.discard(self)
 
 
-def _abandon(attempt: Future[Admission]) -> None:
+def _release_abandoned_attempt(attempt: Future[Admission]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().leave()
 
 
-def _discard(draft: Path, descriptor: int) -> None:
+def _delete_draft(draft: Path, descriptor: int) -> None:
     with suppress(OSError):
-        if names(draft, descriptor):
+        if is_same_file(draft, descriptor):
             draft.unlink()
 
 
@@ -285,7 +285,7 @@ def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) 
         holdfast.fencing.TokenTooOld: On entry, if ``path`` has seen a newer token.
         GuardTimeout: On entry, if the guard is still in use after ``wait``.
     """
-    return _guard_of(_resolved(path), token, wait)
+    return _guard_of(_resolve_path(path), token, wait)
 
 
 def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAIT_S) -> Callable[[str, int], Guard]:
@@ -301,7 +301,7 @@ def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAI
     Returns:
         A function that takes a resource name and a token and returns a guard.
     """
-    folder, wait_s = _resolved(directory), seconds_of(wait, "wait")
+    folder, wait_s = _resolve_path(directory), seconds_of(wait, "wait")
     make_directory(folder)
 
     def guard_of(resource: str, token: int) -> Guard:
@@ -328,7 +328,7 @@ def write(path: str | os.PathLike[str], data: bytes | str, token: int, *, wait: 
         holdfast.fencing.TokenTooOld: The file has seen a newer token, possibly during this write.
         GuardTimeout: The guard was still in use after ``wait``.
     """
-    target = _resolved(path)
+    target = _resolve_path(path)
     file_guard = _guard_of(target, token, wait)
     content = memoryview(data.encode() if isinstance(data, str) else data)
     content = content.cast("B") if content.nbytes else memoryview(b"")
@@ -350,7 +350,7 @@ def remove(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S)
         holdfast.fencing.TokenTooOld: The file has seen a newer token.
         GuardTimeout: The guard was still in use after ``wait``.
     """
-    target = _resolved(path)
+    target = _resolve_path(path)
     file_guard = _guard_of(target, token, wait)
     file_guard._retry(lambda: file_guard._unlink(target))
     sync_directory(target.parent)
@@ -360,7 +360,7 @@ def _guard_of(target: Path, token: int, wait: Seconds) -> Guard:
     return Guard(target.with_name(f".{target.name}.fence"), str(target), token, wait=wait, target=target)
 
 
-def _resolved(path: str | os.PathLike[str]) -> Path:
+def _resolve_path(path: str | os.PathLike[str]) -> Path:
     """Resolve symbolic links, so that every path to a file uses the same guard."""
     target = Path(os.path.realpath(path))
     if not target.name:

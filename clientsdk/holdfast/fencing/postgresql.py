@@ -30,10 +30,10 @@ __all__ = ["commit_token", "create", "fence"]
 _UNDEFINED_FUNCTION: Final = "42883"
 _UNDEFINED_TABLE: Final = "42P01"
 
-_FENCE: Final = "SELECT holdfast_fence(%s, %s)"
+_FENCE_SQL: Final = "SELECT holdfast_fence(%s, %s)"
 
 # A role that may not upgrade the functions of release 0.4.0 goes on using them. They need the row of the resource ''.
-_CREATE: Final = """\
+_CREATE_SQL: Final = """\
 DO $create$
 BEGIN
     EXECUTE $script$SCRIPT$script$;
@@ -90,7 +90,7 @@ def commit_token(connection: Any, resource: str, token: int) -> Coroutine[Any, A
         driver.begin()
         try:
             with _translated_errors():
-                yield driver.execute(_FENCE, (resource, token))
+                yield driver.execute(_FENCE_SQL, (resource, token))
         except BaseException:
             with suppress(Exception):  # the connection may be lost, and the first error says more
                 yield driver.rollback()
@@ -137,7 +137,7 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
             raise InvalidArgument(
                 "begin a transaction first: a fence lasts until its transaction ends. To read, call commit_token"
             )
-        check = (_FENCE, (resource, token))
+        check = (_FENCE_SQL, (resource, token))
         with _translated_errors():
             if driver.is_idle():
                 # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
@@ -171,7 +171,7 @@ def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any,
     script = install_script(schema)
 
     def steps(driver: Driver) -> Steps:
-        yield driver.execute(_CREATE.replace("SCRIPT", script) if schema is None else script)
+        yield driver.execute(_CREATE_SQL.replace("SCRIPT", script) if schema is None else script)
 
     return run(connection, steps)
 
@@ -182,8 +182,8 @@ def _translated_errors() -> Iterator[None]:
         yield
     except Exception as error:
         cause = error.__cause__ or error  # SQLAlchemy and Django wrap what the driver raises
-        if late := re.search(r'token (\d+) is too old for "(.*)", which has seen (\d+)', str(cause), re.DOTALL):
-            raise TokenTooOld(late[2], int(late[1]), int(late[3])) from None
+        if match := re.search(r'token (\d+) is too old for "(.*)", which has seen (\d+)', str(cause), re.DOTALL):
+            raise TokenTooOld(match[2], int(match[1]), int(match[3])) from None
         if getattr(cause, "sqlstate", getattr(cause, "pgcode", None)) in (_UNDEFINED_FUNCTION, _UNDEFINED_TABLE):
             error.add_note("Install it with holdfast.fencing.postgresql.create(connection)")
         elif "which has seen <NULL>" in str(cause):  # the functions of release 0.4.0, after TRUNCATE

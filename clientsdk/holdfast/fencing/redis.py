@@ -155,7 +155,7 @@ def execute(
         not getattr(store, "watching", False) or getattr(store, "explicit_transaction", False)
     ):
         raise InvalidArgument("store must be a Redis client, got a pipeline: pass all commands to one execute()")
-    call = _Call(resource, token, commands)
+    call = _ScriptCall(resource, token, commands)
     if isinstance(store, redis.asyncio.Redis | redis.asyncio.RedisCluster):
         return _execute_async(store, call)
     with call.arguments() as arguments:
@@ -163,19 +163,19 @@ def execute(
             result: Any = store.evalsha(_SHA, *arguments)
         except NoScriptError:
             result = store.eval(_SCRIPT, *arguments)
-    return call.replies(result)
+    return call.parse_replies(result)
 
 
-async def _execute_async(store: AsyncClient, call: _Call) -> list[Any]:
+async def _execute_async(store: AsyncClient, call: _ScriptCall) -> list[Any]:
     with call.arguments() as arguments:
         try:
             result: Any = await store.evalsha(_SHA, *arguments)
         except NoScriptError:
             result = await store.eval(_SCRIPT, *arguments)
-    return call.replies(result)
+    return call.parse_replies(result)
 
 
-class _Call:
+class _ScriptCall:
     """One run of the script: its arguments, and the meaning of its result."""
 
     def __init__(self, resource: str, token: int, commands: tuple[Command, ...]) -> None:
@@ -196,24 +196,24 @@ class _Call:
                 )
             self._keys += keys_of(command)
             self._words += [len(words), *words]
-        self._writes = not all(map(is_read_only, commands))
+        self._has_writes = not all(map(is_read_only, commands))
         self._started_s = time.time()  # Receipts expire by the wall clock, which also runs while this machine sleeps.
 
     @contextmanager
     def arguments(self) -> Iterator[list[Any]]:
         """Yield the arguments of EVAL after the script. The block must not end while the client may resend them."""
-        guard = _guard_of(self._resource)
-        if not self._writes:
-            yield [1 + len(self._keys), guard, *self._keys, self._token, 0, *self._words]
+        token_key = _token_key(self._resource)
+        if not self._has_writes:
+            yield [1 + len(self._keys), token_key, *self._keys, self._token, 0, *self._words]
             return
-        with _receipts_of(os.getpid()).reserve(guard) as (receipt, number):
-            yield [2 + len(self._keys), guard, receipt, *self._keys, self._token, number, *self._words]
+        with _receipts_of(os.getpid()).reserve(token_key) as (receipt, call_number):
+            yield [2 + len(self._keys), token_key, receipt, *self._keys, self._token, call_number, *self._words]
 
-    def replies(self, result: list[Any]) -> list[Any]:
+    def parse_replies(self, result: list[Any]) -> list[Any]:
         status, *replies = result
         if status == _REFUSED:
             refusal = TokenTooOld(self._resource, self._token, int(replies[0]))
-            if self._writes and time.time() - self._started_s >= _RECEIPT_TTL_S:
+            if self._has_writes and time.time() - self._started_s >= _RECEIPT_TTL_S:
                 refusal.definite = False
                 refusal.add_note("the call took so long that an earlier attempt may have run the commands")
             raise refusal
@@ -222,20 +222,20 @@ class _Call:
                 f"the response to the commands for {self._resource!r} was lost, and Redis has not kept their replies. "
                 "They were not run again: read the data before you repeat them"
             )
-        return [self._exact(command, reply) for command, reply in zip(self._commands, replies, strict=True)]
+        return [self._exact_reply(command, reply) for command, reply in zip(self._commands, replies, strict=True)]
 
-    def _exact(self, command: Command, reply: Any) -> Any:
+    def _exact_reply(self, command: Command, reply: Any) -> Any:
         try:
             return exact_reply(command, reply)
         except OverflowError:
-            error = OutcomeUnknown if self._writes else InvalidArgument
-            raise error(
+            error_type = OutcomeUnknown if self._has_writes else InvalidArgument
+            raise error_type(
                 f"integers in the reply to {keyword(command[0])} must be below 2**53, got {reply!r}, which Lua may "
                 "have rounded. All commands have run; read this value without execute()"
             ) from None
 
 
-class _Receipts:
+class _ReceiptKeys:
     """The Redis keys for one process's receipts. Calls for the same resource share one key unless they run
     concurrently."""
 
@@ -246,27 +246,27 @@ class _Receipts:
         self._last_number = 0
 
     @contextmanager
-    def reserve(self, guard: str) -> Iterator[tuple[str, int]]:
+    def reserve(self, token_key: str) -> Iterator[tuple[str, int]]:
         """Yield a key that no other call is using, and a call number above all earlier ones."""
-        keys = (f"{guard}:receipt:{self._id}-{index}" for index in count())
+        keys = (f"{token_key}:receipt:{self._id}-{index}" for index in count())
         with self._lock:
             key = next(key for key in keys if key not in self._reserved)
             self._reserved.add(key)
             # Processes that are restored from one snapshot have the same ID. The time tells their calls apart.
-            number = self._last_number = max(self._last_number + 1, time.time_ns() // 1000)
+            call_number = self._last_number = max(self._last_number + 1, time.time_ns() // 1000)
         try:
-            yield key, number
+            yield key, call_number
         finally:
             self._reserved.remove(key)
 
 
 @lru_cache(maxsize=1)
-def _receipts_of(pid: int) -> _Receipts:
+def _receipts_of(pid: int) -> _ReceiptKeys:
     """Return the receipts of the process ``pid``, so that a forked child does not use its parent's."""
-    return _Receipts()
+    return _ReceiptKeys()
 
 
-def _guard_of(resource: str) -> str:
+def _token_key(resource: str) -> str:
     """Return the Redis key that stores the resource's newest token. It is in the same hash slot as the resource's
     name."""
     return f"holdfast:fence:{resource}" if tag_of(resource) != resource else f"holdfast:fence{{{resource}}}"

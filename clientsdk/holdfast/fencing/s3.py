@@ -78,12 +78,12 @@ def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int)
     _check_client(store)
     check_token(token)
     pointer = _read_pointer_to_replace(store, bucket, key, token)
-    content = f"{key}.fenced/{token}-{secrets.token_hex(8)}"
-    store.put_object(Bucket=bucket, Key=content, Body=data)
+    content_key = f"{key}.fenced/{token}-{secrets.token_hex(8)}"
+    store.put_object(Bucket=bucket, Key=content_key, Body=data)
     try:
-        replaced = _replace_pointer(store, bucket, key, pointer, token, content)
+        replaced = _replace_pointer(store, bucket, key, pointer, token, content_key)
     except (TokenTooOld, Conflict):  # After any other error the pointer may name the content, now or later.
-        _delete_content(store, bucket, key, content)
+        _delete_content(store, bucket, key, content_key)
         raise
     _delete_content(store, bucket, key, replaced.content)
 
@@ -134,17 +134,17 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
     _check_client(store)
     if token is not None:
         check_token(token)
-    missing = None
+    missing_key = None
     for _ in range(_ATTEMPTS_MAX):
-        pointer = _read_pointer(store, bucket, key) if token is None else _claim(store, bucket, key, token)
+        pointer = _read_pointer(store, bucket, key) if token is None else _record_token(store, bucket, key, token)
         if pointer.content is None:
             return None
         try:
             return bytes(store.get_object(Bucket=bucket, Key=pointer.content)["Body"].read())
         except store.exceptions.ClientError as error:
-            if pointer.content == missing or _code(error) not in {"NoSuchKey", *_DENIED}:
+            if pointer.content == missing_key or _error_code(error) not in {"NoSuchKey", *_DENIED}:
                 raise
-            missing = pointer.content  # A writer may have replaced and deleted it since the pointer was read.
+            missing_key = pointer.content  # A writer may have replaced and deleted it since the pointer was read.
     raise Conflict(f"{key!r} was replaced during each of {_ATTEMPTS_MAX} attempts to read it: try again")
 
 
@@ -155,7 +155,7 @@ def _check_client(store: Any) -> None:
         )
 
 
-def _code(error: Any) -> str:
+def _error_code(error: Any) -> str:
     return str(error.response.get("Error", {}).get("Code"))
 
 
@@ -163,9 +163,9 @@ def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
     try:
         response = store.get_object(Bucket=bucket, Key=key)
     except store.exceptions.ClientError as error:
-        if _code(error) == "NoSuchKey":
+        if _error_code(error) == "NoSuchKey":
             return _Pointer()
-        if _code(error) in _DENIED:
+        if _error_code(error) in _DENIED:
             advice = (
                 f"Allow s3:GetObject on {key!r} and s3:ListBucket on {bucket!r}: "
                 "without s3:ListBucket, S3 also denies access to a key that does not exist yet"
@@ -182,19 +182,19 @@ def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
 def _parse_pointer(body: bytes, etag: str) -> _Pointer | None:
     try:
         fields = json.loads(body)
-        token, content = fields["token"], fields["content"]
+        token, content_key = fields["token"], fields["content"]
         history = (fields.get("id", etag), *fields.get("earlier", ()))
     except (ValueError, KeyError, TypeError):
         return None
-    is_valid = isinstance(token, int) and isinstance(content, str | None)
-    return _Pointer(token, content, etag, history) if is_valid else None
+    is_valid = isinstance(token, int) and isinstance(content_key, str | None)
+    return _Pointer(token, content_key, etag, history) if is_valid else None
 
 
 def _read_pointer_to_replace(store: Any, bucket: str, key: str, token: int) -> _Pointer:
     try:
         pointer = _read_pointer(store, bucket, key)
     except store.exceptions.ClientError as error:
-        if _code(error) not in _DENIED:
+        if _error_code(error) not in _DENIED:
             raise
         # Without s3:ListBucket this is how S3 reports a missing key. If the key exists, If-None-Match protects it.
         return _Pointer()
@@ -207,25 +207,27 @@ def _refuse_old_token(key: str, token: int, pointer: _Pointer) -> None:
         raise TokenTooOld(key, token, pointer.token)
 
 
-def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
+def _record_token(store: Any, bucket: str, key: str, token: int) -> _Pointer:
     """Store the token in the pointer object and return the new pointer. The user's data stays unchanged."""
     pointer = _read_pointer_to_replace(store, bucket, key, token)
     for _ in _attempts():
         if pointer.token == token:
             return pointer
-        swap = _Swap(store, bucket, key, pointer, token, pointer.content)
+        swap = _PointerSwap(store, bucket, key, pointer, token, pointer.content)
         successor = swap.run()
         if successor is None:
             return pointer
         pointer = successor
         _refuse_old_token(key, token, pointer)
-    raise _contended(key)
+    raise _contention_error(key)
 
 
-def _replace_pointer(store: Any, bucket: str, key: str, pointer: _Pointer, token: int, content: str | None) -> _Pointer:
-    """Update the pointer object to refer to ``content``, at most once. Return the pointer that was replaced."""
+def _replace_pointer(
+    store: Any, bucket: str, key: str, pointer: _Pointer, token: int, content_key: str | None
+) -> _Pointer:
+    """Update the pointer object to refer to ``content_key``, at most once. Return the pointer that was replaced."""
     for _ in _attempts():
-        swap = _Swap(store, bucket, key, pointer, token, content)
+        swap = _PointerSwap(store, bucket, key, pointer, token, content_key)
         try:
             successor = swap.run()
         except Exception as error:
@@ -236,7 +238,7 @@ def _replace_pointer(store: Any, bucket: str, key: str, pointer: _Pointer, token
             return pointer
         pointer = successor
         _refuse_old_token(key, token, pointer)
-    raise _contended(key)
+    raise _contention_error(key)
 
 
 def _attempts() -> Iterator[None]:
@@ -247,21 +249,21 @@ def _attempts() -> Iterator[None]:
         yield
 
 
-def _contended(key: str) -> Conflict:
+def _contention_error(key: str) -> Conflict:
     return Conflict(f"other clients changed {key!r} during each of {_ATTEMPTS_MAX} attempts to change it: try again")
 
 
-class _Swap:
+class _PointerSwap:
     """The conditional replacement of one pointer by another."""
 
-    def __init__(self, store: Any, bucket: str, key: str, old: _Pointer, token: int, content: str | None) -> None:
+    def __init__(self, store: Any, bucket: str, key: str, old: _Pointer, token: int, content_key: str | None) -> None:
         self._store = store
         self._bucket = bucket
         self._key = key
         self._old = old
-        self._content = content
+        self._content_key = content_key
         self._id = secrets.token_hex(8)  # It also makes the ETag unique, which a store may derive from the body alone.
-        fields = {"token": token, "content": content, "id": self._id, "earlier": old.history[:_HISTORY_MAX]}
+        fields = {"token": token, "content": content_key, "id": self._id, "earlier": old.history[:_HISTORY_MAX]}
         self._body = json.dumps(fields).encode()
         self._was_resent = False
 
@@ -290,7 +292,7 @@ class _Swap:
 
     def was_stored(self, current: _Pointer) -> bool:
         """Find out whether the put took effect although it was refused, given the pointer that is there now."""
-        if self._id in current.history or (current.content is not None and current.content == self._content):
+        if self._id in current.history or (current.content is not None and current.content == self._content_key):
             return True
         # The key of a content is never used again after it was replaced.
         has_old_content = current.content is not None and current.content == self._old.content
@@ -310,20 +312,20 @@ class _Swap:
                 Bucket=self._bucket, Key=self._key, Body=self._body, ContentType="application/json", **condition
             )
         except self._store.exceptions.ClientError as error:
-            if _code(error) not in _CONDITION_FAILED | _CONCURRENT_REQUEST:
+            if _error_code(error) not in _CONDITION_FAILED | _CONCURRENT_REQUEST:
                 raise
             self._was_resent |= error.response.get("ResponseMetadata", {}).get("RetryAttempts") != 0
-            return _code(error)
+            return _error_code(error)
         return None
 
 
-def _delete_content(store: Any, bucket: str, key: str, content: str | None) -> None:
+def _delete_content(store: Any, bucket: str, key: str, content_key: str | None) -> None:
     """Delete a content object that the pointer will never refer to again. A failure does not affect the caller's
     result."""
     # A pointer that was copied from another key names the content of that key, which is still in use.
-    if content is None or content.rpartition("/")[0] != f"{key}.fenced":
+    if content_key is None or content_key.rpartition("/")[0] != f"{key}.fenced":
         return
     try:
-        store.delete_object(Bucket=bucket, Key=content)
+        store.delete_object(Bucket=bucket, Key=content_key)
     except Exception as error:  # noqa: BLE001 - botocore's errors have no common base
-        _log.warning("could not delete the unused object %r in bucket %r: %s", content, bucket, error)
+        _log.warning("could not delete the unused object %r in bucket %r: %s", content_key, bucket, error)

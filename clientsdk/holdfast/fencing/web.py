@@ -62,7 +62,7 @@ class FencedWSGI:
     ) -> None:
         self._app = app
         self._guards = guards
-        self._resource_of = resource or _path_of
+        self._resource_of = resource or _wsgi_path
         self._body_bytes_max = _checked_size(max_body_bytes)
 
     def __repr__(self) -> str:
@@ -109,7 +109,7 @@ class FencedASGI:
     ) -> None:
         self._app = app
         self._guards = guards
-        self._resource_of = resource or _path_in
+        self._resource_of = resource or _asgi_path
         self._body_bytes_max = _checked_size(max_body_bytes)
         self._timeout_s = seconds_of(client_timeout, "client_timeout")
 
@@ -139,10 +139,10 @@ def _checked_size(size: int) -> int:
     return size
 
 
-def _path_of(environ: WSGIEnvironment) -> str:
+def _wsgi_path(environ: WSGIEnvironment) -> str:
     path = str(environ.get("SCRIPT_NAME", "")) + str(environ.get("PATH_INFO", ""))
     return path.encode("latin-1", "replace").decode("utf-8", "replace")  # WSGI has a character for each byte
 
 
-def _path_in(scope: Message) -> str:
+def _asgi_path(scope: Message) -> str:
     return str(scope["path"])

@@ -16,12 +16,12 @@ from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 
 from ._keys import Bearer
-from ._results import CONNECTION_FAILED, LISTED_MAX, TTL_S, Grant, RequestFailed
-from ._target import client_certificate, trusted_authorities
+from ._results import CONNECTION_FAILED, LIST_LIMIT, TTL_S, Grant, RequestFailed
+from ._target import client_certificate, trusted_cas_pem
 
 TIMEOUT_S: Final = 5.0
 """The deadline of a call, in addition to the time that it may wait for a lock."""
-WITHOUT_REASON: Final = {
+FALLBACK_CODES: Final = {
     grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled",
     grpc.StatusCode.UNAVAILABLE: CONNECTION_FAILED,
 }
@@ -59,19 +59,19 @@ class GrpcClient:
         return Grant(name, grant.token, grant.lock_id, sent_s + grant.expires_in.ToTimedelta().total_seconds(), ttl_s)
 
     async def release(self, name: str, token: int, lock_id: str) -> None:
-        await self._call(self._locks.Release, pb.ReleaseRequest(grant=_of(lock_id)))
+        await self._call(self._locks.Release, pb.ReleaseRequest(grant=_grant_ref(lock_id)))
 
     async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
-        await self._call(self._locks.Renew, pb.RenewRequest(grant=_of(lock_id), ttl=_duration(ttl_s)))
+        await self._call(self._locks.Renew, pb.RenewRequest(grant=_grant_ref(lock_id), ttl=_duration(ttl_s)))
 
     async def check(self, name: str, token: int, lock_id: str) -> bool:
-        return bool((await self._call(self._locks.Check, pb.CheckRequest(grant=_of(lock_id)))).held)
+        return bool((await self._call(self._locks.Check, pb.CheckRequest(grant=_grant_ref(lock_id)))).held)
 
     async def get(self, name: str) -> int:
         return int((await self._call(self._locks.Get, pb.GetRequest(name=name))).lock.holder_count)
 
     async def list(self, prefix: str) -> int:
-        return len((await self._call(self._locks.List, pb.ListRequest(prefix=prefix, page_size=LISTED_MAX))).locks)
+        return len((await self._call(self._locks.List, pb.ListRequest(prefix=prefix, page_size=LIST_LIMIT))).locks)
 
     async def open_session(self) -> str:
         request = sessions_pb2.CreateRequest(ttl=_duration(TTL_S))
@@ -99,7 +99,7 @@ async def connect(address: str, api_key: str, *, tls: bool = False) -> GrpcClien
     options = [("grpc.use_local_subchannel_pool", 1)]
     if tls:
         chain, key = map(str.encode, client_certificate() or ("", ""))
-        credentials = grpc.ssl_channel_credentials(trusted_authorities().encode() or None, key or None, chain or None)
+        credentials = grpc.ssl_channel_credentials(trusted_cas_pem().encode() or None, key or None, chain or None)
         channel = grpc.aio.secure_channel(address, credentials, options)
     else:
         channel = grpc.aio.insecure_channel(address, options)
@@ -115,7 +115,7 @@ def failure_of(error: grpc.aio.AioRpcError) -> RequestFailed:
     for detail in status.details:
         detail.Unpack(info)
         detail.Unpack(retry)
-    code = info.reason.lower().replace("_", "-") or WITHOUT_REASON.get(error.code(), error.code().name.lower())
+    code = info.reason.lower().replace("_", "-") or FALLBACK_CODES.get(error.code(), error.code().name.lower())
     return RequestFailed(code, error.details() or "", retry.retry_delay.ToMilliseconds())
 
 
@@ -125,5 +125,5 @@ def _duration(seconds: float) -> Duration:
     return duration
 
 
-def _of(lock_id: str) -> types_pb2.GrantRef:
+def _grant_ref(lock_id: str) -> types_pb2.GrantRef:
     return types_pb2.GrantRef(lock_id=lock_id)

@@ -27,29 +27,29 @@ import msgspec
 from holdfast._transport.url import key_of, parse_url
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted, without_secrets
-from holdfast.protocol.text.addresses import join_address, typed_address
+from holdfast.protocol.text.addresses import join_address, parse_host_port
 
 from . import _sdk
 from ._http import HttpClient
 from ._leases import Leases
-from ._messages import CLOSE, HEAD, IS_CONNECTED, OPEN, Request, Result, framed
+from ._messages import CLOSE, IS_CONNECTED, LENGTH_PREFIX, OPEN, Request, Result, encode_frame
 from ._results import CONNECTION_FAILED, RequestFailed
 from ._target import client_certificate, interface_of, tls_context
 
 TIMEOUT_S: Final = 15.0
 """The deadline of an operation, in addition to the time that it may wait for a lock."""
-QUIET_S: Final = 3.0
+EXIT_IDLE_S: Final = 3.0
 """The time without any response after which an exiting process cancels the acquires that are still waiting."""
 
 
-class Host:
+class ClientHost:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
         self._clients: dict[int, Any] = {}
         self._tasks: dict[int, set[asyncio.Task[None]]] = defaultdict(set)
         """The requests in progress, by caller."""
-        self._waits: set[asyncio.Task[None]] = set()
+        self._waiting_tasks: set[asyncio.Task[None]] = set()
         """The requests in progress that may wait for a lock."""
         self._leases: dict[int, Leases] = {}
         """The leases of the HTTP and gRPC callers. The SDK releases its own when it is closed."""
@@ -59,7 +59,7 @@ class Host:
         decode = msgspec.msgpack.Decoder(Request).decode
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
-                (length,) = HEAD.unpack(await self._reader.readexactly(HEAD.size))
+                (length,) = LENGTH_PREFIX.unpack(await self._reader.readexactly(LENGTH_PREFIX.size))
                 request = decode(await self._reader.readexactly(length))
                 if request.verb == CLOSE:
                     self._start_closing(request.caller)
@@ -68,10 +68,10 @@ class Host:
         for caller in list(self._tasks):
             self._start_closing(caller)
         while self._closing:
-            pending = [*self._closing.values(), *self._waits]
-            done, _ = await asyncio.wait(pending, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+            pending = [*self._closing.values(), *self._waiting_tasks]
+            done, _ = await asyncio.wait(pending, timeout=EXIT_IDLE_S, return_when=asyncio.FIRST_COMPLETED)
             if not done:  # Other programs hold these locks.
-                for task in self._waits:
+                for task in self._waiting_tasks:
                     task.cancel()
 
     def _start(self, request: Request) -> None:
@@ -79,8 +79,8 @@ class Host:
         self._tasks[request.caller].add(task)
         task.add_done_callback(self._tasks[request.caller].discard)
         if request.arguments.get("wait_s"):
-            self._waits.add(task)
-            task.add_done_callback(self._waits.discard)
+            self._waiting_tasks.add(task)
+            task.add_done_callback(self._waiting_tasks.discard)
 
     def _start_closing(self, caller: int) -> None:
         if caller not in self._closing:
@@ -101,19 +101,19 @@ class Host:
             await client.close()
 
     async def _respond(self, request: Request) -> None:
-        value, why = None, ("", "", 0)
-        began = time.perf_counter()
+        value, error_fields = None, ("", "", 0)
+        started_at = time.perf_counter()
         try:
             async with asyncio.timeout(request.arguments.get("wait_s", 0) + TIMEOUT_S):
                 value = await self._execute(request)
         except Exception as error:  # noqa: BLE001 - the waiting user counts every error
             failure = _failure_of(error)
-            why = (failure.code, without_secrets(failure.text), failure.retry_after_ms)
-        took_ms, throttled = 1000 * (time.perf_counter() - began), 0
+            error_fields = (failure.code, without_secrets(failure.text), failure.retry_after_ms)
+        took_ms, throttled = 1000 * (time.perf_counter() - started_at), 0
         if isinstance(client := self._clients.get(request.caller), _sdk.SdkClient):
             throttled, client.throttled = client.throttled, 0
         if not self._writer.is_closing():
-            self._writer.write(framed(Result(request.number, took_ms, value, *why, throttled)))
+            self._writer.write(encode_frame(Result(request.number, took_ms, value, *error_fields, throttled)))
 
     async def _execute(self, request: Request) -> Any:
         if request.verb == OPEN:
@@ -147,23 +147,25 @@ def _failure_of(error: Exception) -> RequestFailed:
 async def _connect(through: str, address: str, api_key: str | None) -> Any:
     """Return a client that has reached the service."""
     if through == "sdk":
-        presents = address and parse_url(address).tls and client_certificate()
-        return await _sdk.connect(address or None, api_key, tls_context() if presents else None)
+        has_certificate = address and parse_url(address).tls and client_certificate()
+        return await _sdk.connect(address or None, api_key, tls_context() if has_certificate else None)
     try:
         url = urlsplit(address)
         secure = url.scheme.endswith("s")
-        place = typed_address(url.netloc, port_default=443 if secure else 80)
+        endpoint = parse_host_port(url.netloc, port_default=443 if secure else 80)
     except ValueError as error:
         raise InvalidArgument(f"in {quoted(address)}, {error}") from None
     if interface_of(address) != through:
         raise InvalidArgument(f"the address must begin with {through}:// or {through}s://, got {quoted(address)}")
     client: Any
     if through == "http":
-        client = HttpClient(place, key_of(api_key), tls_context("http/1.1") if secure else None, url.path.rstrip("/"))
+        client = HttpClient(
+            endpoint, key_of(api_key), tls_context("http/1.1") if secure else None, url.path.rstrip("/")
+        )
     else:
         from . import _grpc  # noqa: PLC0415 - the import is slow, and most runs do not need it
 
-        client = await _grpc.connect(join_address(*place), key_of(api_key), tls=secure)
+        client = await _grpc.connect(join_address(*endpoint), key_of(api_key), tls=secure)
     try:
         await client.probe()
     except BaseException:
@@ -173,17 +175,17 @@ async def _connect(through: str, address: str, api_key: str | None) -> Any:
 
 
 async def _serve(descriptor: int) -> None:
-    await Host(*await asyncio.open_connection(sock=socket.socket(fileno=descriptor))).serve()
+    await ClientHost(*await asyncio.open_connection(sock=socket.socket(fileno=descriptor))).serve()
 
 
-def _run(work: Coroutine[Any, Any, None]) -> None:
+def _run_event_loop(coroutine: Coroutine[Any, Any, None]) -> None:
     try:
         import uvloop  # noqa: PLC0415 - only the "server" extra installs it
     except ModuleNotFoundError:
-        asyncio.run(work)
+        asyncio.run(coroutine)
     else:
-        uvloop.run(work)
+        uvloop.run(coroutine)
 
 
 if __name__ == "__main__":
-    _run(_serve(int(sys.argv[1])))
+    _run_event_loop(_serve(int(sys.argv[1])))

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from holdfast.protocol.text.addresses import join_address
 
 from ._keys import Bearer
-from ._results import LISTED_MAX, TTL_MS, TTL_S, Grant, RequestFailed
+from ._results import LIST_LIMIT, TTL_MS, TTL_S, Grant, RequestFailed
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
 
@@ -53,14 +53,14 @@ class HttpConnection(asyncio.Protocol):
     def _parse(self) -> None:
         if len(self._received) > RESPONSE_BYTES_MAX or self._response is None:
             raise ValueError
-        head, found, rest = self._received.partition(b"\r\n\r\n")
-        if not found:
+        head, separator, rest = self._received.partition(b"\r\n\r\n")
+        if not separator:
             return
         head = head.lower()
         if length := head.partition(b"\r\ncontent-length:")[2].partition(b"\r\n")[0]:
             body = rest if len(rest) >= int(length) else None
         elif b"chunked" in head:  # from a proxy
-            body = _unchunked(rest)
+            body = _decode_chunked(rest)
         else:
             raise ValueError
         if body is None:
@@ -78,12 +78,12 @@ class HttpConnection(asyncio.Protocol):
             self._response.set_exception(self._error)
 
 
-def _unchunked(rest: bytes) -> bytes | None:
+def _decode_chunked(rest: bytes) -> bytes | None:
     """Return the body of a chunked response, or None if it is incomplete."""
     body = b""
     while True:
-        line, found, rest = rest.partition(b"\r\n")
-        if not found or len(rest) < (size := int(line.partition(b";")[0], 16)) + 2:
+        line, separator, rest = rest.partition(b"\r\n")
+        if not separator or len(rest) < (size := int(line.partition(b";")[0], 16)) + 2:
             return None
         if size <= 0:
             return body
@@ -101,10 +101,10 @@ class HttpClient:
     ) -> None:
         self._address = address
         self._tls = tls
-        self._base = base
+        self._base_path = base
         host = join_address(*address)
         self._bearer = Bearer(api_key)
-        self._head = f"Host: {host}\r\nContent-Type: application/json\r\n"
+        self._headers = f"Host: {host}\r\nContent-Type: application/json\r\n"
         self._connections: list[HttpConnection] = []
         self._idle: list[HttpConnection] = []
 
@@ -118,9 +118,11 @@ class HttpClient:
         ttl_s: float = TTL_S,
         shared: bool = False,
     ) -> Grant:
-        fields: dict[str, Any] = {"name": name, "session": session} if session else {"name": name, "ttl_ms": _ms(ttl_s)}
+        fields: dict[str, Any] = (
+            {"name": name, "session": session} if session else {"name": name, "ttl_ms": _to_ms(ttl_s)}
+        )
         if wait_s:
-            fields["wait_ms"] = _ms(wait_s)
+            fields["wait_ms"] = _to_ms(wait_s)
         if capacity:
             fields |= {"mode": "permits", "permits": permits, "capacity": capacity}
         elif shared:
@@ -133,7 +135,7 @@ class HttpClient:
         await self.post("/v1/release", {"lock_id": lock_id})
 
     async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
-        await self.post("/v1/renew", {"lock_id": lock_id, "ttl_ms": _ms(ttl_s)})
+        await self.post("/v1/renew", {"lock_id": lock_id, "ttl_ms": _to_ms(ttl_s)})
 
     async def check(self, name: str, token: int, lock_id: str) -> bool:
         return bool((await self.post("/v1/check", {"lock_id": lock_id}))["held"])
@@ -142,7 +144,7 @@ class HttpClient:
         return int((await self.post("/v1/get", {"name": name}))["holder_count"])
 
     async def list(self, prefix: str) -> int:
-        return len((await self._send("GET", f"/v1/locks?prefix={quote(prefix, safe='')}&limit={LISTED_MAX}"))["locks"])
+        return len((await self._send("GET", f"/v1/locks?prefix={quote(prefix, safe='')}&limit={LIST_LIMIT}"))["locks"])
 
     async def open_session(self) -> str:
         return str((await self.post("/v1/sessions", {"ttl_ms": TTL_MS}))["session"])
@@ -156,16 +158,16 @@ class HttpClient:
 
     async def probe(self) -> None:
         """Open the first connection."""
-        self._idle.append(await self._connection())
+        self._idle.append(await self._get_connection())
 
     async def close(self) -> None:
         for connection in self._connections:
             connection.close()
 
     async def _send(self, method: str, path: str, body: str = "") -> Any:
-        head = f"{self._head}Authorization: {self._bearer.header()}\r\n"
-        request = f"{method} {self._base}{path} HTTP/1.1\r\n{head}Content-Length: {len(body)}\r\n\r\n{body}"
-        connection = await self._connection()
+        head = f"{self._headers}Authorization: {self._bearer.header()}\r\n"
+        request = f"{method} {self._base_path}{path} HTTP/1.1\r\n{head}Content-Length: {len(body)}\r\n\r\n{body}"
+        connection = await self._get_connection()
         try:
             status, content = await connection.request(request.encode())
         except asyncio.CancelledError:
@@ -180,7 +182,7 @@ class HttpClient:
         except (ValueError, LookupError, TypeError):
             raise RequestFailed("bad-response", f"the response with HTTP status {status} is not Holdfast's") from None
 
-    async def _connection(self) -> HttpConnection:
+    async def _get_connection(self) -> HttpConnection:
         while self._idle:
             connection = self._idle.pop()
             if connection.is_open:
@@ -191,5 +193,5 @@ class HttpClient:
         return connection
 
 
-def _ms(seconds: float) -> int:
+def _to_ms(seconds: float) -> int:
     return round(1000 * seconds)

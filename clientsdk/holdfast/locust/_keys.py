@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from holdfast._transport.api_keys import source_of
+from holdfast._transport.api_keys import key_source_of
 from holdfast.core.key_source import KEY_POLL_MS
 
 
@@ -12,7 +12,7 @@ class Bearer:
     """The credentials of a user. A key that came from a file follows that file."""
 
     def __init__(self, api_key: str) -> None:
-        self._source = source_of(api_key)
+        self._source = key_source_of(api_key)
         self._next_read_s = 0.0
 
     def header(self) -> str:

@@ -35,9 +35,9 @@ class Leases:
             case "acquire":
                 self._add((result.name, result.token, result.lock_id), result.ttl_s)
             case "renew":
-                self._add(_grant(arguments), arguments["ttl_s"])
+                self._add(_grant_key(arguments), arguments["ttl_s"])
             case "release":
-                self._expiries_s.pop(_grant(arguments), None)
+                self._expiries_s.pop(_grant_key(arguments), None)
             case "open session":
                 self._add(result, TTL_S)
             case "end session":
@@ -73,5 +73,5 @@ class Leases:
             return
 
 
-def _grant(arguments: dict[str, Any]) -> Lease:
+def _grant_key(arguments: dict[str, Any]) -> Lease:
     return arguments["name"], arguments["token"], arguments["lock_id"]

@@ -14,9 +14,9 @@ from gevent.event import AsyncResult
 from gevent.lock import BoundedSemaphore
 from gevent.queue import Queue
 
-from ._messages import HEAD, Request, Result, framed
+from ._messages import LENGTH_PREFIX, Request, Result, encode_frame
 
-RECEIVED_MAX: Final = 1 << 16
+RECV_BYTES: Final = 1 << 16
 EXIT_TIMEOUT_S: Final = 30.0
 decode = msgspec.msgpack.Decoder(Result).decode
 
@@ -25,33 +25,33 @@ class HostEnded(Exception):
     """The host process has exited. Its earlier output shows the reason."""
 
 
-class HostLink:
+class HostConnection:
     """The connection to a ``_host`` process, which exits together with this process."""
 
     def __init__(self) -> None:
-        self._socket, theirs = socket.socketpair()
-        command = [sys.executable, "-P", "-m", "holdfast.locust._host", str(theirs.fileno())]
+        self._socket, child_end = socket.socketpair()
+        command = [sys.executable, "-P", "-m", "holdfast.locust._host", str(child_end.fileno())]
         # Start it in its own session, so that Ctrl-C reaches only Locust, which then shuts it down cleanly.
-        self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], start_new_session=True)
-        theirs.close()
-        self._numbers = itertools.count(1)
-        self._waiting: dict[int, AsyncResult[Result]] = {}
+        self._process = subprocess.Popen(command, pass_fds=[child_end.fileno()], start_new_session=True)
+        child_end.close()
+        self._request_ids = itertools.count(1)
+        self._pending: dict[int, AsyncResult[Result]] = {}
         self._outgoing: Queue[bytes] = Queue()
         self._ended = False
-        gevent.spawn(self._write)
-        gevent.spawn(self._read)
+        gevent.spawn(self._write_loop)
+        gevent.spawn(self._read_loop)
 
     def request(self, caller: int, verb: str, arguments: dict[str, Any]) -> Result:
         """Send a request and wait for its result. Raises :class:`HostEnded` if the host process has exited."""
-        number = next(self._numbers)
+        request_id = next(self._request_ids)
         response: AsyncResult[Result] = AsyncResult()
-        self._waiting[number] = response
+        self._pending[request_id] = response
         try:
-            self._send(Request(number, caller, verb, arguments))
+            self._send(Request(request_id, caller, verb, arguments))
             result: Result = response.get()
             return result
         finally:
-            self._waiting.pop(number, None)
+            self._pending.pop(request_id, None)
 
     def notify(self, caller: int, verb: str) -> None:
         """Send a request without waiting for its result."""
@@ -68,50 +68,50 @@ class HostLink:
     def _send(self, request: Request) -> None:
         if self._ended:
             raise HostEnded("the process that runs the clients has exited")
-        self._outgoing.put(framed(request))
+        self._outgoing.put(encode_frame(request))
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         # A separate greenlet writes, because a user can be killed at any time and must not leave half a message.
         with contextlib.suppress(OSError):
             while True:
                 self._socket.sendall(self._outgoing.get())
 
-    def _read(self) -> None:
+    def _read_loop(self) -> None:
         with contextlib.suppress(OSError):
             self._receive()
         self._ended = True
-        for waiting in list(self._waiting.values()):
-            waiting.set_exception(HostEnded(f"the process that runs the clients exited with {self._process.wait()}"))
+        for response in list(self._pending.values()):
+            response.set_exception(HostEnded(f"the process that runs the clients exited with {self._process.wait()}"))
 
     def _receive(self) -> None:
         received = b""
-        while data := self._socket.recv(RECEIVED_MAX):
+        while data := self._socket.recv(RECV_BYTES):
             received += data
-            at = 0
-            while len(received) - at >= HEAD.size:
-                (length,) = HEAD.unpack_from(received, at)
-                if len(received) - at < HEAD.size + length:
+            offset = 0
+            while len(received) - offset >= LENGTH_PREFIX.size:
+                (length,) = LENGTH_PREFIX.unpack_from(received, offset)
+                if len(received) - offset < LENGTH_PREFIX.size + length:
                     break
-                result = decode(received[at + HEAD.size : at + HEAD.size + length])
-                at += HEAD.size + length
-                if waiting := self._waiting.get(result.number):
-                    waiting.set(result)
-            received = received[at:]
+                result = decode(received[offset + LENGTH_PREFIX.size : offset + LENGTH_PREFIX.size + length])
+                offset += LENGTH_PREFIX.size + length
+                if response := self._pending.get(result.number):
+                    response.set(result)
+            received = received[offset:]
 
 
-_links: Final[list[HostLink]] = []
-_linking: Final = BoundedSemaphore()
+_connections: Final[list[HostConnection]] = []
+_connection_lock: Final = BoundedSemaphore()
 
 
-def shared_link() -> HostLink:
+def host_connection() -> HostConnection:
     """Return this process's link. The first call starts the host process, because Locust forks after the imports."""
-    with _linking:
-        if not _links:
-            _links.append(HostLink())
-    return _links[0]
+    with _connection_lock:
+        if not _connections:
+            _connections.append(HostConnection())
+    return _connections[0]
 
 
-def close_shared_link(**_: object) -> None:
+def close_host_connection(**_: object) -> None:
     """Close this process's link, if it has one. In a container, the host process would be killed when Locust exits."""
-    for link in _links:
-        link.close()
+    for connection in _connections:
+        connection.close()

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-HEAD: Final = struct.Struct(">I")
+LENGTH_PREFIX: Final = struct.Struct(">I")
 OPEN: Final = "connect"
 CLOSE: Final = "close"
 IS_CONNECTED: Final = "is connected"
@@ -37,6 +37,6 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def framed(message: Request | Result) -> bytes:
+def encode_frame(message: Request | Result) -> bytes:
     body = _encode(message)
-    return HEAD.pack(len(body)) + body
+    return LENGTH_PREFIX.pack(len(body)) + body

@@ -87,8 +87,8 @@ class Operations:
         """
         if (shared and capacity) or (permits != 1 and not capacity):
             raise ValueError("permits requires capacity, and shared must not be combined with capacity")
-        kind = {"shared": shared, "permits": permits, "capacity": capacity}
-        granted = self._request("acquire", name=name, wait_s=wait, ttl_s=ttl, session=session, **kind)
+        mode = {"shared": shared, "permits": permits, "capacity": capacity}
+        granted = self._request("acquire", name=name, wait_s=wait, ttl_s=ttl, session=session, **mode)
         return msgspec.convert(granted, Grant)
 
     def release(self, grant: Grant) -> None:
@@ -103,12 +103,12 @@ class Operations:
         retries = 0 if self.through == "sdk" else RELEASE_ATTEMPTS - 1  # The SDK has already retried.
         for _ in range(retries):
             try:
-                self._of("release", grant)
+                self._request_for_grant("release", grant)
                 return
             except RequestFailed as error:
                 if not error.refused:
                     raise
-        self._of("release", grant)
+        self._request_for_grant("release", grant)
 
     def renew(self, grant: Grant) -> None:
         """Extend a lease by its TTL.
@@ -119,7 +119,7 @@ class Operations:
         Raises:
             RequestFailed: If the lease was not extended.
         """
-        self._of("renew", grant, ttl_s=grant.ttl_s)
+        self._request_for_grant("renew", grant, ttl_s=grant.ttl_s)
 
     def check(self, grant: Grant) -> bool:
         """Check a grant with the service.
@@ -133,7 +133,7 @@ class Operations:
         Raises:
             RequestFailed: If the request was not carried out.
         """
-        return bool(self._of("check", grant))
+        return bool(self._request_for_grant("check", grant))
 
     def get(self, name: str) -> int:
         """Read the state of a lock.
@@ -185,5 +185,5 @@ class Operations:
         """
         self._request("end session", session=session)
 
-    def _of(self, verb: str, grant: Grant, **more: float) -> Any:
-        return self._request(verb, name=grant.name, token=grant.token, lock_id=grant.lock_id, **more)
+    def _request_for_grant(self, verb: str, grant: Grant, **arguments: float) -> Any:
+        return self._request(verb, name=grant.name, token=grant.token, lock_id=grant.lock_id, **arguments)

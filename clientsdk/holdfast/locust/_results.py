@@ -9,13 +9,13 @@ import msgspec
 
 TTL_S: Final = 30.0
 TTL_MS: Final = int(1000 * TTL_S)
-LISTED_MAX: Final = 100
+LIST_LIMIT: Final = 100
 
-TOO_MUCH: Final = frozenset({"throttled", "quota-exceeded"})
+CODES_429: Final = frozenset({"throttled", "quota-exceeded"})
 """The error codes with HTTP status 429: the tenant has exceeded one of its quotas."""
-NOT_NOW: Final = frozenset({"overloaded", "unavailable", "rejected"})
+CODES_503: Final = frozenset({"overloaded", "unavailable", "rejected"})
 """The error codes with HTTP status 503: the service is temporarily unavailable, and the request had no effect."""
-BUSY: Final = frozenset({"lock-timeout"})
+BUSY_CODES: Final = frozenset({"lock-timeout"})
 CONNECTION_FAILED: Final = "connection-failed"
 """The error code for a request that did not reach the service. It is a failure, unlike the service's own 503."""
 
@@ -49,11 +49,11 @@ class RequestFailed(Exception):
     @property
     def outcome(self) -> Outcome:
         """How the request is counted."""
-        if self.code in BUSY:
+        if self.code in BUSY_CODES:
             return Outcome.BUSY
-        if self.code in TOO_MUCH:
+        if self.code in CODES_429:
             return Outcome.TOO_MUCH
-        return Outcome.NOT_NOW if self.code in NOT_NOW else Outcome.FAILED
+        return Outcome.NOT_NOW if self.code in CODES_503 else Outcome.FAILED
 
     @property
     def refused(self) -> bool:

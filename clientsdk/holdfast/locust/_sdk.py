@@ -11,13 +11,13 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import holdfast
 from holdfast.errors import HoldfastError, LockTimeout, Unavailable
 
-from ._results import CONNECTION_FAILED, LISTED_MAX, TTL_S, Grant, RequestFailed
+from ._results import CONNECTION_FAILED, LIST_LIMIT, TTL_S, Grant, RequestFailed
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _translating(
+def _translate_errors(
     method: Callable[Concatenate[SdkClient, P], Awaitable[T]],
 ) -> Callable[Concatenate[SdkClient, P], Coroutine[Any, Any, T]]:
     """Make a method raise :class:`RequestFailed` instead of the SDK's errors."""
@@ -36,19 +36,19 @@ class SdkClient:
         self._client = client
         self._locks: dict[tuple[str, int], holdfast.Lock] = {}
         self._sessions: dict[str, holdfast.Session] = {}
-        self._of_session: dict[str, list[tuple[str, int]]] = {}
+        self._locks_by_session: dict[str, list[tuple[str, int]]] = {}
         self.throttled = 0
         """The number of operations that were rejected with a 429, and that the SDK then sent again by itself."""
-        client._core.on_retry = self._note_retry
+        client._core.on_retry = self._on_retry
 
-    def _note_retry(self, reason: str, operations: int) -> None:
+    def _on_retry(self, reason: str, operations: int) -> None:
         if reason == "throttled":
             self.throttled += operations
 
     def is_connected(self) -> bool:
         return self._client.connected
 
-    @_translating
+    @_translate_errors
     async def acquire(
         self,
         name: str,
@@ -59,57 +59,57 @@ class SdkClient:
         ttl_s: float = TTL_S,
         shared: bool = False,
     ) -> Grant:
-        within = self._sessions[session] if session else None
+        sdk_session = self._sessions[session] if session else None
         lock: holdfast.Lock
         if capacity:
-            lock = self._client.semaphore(name, capacity, permits, ttl=ttl_s, wait=wait_s, session=within)
+            lock = self._client.semaphore(name, capacity, permits, ttl=ttl_s, wait=wait_s, session=sdk_session)
         else:
-            lock = self._client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, session=within)
+            lock = self._client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, session=sdk_session)
         await lock.acquire()
         grant = Grant(name, lock.token, lock.id, time.monotonic() + lock.remaining(), ttl_s)
         self._locks[name, grant.token] = lock
         if session:
-            self._of_session[session].append((name, grant.token))
+            self._locks_by_session[session].append((name, grant.token))
         return grant
 
-    @_translating
+    @_translate_errors
     async def release(self, name: str, token: int, lock_id: str) -> None:
         # A retry has nothing to do, because the SDK itself retries a release that got no response.
         if lock := self._locks.pop((name, token), None):
             await lock.release()
 
-    @_translating
+    @_translate_errors
     async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
         await self._locks[name, token].renew()
 
-    @_translating
+    @_translate_errors
     async def check(self, name: str, token: int, lock_id: str) -> bool:
         return await self._client.check(name, token)
 
-    @_translating
+    @_translate_errors
     async def get(self, name: str) -> int:
         return (await self._client.get(name)).holder_count
 
-    @_translating
+    @_translate_errors
     async def list(self, prefix: str) -> int:
-        found = 0
-        async for _ in self._client.list(prefix, page=LISTED_MAX):
-            found += 1
-            if found == LISTED_MAX:
+        count = 0
+        async for _ in self._client.list(prefix, page=LIST_LIMIT):
+            count += 1
+            if count == LIST_LIMIT:
                 break
-        return found
+        return count
 
-    @_translating
+    @_translate_errors
     async def open_session(self) -> str:
         session = self._client.session(ttl=TTL_S)
         self._sessions[session.id] = session
-        self._of_session[session.id] = []
+        self._locks_by_session[session.id] = []
         return session.id
 
-    @_translating
+    @_translate_errors
     async def end_session(self, session: str) -> None:
-        for held in self._of_session.pop(session):
-            self._locks.pop(held, None)
+        for lock_key in self._locks_by_session.pop(session):
+            self._locks.pop(lock_key, None)
         await self._sessions.pop(session).end()
 
     async def close(self) -> None:

@@ -9,14 +9,14 @@ from typing import Final
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted, without_secrets
-from holdfast.protocol.security._pem import as_file, joined
-from holdfast.protocol.security.tls import CA_VARIABLE, Certificates, TlsFiles, TlsUnusable, Trust
-from holdfast.protocol.text.addresses import is_loopback, typed_address
-from holdfast.protocol.text.values import cleaned, typed_path, variable
+from holdfast.protocol.security._pem import as_file, join_pem
+from holdfast.protocol.security.tls import CA_VARIABLE, Certificates, TlsFiles, TlsUnusable, TrustStore
+from holdfast.protocol.text.addresses import is_loopback, parse_host_port
+from holdfast.protocol.text.values import clean_input, parse_path, read_env
 
-CERTIFICATE: Final = "HOLDFAST_LOCUST_CERT"
-CERTIFICATE_KEY: Final = "HOLDFAST_LOCUST_CERT_KEY"
-VARIABLES: Final = {"sdk": "HOLDFAST_URL", "http": "HOLDFAST_HTTP_URL", "grpc": "HOLDFAST_GRPC"}
+CERT_VARIABLE: Final = "HOLDFAST_LOCUST_CERT"
+CERT_KEY_VARIABLE: Final = "HOLDFAST_LOCUST_CERT_KEY"
+ADDRESS_VARIABLES: Final = {"sdk": "HOLDFAST_URL", "http": "HOLDFAST_HTTP_URL", "grpc": "HOLDFAST_GRPC"}
 """The environment variable with the address of each interface."""
 _INTERFACES: Final = {
     "holdfast": "sdk",
@@ -41,32 +41,36 @@ def interface_of(address: str) -> str:
 
 
 def _scheme(address: str) -> str:
-    return cleaned(address).partition("://")[0].lower()
+    return clean_input(address).partition("://")[0].lower()
 
 
 def _is_secure(address: str) -> bool:
     return _scheme(address) in ("holdfasts", "https", "grpcs")
 
 
-def address_of(through: str, *hosts: str) -> str:
+def address_of(interface: str, *hosts: str) -> str:
     """Return the first of ``hosts`` that belongs to an interface, or else the address in the interface's variable.
 
     The address is empty if the SDK is to find a local cluster. Raises :class:`InvalidArgument`.
     """
-    if through not in VARIABLES:
-        raise InvalidArgument(f"through must be 'sdk', 'http' or 'grpc', got {quoted(through)}")
+    if interface not in ADDRESS_VARIABLES:
+        raise InvalidArgument(f"through must be 'sdk', 'http' or 'grpc', got {quoted(interface)}")
     for host in hosts:
         if host and not interface_of(host):
             raise InvalidArgument(
                 f"the host must be a holdfast[s]://, http[s]:// or grpc[s]:// URL, got {quoted(host)}"
             )
-    given = next((host for host in hosts if interface_of(host) == through), "") or variable(VARIABLES[through])
-    address = without_credentials(cleaned(given))
-    if through == "sdk":
+    configured = next((host for host in hosts if interface_of(host) == interface), "") or read_env(
+        ADDRESS_VARIABLES[interface]
+    )
+    address = without_credentials(clean_input(configured))
+    if interface == "sdk":
         return address
     if not address:
-        raise InvalidArgument(f"no address: set {VARIABLES[through]}, or pass --host {through}s://HOST:PORT")
-    return grpc_url(address, *hosts) if through == "grpc" else address
+        raise InvalidArgument(
+            f"no address: set {ADDRESS_VARIABLES[interface]}, or pass --host {interface}s://HOST:PORT"
+        )
+    return grpc_url(address, *hosts) if interface == "grpc" else address
 
 
 def grpc_url(address: str, *hosts: str) -> str:
@@ -77,30 +81,32 @@ def grpc_url(address: str, *hosts: str) -> str:
     """
     if "://" in address:
         return address
-    others = (*hosts, variable(VARIABLES["http"]), variable(VARIABLES["sdk"]))
+    others = (*hosts, read_env(ADDRESS_VARIABLES["http"]), read_env(ADDRESS_VARIABLES["sdk"]))
     if other := next((url for url in others if interface_of(url) and _scheme(url) != "holdfast+unix"), ""):
         secure = _is_secure(other)
     else:
         try:
-            secure = bool(variable(CA_VARIABLE) or variable(CERTIFICATE)) or not is_loopback(typed_address(address)[0])
+            secure = bool(read_env(CA_VARIABLE) or read_env(CERT_VARIABLE)) or not is_loopback(
+                parse_host_port(address)[0]
+            )
         except ValueError as error:
-            raise InvalidArgument(f"{VARIABLES['grpc']}: {error}") from None
+            raise InvalidArgument(f"{ADDRESS_VARIABLES['grpc']}: {error}") from None
     return f"{'grpcs' if secure else 'grpc'}://{address}"
 
 
 @cache
 def client_certificate() -> tuple[str, str] | None:
     """Return the client's certificate chain and private key as PEM, if any. Raises :class:`InvalidArgument`."""
-    certificate, key = variable(CERTIFICATE), variable(CERTIFICATE_KEY)
+    certificate, key = read_env(CERT_VARIABLE), read_env(CERT_KEY_VARIABLE)
     if not certificate and not key:
         return None
     if not certificate:
-        raise InvalidArgument(f"{CERTIFICATE_KEY} requires {CERTIFICATE}")
+        raise InvalidArgument(f"{CERT_KEY_VARIABLE} requires {CERT_VARIABLE}")
     try:
-        material = Certificates(TlsFiles(typed_path(certificate), typed_path(key or certificate))).material
+        material = Certificates(TlsFiles(parse_path(certificate), parse_path(key or certificate))).material
     except (TlsUnusable, ValueError) as error:
-        raise InvalidArgument(f"{CERTIFICATE}: {error}") from None
-    return joined(material.chain), material.key
+        raise InvalidArgument(f"{CERT_VARIABLE}: {error}") from None
+    return join_pem(material.chain), material.key
 
 
 @cache
@@ -109,18 +115,18 @@ def tls_context(alpn: str = "") -> ssl.SSLContext:
 
     ``alpn`` replaces the SDK's application protocol. Raises :class:`InvalidArgument`.
     """
-    context = Trust().context
+    context = TrustStore().context
     if alpn:
         context.set_alpn_protocols([alpn])
-    if presented := client_certificate():
-        with as_file("".join(presented)) as path:
+    if chain_and_key := client_certificate():
+        with as_file("".join(chain_and_key)) as path:
             context.load_cert_chain(path)
     return context
 
 
 @cache
-def trusted_authorities() -> str:
+def trusted_cas_pem() -> str:
     """Return the CAs of ``HOLDFAST_CA``, or else those of the system, as PEM. Raises :class:`InvalidArgument`."""
-    trust = Trust()
-    named = "".join(map(joined, trust.in_force().values()))
-    return named or "".join(map(ssl.DER_cert_to_PEM_cert, trust.context.get_ca_certs(binary_form=True)))
+    trust = TrustStore()
+    configured_pem = "".join(map(join_pem, trust.active_certificates().values()))
+    return configured_pem or "".join(map(ssl.DER_cert_to_PEM_cert, trust.context.get_ca_certs(binary_form=True)))

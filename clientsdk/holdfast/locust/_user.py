@@ -18,18 +18,18 @@ from locust.user.task import LOCUST_STATE_STOPPING
 from holdfast.errors import InvalidArgument
 
 from . import _page
-from ._link import HostEnded, close_shared_link, shared_link
+from ._link import HostEnded, close_host_connection, host_connection
 from ._messages import CLOSE, IS_CONNECTED, OPEN, Result
 from ._operations import Operations
 from ._results import CONNECTION_FAILED, Outcome, RequestFailed
 from ._target import address_of
 
-REST_AFTER_FAILURE_S: Final = 0.1
+FAILURE_BACKOFF_S: Final = 0.1
 JITTER: Final = 0.25
 
 log = logging.getLogger("holdfast.locust")
 events.init.add_listener(_page.keep_keys_secret)
-events.quit.add_listener(close_shared_link)
+events.quit.add_listener(close_host_connection)
 
 
 class TaskEnded(RequestFailed, RescheduleTask):  # type: ignore[misc, unused-ignore]  # Locust is optional
@@ -49,20 +49,20 @@ class HoldfastUser(Operations, User):
 
     abstract = True
 
-    _callers: ClassVar = itertools.count(1)
-    _reached: ClassVar[set[str]] = set()
+    _caller_ids: ClassVar = itertools.count(1)
+    _reached_interfaces: ClassVar[set[str]] = set()
     """The interfaces to which a user of this process has connected."""
-    _logged: ClassVar[set[str]] = set()
+    _logged_interfaces: ClassVar[set[str]] = set()
     """The interfaces for which a failure to connect has been logged."""
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
-        self._caller = next(self._callers)
+        self._caller_id = next(self._caller_ids)
         self._is_open = False
-        self._resume_s = 0.0
+        self._backoff_until_s = 0.0
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._caller} through {self.through}>"
+        return f"<{type(self).__name__} {self._caller_id} through {self.through}>"
 
     def address(self) -> str:
         """Choose the address that the user connects to.
@@ -96,62 +96,62 @@ class HoldfastUser(Operations, User):
         """
         if error.outcome is Outcome.BUSY:
             return 0.0
-        return (error.retry_after_ms / 1000 or REST_AFTER_FAILURE_S) * (1 + random.random() * JITTER)  # noqa: S311 - jitter
+        return (error.retry_after_ms / 1000 or FAILURE_BACKOFF_S) * (1 + random.random() * JITTER)  # noqa: S311 - jitter
 
     def _request(self, verb: str, **arguments: Any) -> Any:
         if isinstance(sys.exception(), gevent.GreenletExit | StopUser):
             # The task is cleaning up. An error would replace the exception that stops the user, and the run would hang.
             self._state = LOCUST_STATE_STOPPING  # type: ignore[assignment, unused-ignore]  # Locust is optional
-        time.sleep(max(self._resume_s - time.monotonic(), 0))
+        time.sleep(max(self._backoff_until_s - time.monotonic(), 0))
         if not self._is_open:
             self._connect()
-        return self._value(verb, self._result(verb, arguments))
+        return self._report_and_unwrap(verb, self._send_to_host(verb, arguments))
 
     def _connect(self) -> None:
-        if not self._resume_s:  # This is the first attempt.
-            (self.greenlet or gevent.getcurrent()).link(lambda _: shared_link().notify(self._caller, CLOSE))
+        if not self._backoff_until_s:  # This is the first attempt.
+            (self.greenlet or gevent.getcurrent()).link(lambda _: host_connection().notify(self._caller_id, CLOSE))
         try:
             target = {"through": self.through, "address": self.address(), "api_key": self.api_key()}
         except InvalidArgument as error:
             result = Result(0, 0.0, code="invalid-argument", text=str(error))
         else:
-            result = self._result(OPEN, target)
-        if result.code and self.through not in self._logged:
-            self._logged.add(self.through)
+            result = self._send_to_host(OPEN, target)
+        if result.code and self.through not in self._logged_interfaces:
+            self._logged_interfaces.add(self.through)
             log.error("%s cannot connect: %s", type(self).__name__, result.text)
-        self._value(OPEN, result)
+        self._report_and_unwrap(OPEN, result)
         self._is_open = True
-        self._reached.add(self.through)
+        self._reached_interfaces.add(self.through)
 
-    def _result(self, verb: str, arguments: dict[str, Any]) -> Result:
-        began = time.perf_counter()
+    def _send_to_host(self, verb: str, arguments: dict[str, Any]) -> Result:
+        started_at = time.perf_counter()
         try:
-            return shared_link().request(self._caller, verb, arguments)
+            return host_connection().request(self._caller_id, verb, arguments)
         except gevent.GreenletExit:
             # A run that ends while its users are still waiting for a connection must not pass.
             if not self._is_reachable():
                 error = RequestFailed(CONNECTION_FAILED, "the user was stopped while it had no connection")
-                self._report(verb, 1000 * (time.perf_counter() - began), error)
+                self._report(verb, 1000 * (time.perf_counter() - started_at), error)
             raise
 
     def _is_reachable(self) -> bool:
         if not self._is_open:
-            return self.through in self._reached
+            return self.through in self._reached_interfaces
         try:
-            return bool(shared_link().request(self._caller, IS_CONNECTED, {}).value)
+            return bool(host_connection().request(self._caller_id, IS_CONNECTED, {}).value)
         except HostEnded:
             return False
 
-    def _value(self, verb: str, result: Result) -> Any:
+    def _report_and_unwrap(self, verb: str, result: Result) -> Any:
         for _ in range(result.throttled):
             self._report(verb, None, RequestFailed("throttled"))
         if not result.code:
             self._report(verb, result.took_ms, None)
             return result.value
-        why = (result.code, result.text, result.retry_after_ms)
-        self._report(verb, result.took_ms, RequestFailed(*why))
-        error = TaskEnded(*why)
-        self._resume_s = time.monotonic() + self.backoff(error)
+        error_fields = (result.code, result.text, result.retry_after_ms)
+        self._report(verb, result.took_ms, RequestFailed(*error_fields))
+        error = TaskEnded(*error_fields)
+        self._backoff_until_s = time.monotonic() + self.backoff(error)
         raise error
 
     def _report(self, verb: str, took_ms: float | None, error: RequestFailed | None) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-FAR_S: Final = 0.01
+DISTANT_ROUND_TRIP_S: Final = 0.01
 """The shortest round trip for which pipelining is worth the smaller batches."""
 OPERATION_S: Final = 0.00005
 """The part of a response time that is attributed to each operation in flight, and not to distance."""
@@ -24,31 +24,33 @@ FIRST_SPREAD_MAX: Final = 1.2
 class Distance:
     """An estimate of the network's share of the response times of one peer."""
 
-    __slots__ = ("_shortest_s", "_times_s", "_window_ends", "round_trip_s")
+    __slots__ = ("_shortest_s", "_times_s", "_window_ends_at", "round_trip_s")
 
     def __init__(self) -> None:
         self.round_trip_s = 0.0
         """The round trip to a distant peer, or 0 if the peer is near, is busy or has not responded yet."""
         self._times_s: list[float] = []
         self._shortest_s = inf
-        self._window_ends = -inf
+        self._window_ends_at = -inf
 
-    def add(self, now: float, took_s: float, operations: int) -> None:
+    def add(self, now: float, response_time_s: float, operations: int) -> None:
         """Record the response time of a request that was in flight with ``operations``, including its own."""
-        travel_s = took_s - operations * OPERATION_S
-        if travel_s < FAR_S:
+        travel_s = response_time_s - operations * OPERATION_S
+        if travel_s < DISTANT_ROUND_TRIP_S:
             self._start_window(now, 0.0)
             return
-        self._times_s.append(took_s)
+        self._times_s.append(response_time_s)
         self._shortest_s = min(self._shortest_s, travel_s)
-        if now >= self._window_ends:
+        if now >= self._window_ends_at:
             times_s = sorted(self._times_s)
-            upper_s = times_s[len(times_s) * 3 // 4]
-            is_steady = self.round_trip_s > 0 or upper_s <= FIRST_SPREAD_MAX * times_s[0]
-            self._start_window(now, self._shortest_s if is_steady and upper_s <= SPREAD_MAX * self._shortest_s else 0.0)
+            upper_quartile_s = times_s[len(times_s) * 3 // 4]
+            is_steady = self.round_trip_s > 0 or upper_quartile_s <= FIRST_SPREAD_MAX * times_s[0]
+            self._start_window(
+                now, self._shortest_s if is_steady and upper_quartile_s <= SPREAD_MAX * self._shortest_s else 0.0
+            )
 
     def _start_window(self, now: float, round_trip_s: float) -> None:
         self.round_trip_s = round_trip_s
-        self._window_ends = now + WINDOW_S
+        self._window_ends_at = now + WINDOW_S
         if self._times_s:
             self._times_s, self._shortest_s = [], inf

@@ -13,17 +13,17 @@ except ImportError:  # Windows
 else:
     _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # On macOS, fsync leaves data in the drive's cache.
 
-_NO_FULL_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
+_UNSUPPORTED_ERRNOS: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
 """The error codes of file systems that do not support a full sync, such as network file systems."""
 
 
-def sync_whole(fd: int) -> None:
+def full_sync(fd: int) -> None:
     """Make the data and the metadata of a file or directory durable."""
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(fd, _FULL_SYNC)
         except OSError as error:
-            if error.errno not in _NO_FULL_SYNC:
+            if error.errno not in _UNSUPPORTED_ERRNOS:
                 raise
         else:
             return

@@ -27,8 +27,8 @@ def accepts_message(pattern: str, **parsers: Callable[[str], object]) -> Callabl
         @wraps(construct)
         def construct_or_rebuild(error: Exception, /, *args: Any, **kwargs: Any) -> None:
             is_string = len(args) == 1 and not kwargs and isinstance(args[0], str)
-            if is_string and (found := re.match(pattern, args[0], re.DOTALL)):
-                groups = found.groupdict().items()
+            if is_string and (match := re.match(pattern, args[0], re.DOTALL)):
+                groups = match.groupdict().items()
                 construct(error, **{name: None if text is None else parsers[name](text) for name, text in groups})
                 error.args = args
             else:

@@ -40,7 +40,7 @@ class AgentMsg(enum.IntEnum):
     CANCEL = 36
     """Process to agent: the id of an ACQUIRE to cancel, or to undo if it was granted. The response is DONE."""
     LOOK = 37
-    """Process to agent: :class:`Look`. The response is HELD or REFUSED."""
+    """Process to agent: :class:`LeaseQuery`. The response is HELD or REFUSED."""
     LISTEN = 38
     """Process to agent: :class:`Listen`, or an empty body. The response is DONE, after which this connection receives
     the LOST messages of the whole process."""
@@ -101,7 +101,7 @@ class Release(Struct, array_like=True, gc=False):
     token: int
 
 
-class Look(Struct, array_like=True, gc=False):
+class LeaseQuery(Struct, array_like=True, gc=False):
     """A request for the remaining lease time of a lock. It also tells the agent that the process is still using the
     lock."""
 
@@ -127,7 +127,7 @@ class TracedRelease(Release, array_like=True, gc=False):
     traced: msgspec.Raw = msgspec.Raw()
 
 
-class TracedLook(Look, array_like=True, gc=False):
+class TracedLeaseQuery(LeaseQuery, array_like=True, gc=False):
     traced: msgspec.Raw = msgspec.Raw()
 
 
@@ -208,7 +208,7 @@ decode_held = decoder(Held)
 decode_granted = decoder(Granted)
 decode_release = decoder(TracedRelease)
 decode_cancel = decoder(int)
-decode_look = decoder(TracedLook)
+decode_lease_query = decoder(TracedLeaseQuery)
 decode_hand_over = decoder(list[Release])
 decode_listen = decoder(Listen)
 decode_lost = decoder(Lost)
@@ -216,5 +216,5 @@ decode_claim = decoder(Claim)
 decode_claimed = decoder(list[Claimed])
 decode_get = decoder(str)
 decode_key = decoder(str)
-decode_seen = decoder(LockView)
+decode_lock_view = decoder(LockView)
 decode_lock_refusal = decoder(LockRefusal)

@@ -261,7 +261,7 @@ decode_tenancy_change = decoder(_TenancyChange)
 decode_audit_filter = decoder(AuditFilter)
 
 
-def json_of(record: AuditRecord) -> dict[str, Any]:
+def audit_record_json(record: AuditRecord) -> dict[str, Any]:
     """Return an audit record in its public JSON format."""
     return {
         "seq": record.seq,

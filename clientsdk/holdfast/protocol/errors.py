@@ -46,8 +46,8 @@ class HoldfastError(Exception):
         return _restored, (type(self), self.args), vars(self)
 
 
-def _restored(kind: type[HoldfastError], args: tuple[object, ...]) -> HoldfastError:
-    error = kind.__new__(kind)
+def _restored(error_type: type[HoldfastError], args: tuple[object, ...]) -> HoldfastError:
+    error = error_type.__new__(error_type)
     # Assign the arguments, because subclasses of ``OSError`` ignore them in ``__new__``.
     error.args = args
     return error
@@ -184,21 +184,21 @@ class NoSuchGroup(Rejected):
     code = Code.NO_SUCH_GROUP
 
 
-_BY_CODE: dict[int, type[HoldfastError]] = {
-    kind.code: kind
-    for kind in (
+_ERROR_TYPES: dict[int, type[HoldfastError]] = {
+    error_type.code: error_type
+    for error_type in (
         Rejected, OutcomeUnknown, BadMessage, TooLarge, VersionMismatch, Unauthenticated, WrongCluster, NotLeader,
         Moved, Overloaded, Throttled, Forbidden, NotFound, Conflict, Unavailable, InvalidArgument, NoSuchGroup,
     )
-    if kind.code is not None
+    if error_type.code is not None
 }  # fmt: skip
 
 
-def error_of(code: int, message: str, retry_after_ms: int = 0, quota: str = "", limit: int = 0) -> HoldfastError:
+def error_from_code(code: int, message: str, retry_after_ms: int = 0, quota: str = "", limit: int = 0) -> HoldfastError:
     """Return the exception for a wire code. An unknown code from a newer peer is an :class:`OutcomeUnknown`."""
-    kind = _BY_CODE.get(code, OutcomeUnknown)
-    if kind is Throttled:
+    error_type = _ERROR_TYPES.get(code, OutcomeUnknown)
+    if error_type is Throttled:
         return Throttled(message, retry_after_ms, quota, limit)
-    if kind is Overloaded:
+    if error_type is Overloaded:
         return Overloaded(message, retry_after_ms)
-    return kind(message)
+    return error_type(message)

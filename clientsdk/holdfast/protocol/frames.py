@@ -202,7 +202,7 @@ A client that acts for many processes sends each description once, in ``Options.
 Later acquires carry only that number.
 """
 
-LEFT: Final = 2
+LEFT_TO_USER: Final = 2
 """A flag in the lease column of a SETTLE, meaning that this client gives up the hold but its user still relies on it.
 
 The user will take the hold over through another client, which sends SETTLE with ``SDK_HELD``.
@@ -216,7 +216,7 @@ FOR_OTHER: Final = 2
 """A flag in the lease column of a RELEASE (level 5 and up): the sender acts for a third party. An ``SDK_HELD`` hold is
 revoked, even if it belongs to the sender."""
 
-GONE: Final = 2**53 - 1
+DELETED_VERSION: Final = 2**53 - 1
 """The version of a tenant's final quota share, which means that the tenant was deleted."""
 
 
@@ -308,7 +308,7 @@ EACH_CALLER: Final = "*"
 Each acquire in such a batch names its real caller in ``Options.change``.
 """
 
-PROCESS_MARK: Final = "\n"
+PROCESS_SEPARATOR: Final = "\n"
 """The separator between a caller and its packed ``ProcessInfo`` (level 5 and up)."""
 
 
@@ -577,7 +577,7 @@ DROPPED = encode(None)
 T = TypeVar("T")
 
 
-UNREADABLE: Final = (DecodeError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS: Final = (DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoders raise for malformed input.
 
 The last two are raised for invalid UTF-8, and for an unknown field that is nested too deeply to be skipped. The maximum
@@ -586,7 +586,7 @@ depth may differ between replicas, so batches forbid unknown fields altogether.
 
 
 def decoder(kind: type[T]) -> Callable[[bytes], T]:
-    """Return a msgpack decoder for the type. Callers catch :data:`UNREADABLE`.
+    """Return a msgpack decoder for the type. Callers catch :data:`DECODE_ERRORS`.
 
     The decoder is not wrapped to unify those exceptions, because that would slow down every message.
     """
@@ -638,5 +638,5 @@ def all_priority(kinds: bytes, options: Mapping[int, Options], *, vouched: bool 
     return (
         vouched
         or not options
-        or not any(0 <= at < len(kinds) and not is_priority(kinds[at], given) for at, given in options.items())
+        or not any(0 <= index < len(kinds) and not is_priority(kinds[index], extra) for index, extra in options.items())
     )

@@ -29,7 +29,7 @@ class _Directory(msgspec.Struct):
     editable: bool = False
 
 
-class _Origin(msgspec.Struct):
+class _DirectUrl(msgspec.Struct):
     """The contents of ``direct_url.json``."""
 
     url: str
@@ -38,7 +38,7 @@ class _Origin(msgspec.Struct):
     subdirectory: str = ""
 
 
-class _Installed(NamedTuple):
+class _Installation(NamedTuple):
     source: Path | str | None = None
     """The checkout or the URL from which pip installed the package, or None if it is unknown or gone."""
     is_editable: bool = False
@@ -47,24 +47,28 @@ class _Installed(NamedTuple):
 
 def install_command(extra: str) -> str:
     """Return the shell command that adds ``extra`` to this installation. A compiled installation stays compiled."""
-    found = _installed()
-    command = _pip(found.source, f"[{extra}]", *(["-e"] if found.is_editable else []))
+    installation = _find_installation()
+    command = _pip_command(installation.source, f"[{extra}]", *(["-e"] if installation.is_editable else []))
     # pip builds the package again, unless it comes from a wheel.
-    return f"{_COMPILE} {command}" if found.has_extensions and not _is_wheel(found.source) else command
+    return f"{_COMPILE} {command}" if installation.has_extensions and not _is_wheel(installation.source) else command
 
 
 def compile_command() -> str:
     """Return the shell command after which this installation runs compiled modules."""
-    found = _installed()
-    if found.has_extensions:
+    installation = _find_installation()
+    if installation.has_extensions:
         return "unset HOLDFAST_PURE_PYTHON"
-    if found.is_editable and isinstance(found.source, Path) and Path(sys.prefix) == found.source / ".venv":
+    if (
+        installation.is_editable
+        and isinstance(installation.source, Path)
+        and Path(sys.prefix) == installation.source / ".venv"
+    ):
         # The Makefile's environment must stay editable, so the Makefile builds a copy.
-        copy = shlex.quote(str(found.source / ".venv" / "compiled-packages"))
-        return f"make -C {shlex.quote(str(found.source))} compiled && export PYTHONPATH={copy}"
-    source = None if _is_wheel(found.source) else found.source
+        copy = shlex.quote(str(installation.source / ".venv" / "compiled-packages"))
+        return f"make -C {shlex.quote(str(installation.source))} compiled && export PYTHONPATH={copy}"
+    source = None if _is_wheel(installation.source) else installation.source
     # Without these options, pip would keep the installed package or reuse its uncompiled wheel.
-    return f"{_COMPILE} {_pip(source, '', '--force-reinstall', '--no-deps', '--no-cache-dir')}"
+    return f"{_COMPILE} {_pip_command(source, '', '--force-reinstall', '--no-deps', '--no-cache-dir')}"
 
 
 def uncompiled_advice() -> str | None:
@@ -75,9 +79,9 @@ def uncompiled_advice() -> str | None:
     return f"to use less CPU, run this and start again: {compile_command()}"
 
 
-def _pip(source: Path | str | None, extras: str, *options: str) -> str:
-    wanted = f"{PACKAGE}{extras} @ {source}" if isinstance(source, str) else f"{source or '.'}{extras}"
-    command = shlex.join([sys.executable, "-m", "pip", "install", *options, wanted])
+def _pip_command(source: Path | str | None, extras: str, *options: str) -> str:
+    requirement = f"{PACKAGE}{extras} @ {source}" if isinstance(source, str) else f"{source or '.'}{extras}"
+    command = shlex.join([sys.executable, "-m", "pip", "install", *options, requirement])
     return command if source else command + _IN_CHECKOUT
 
 
@@ -85,32 +89,32 @@ def _is_wheel(source: Path | str | None) -> bool:
     return isinstance(source, str) and source.endswith(".whl")
 
 
-def _installed() -> _Installed:
+def _find_installation() -> _Installation:
     from importlib.metadata import distributions  # noqa: PLC0415 - slow to import
 
     # A checkout on the import path can contribute metadata too, but that has no RECORD.
-    for each in distributions(name=PACKAGE):
-        if (record := each.read_text("RECORD")) is None:
+    for distribution in distributions(name=PACKAGE):
+        if (record := distribution.read_text("RECORD")) is None:
             continue
         has_extensions = "__mypyc" in record
         try:
-            origin = msgspec.json.decode(each.read_text("direct_url.json") or "", type=_Origin)
+            origin = msgspec.json.decode(distribution.read_text("direct_url.json") or "", type=_DirectUrl)
         except msgspec.DecodeError:
-            return _Installed(has_extensions=has_extensions)
-        source = _source(origin)
-        return _Installed(source, bool(source and origin.dir_info and origin.dir_info.editable), has_extensions)
-    return _Installed()
+            return _Installation(has_extensions=has_extensions)
+        source = _install_source(origin)
+        return _Installation(source, bool(source and origin.dir_info and origin.dir_info.editable), has_extensions)
+    return _Installation()
 
 
-def _source(origin: _Origin) -> Path | str | None:
+def _install_source(origin: _DirectUrl) -> Path | str | None:
     from urllib.parse import unquote, urlsplit  # noqa: PLC0415 - slow to import
 
-    inside = f"#subdirectory={origin.subdirectory}" if origin.subdirectory else ""
+    fragment = f"#subdirectory={origin.subdirectory}" if origin.subdirectory else ""
     if origin.vcs_info is not None:
         repository = origin.url.replace("file:///", "file://localhost/")  # Older releases of pip require a host.
-        return f"{origin.vcs_info.vcs}+{repository}@{origin.vcs_info.commit_id}{inside}"
+        return f"{origin.vcs_info.vcs}+{repository}@{origin.vcs_info.commit_id}{fragment}"
     url = urlsplit(origin.url)
     path = Path(unquote(url.path))
     if url.scheme == "file" and not path.exists():
         return None
-    return path / origin.subdirectory if origin.dir_info is not None else origin.url + inside
+    return path / origin.subdirectory if origin.dir_info is not None else origin.url + fragment

@@ -66,7 +66,7 @@ class GroupLayout(Struct, frozen=True):
     """The genesis, unless the cluster was formed with this group."""
 
     @property
-    def wanted(self) -> set[int]:
+    def wanted_voters(self) -> set[int]:
         """The voters that the group will have when the recorded changes are complete."""
         return {*self.voters, *self.newcomers}.difference(self.outgoing)
 
@@ -112,14 +112,14 @@ class Layout(Struct, frozen=True):
         return {group: share + (rank < extra) for rank, group in enumerate(ranked)} | drained
 
     @property
-    def staying(self) -> list[int]:
+    def remaining_nodes(self) -> list[int]:
         """The numbers of the nodes that are not leaving."""
         return [each.node for each in self.nodes if each.state != "leaving"]
 
     def node(self, number: int) -> NodeLayout | None:
         return next((each for each in self.nodes if each.node == number), None)
 
-    def node_with(self, identity: str) -> NodeLayout | None:
+    def node_by_identity(self, identity: str) -> NodeLayout | None:
         return next((each for each in self.nodes if each.identity == identity), None)
 
     def is_removed(self, node: int) -> bool:

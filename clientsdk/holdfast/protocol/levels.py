@@ -26,7 +26,7 @@ DISTRIBUTED: Final = 6
 """The level that lets a client register in its first batch, and adds API keys that expire."""
 NEWEST: Final = DISTRIBUTED
 
-KNOWN: Final = (OLDEST, NEWEST)
+SUPPORTED_LEVELS: Final = (OLDEST, NEWEST)
 
 EPOCH_S: Final = 1_577_836_800
 """The start of 2020 in Unix time. A *stamp* is a number of seconds since then."""

@@ -138,9 +138,9 @@ the idle time before the first probe and the time between probes."""
 UNACKNOWLEDGED_MS_MAX: Final = 30_000
 """The time for which an accepted connection may have unacknowledged data before the kernel closes it."""
 
-LINK_LOOK_S: Final = 1.0
+LINK_CHECK_S: Final = 1.0
 """The interval at which each end of a link between servers sends PING and checks whether it has received anything."""
-LINK_SILENT_LOOKS: Final = 3
+LINK_SILENT_CHECKS: Final = 3
 """The number of consecutive checks without incoming data after which a link is closed. Three to four seconds of silence
 is longer than an election or a slow disk sync."""
 LINK_DIAL_S: Final = 2.0
@@ -150,7 +150,7 @@ LINK_DIAL_S_MAX: Final = 8.0
 LINK_RETRY_S_MIN: Final = 0.05
 LINK_RETRY_S_MAX: Final = 1.0
 """The longest pause between connection attempts. The pause doubles each time and is reset by a WELCOME."""
-LINK_COMPLAINT_S: Final = 60.0
+LOG_THROTTLE_S: Final = 60.0
 """The shortest interval between log messages about the same link failure or the same rejected address."""
 ELECTION_TIMEOUT_S: Final = 0.7
 """The default time without a message from a group's leader after which its followers may elect another."""
@@ -260,7 +260,7 @@ AUDIT_ALL_MAX: Final = 32_768
 """The most audit records kept across all tenants. Beyond that, the tenant with the most records loses its oldest
 one."""
 AUDIT_PAGE_MAX: Final = 500
-AUDIT_LOOKED_MAX: Final = 1024
+AUDIT_SCANNED_MAX: Final = 1024
 """The most audit records scanned for one page, so that a filter with few matches does not block the meta group."""
 AUDIT_FILTER_CHARS_MAX: Final = 1024
 """The longest string in an audit filter. The longest value that it could match is a lock name."""

@@ -10,9 +10,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from holdfast.protocol._key_expiry import KeyExpiry
-from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_of
+from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_from_code
 from holdfast.protocol.frames import LockView, decoder, encode
-from holdfast.protocol.redact import redacted, without_secrets
+from holdfast.protocol.redact import redacted_repr, without_secrets
 from holdfast.protocol.tenants import Tenant
 
 Struct = msgspec.Struct
@@ -160,7 +160,7 @@ class Hello(Struct, array_like=True):
     """The tenant that a process with a key file requires of its agent, 0 for any, or None without a key file."""
 
     def __repr__(self) -> str:
-        return redacted(self, "key")
+        return redacted_repr(self, "key")
 
 
 class Welcome(Struct, array_like=True):
@@ -187,7 +187,7 @@ class Welcome(Struct, array_like=True):
     """As in :class:`Hello`."""
 
     def __repr__(self) -> str:
-        return redacted(self, "signing_key")
+        return redacted_repr(self, "signing_key")
 
 
 class Refusal(Struct, array_like=True):
@@ -202,7 +202,7 @@ class Refusal(Struct, array_like=True):
     """The limit of that quota."""
 
     def error(self) -> HoldfastError:
-        return error_of(self.code, self.message, self.retry_after_ms, self.quota, self.limit)
+        return error_from_code(self.code, self.message, self.retry_after_ms, self.quota, self.limit)
 
 
 NO_NEW_WORK = Refusal(
@@ -233,7 +233,7 @@ class SlotTable(Struct, array_like=True, frozen=True):
     groups: bytes
 
 
-def owners_of(table: SlotTable) -> list[int]:
+def slot_owners(table: SlotTable) -> list[int]:
     """Return the group of each slot."""
     return list(struct.unpack(f"<{len(table.groups) // 2}H", table.groups))
 
@@ -369,7 +369,7 @@ decode_watch = decoder(WatchRequest)
 decode_watched = decoder(Watched)
 
 
-def describing(hello: bytes, process: bytes) -> bytes:
+def hello_with_process(hello: bytes, process: bytes) -> bytes:
     """Return an encoded :class:`Hello` with this description of the client's process."""
     return encode(msgspec.structs.replace(decode_hello(hello), process=process))
 

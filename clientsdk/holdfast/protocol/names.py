@@ -24,8 +24,10 @@ _SLOT_MASK: Final = SLOTS - 1
 def check_name(name: object) -> None:
     """Raise :class:`InvalidName` unless ``name`` is 1 to 512 bytes of UTF-8 without control characters."""
     if type(name) is not str:
-        kind = type(name).__name__
-        raise InvalidName(f"a lock name must be a str, got {kind}{': decode it first' if kind == 'bytes' else ''}")
+        type_name = type(name).__name__
+        raise InvalidName(
+            f"a lock name must be a str, got {type_name}{': decode it first' if type_name == 'bytes' else ''}"
+        )
     if not name:
         raise InvalidName("a lock name has at least one character")
     # A code point takes at most four bytes, so most names need not be encoded to check their size. No version of Python
@@ -73,21 +75,21 @@ def check_tree_name(name: str) -> None:
     """Raise :class:`InvalidName` unless a name that has passed :func:`check_name` can be locked as part of a tree."""
     if tag_of(name) == name:
         raise InvalidName("the name of a tree lock has a {tag}, so that its tree lies in one group: '{site}/docs/a'")
-    steps = name[_end_of_tag(name) :].split("/")[1:]
-    if not {"", ".", ".."}.isdisjoint(steps):
+    segments = name[_end_of_tag(name) :].split("/")[1:]
+    if not {"", ".", ".."}.isdisjoint(segments):
         raise InvalidName("the name of a tree lock has no '//', '.' or '..' and no '/' at its end: normalise the path")
-    if len(steps) > DEPTH_MAX:
-        raise InvalidName(f"a tree lock has at most {DEPTH_MAX} folders above it; this one has {len(steps)}")
+    if len(segments) > DEPTH_MAX:
+        raise InvalidName(f"a tree lock has at most {DEPTH_MAX} folders above it; this one has {len(segments)}")
 
 
 def folders_of(name: str) -> list[str]:
     """Return the ancestors of a tree lock's name: ``{t}`` and ``{t}/a`` for ``{t}/a/b``."""
-    return [name[: found.start()] for found in _SLASH.finditer(name, _end_of_tag(name))]
+    return [name[: match.start()] for match in _SLASH.finditer(name, _end_of_tag(name))]
 
 
 def prefixes_of(name: str) -> list[str]:
     """Return the prefixes under which an offered name can be claimed: ``a/`` and ``a/b:`` for ``a/b:1``."""
-    return [name[: found.end()] for found in _SEPARATOR.finditer(name)]
+    return [name[: match.end()] for match in _SEPARATOR.finditer(name)]
 
 
 def _end_of_tag(name: str) -> int:

@@ -48,10 +48,10 @@ class ProcessInfo(Struct, frozen=True):
         return bool(self.host or self.pid or self.program)
 
     def __str__(self) -> str:
-        place = " ".join(filter(None, (f"pid {self.pid}" if self.pid else "", self.host and f"on {self.host}")))
+        location = " ".join(filter(None, (f"pid {self.pid}" if self.pid else "", self.host and f"on {self.host}")))
         if self.program:
-            return f"{self.program} ({place})" if place else self.program
-        return place if self.pid else f"a process {place}".rstrip()
+            return f"{self.program} ({location})" if location else self.program
+        return location if self.pid else f"a process {location}".rstrip()
 
     def pack(self) -> bytes:
         """Return the sanitised form that a group stores, which is empty if everything is withheld.
@@ -62,7 +62,7 @@ class ProcessInfo(Struct, frozen=True):
             raise InvalidArgument("the host and the program of a process must be strings")
         if type(self.pid) is not int or not 0 <= self.pid <= PID_MAX:
             raise InvalidArgument(f"the pid of a process must be a number from 0 to {PID_MAX}, got {self.pid!r}")
-        return f"{_clean(self.host)}\t{self.pid}\t{_clean(self.program)}".encode() if self else b""
+        return f"{_sanitize(self.host)}\t{self.pid}\t{_sanitize(self.program)}".encode() if self else b""
 
 
 def unpack_process(packed: bytes | str) -> ProcessInfo | None:
@@ -75,31 +75,31 @@ def unpack_process(packed: bytes | str) -> ProcessInfo | None:
 @lru_cache(maxsize=1024)  # The search for secrets is slow, and a process usually appears in many rows.
 def _unpack(packed: str) -> ProcessInfo | None:
     fields = packed.split("\t")
-    if len(fields) != 3 or (pid := _pid_of(fields[1])) is None:
+    if len(fields) != 3 or (pid := _parse_pid(fields[1])) is None:
         return None
-    return ProcessInfo(_clean(fields[0]), pid, _clean(fields[2])) or None
+    return ProcessInfo(_sanitize(fields[0]), pid, _sanitize(fields[2])) or None
 
 
-def local_process(given: ProcessInfo | bool | None = None) -> ProcessInfo:
-    """Describe the calling process. ``given`` is the ``process`` argument of ``connect``.
+def local_process(override: ProcessInfo | bool | None = None) -> ProcessInfo:
+    """Describe the calling process. ``override`` is the ``process`` argument of ``connect``.
 
     Call this again after a fork.
     """
-    if isinstance(given, ProcessInfo):
-        return given
-    if given is not None and given is not False:
-        raise InvalidArgument(f"process must be a holdfast.ProcessInfo, False or None, got {type(given).__name__}")
+    if isinstance(override, ProcessInfo):
+        return override
+    if override is not None and override is not False:
+        raise InvalidArgument(f"process must be a holdfast.ProcessInfo, False or None, got {type(override).__name__}")
     setting = os.environ.get(VARIABLE, "").strip()
-    if given is False or setting == "none":
+    if override is False or setting == "none":
         return ProcessInfo()
-    return parse_process(setting, VARIABLE, ProcessInfo(socket.gethostname(), os.getpid(), _program()))
+    return parse_process(setting, VARIABLE, ProcessInfo(socket.gethostname(), os.getpid(), _program_name()))
 
 
 def parse_process(text: str, source: str, base: ProcessInfo | None = None) -> ProcessInfo:
     """Return ``base`` with the fields that ``text`` lists. ``source`` names the header or variable, for the error."""
     if not re.fullmatch(LIST_PATTERN, text):
         raise InvalidArgument(
-            f"{source} must be a list such as 'host=web-1,pid=7,program=billing', got {_clean(text)!r}"
+            f"{source} must be a list such as 'host=web-1,pid=7,program=billing', got {_sanitize(text)!r}"
         )
     fields = asdict(base or ProcessInfo())
     for item in text.split(",") if text else ():
@@ -108,7 +108,7 @@ def parse_process(text: str, source: str, base: ProcessInfo | None = None) -> Pr
     return ProcessInfo(fields["host"], int(fields["pid"] or 0), fields["program"])
 
 
-def _program() -> str:
+def _program_name() -> str:
     """Return the name of the script, of the module that ``-m`` runs, or else of the interpreter."""
     module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "__main__")
     if isinstance(module, str) and module != "__main__":
@@ -120,12 +120,12 @@ def _program() -> str:
     return (script or sys.executable or "python").replace(os.sep, "/").rstrip("/").rpartition("/")[2]
 
 
-def _pid_of(text: str) -> int | None:
+def _parse_pid(text: str) -> int | None:
     is_number = text.isascii() and text.isdecimal() and len(text) <= len(str(PID_MAX))
     return int(text) if is_number and int(text) <= PID_MAX else None
 
 
-def _clean(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Hide secrets, replace characters that are not printable, and cut the text off at ``TEXT_BYTES_MAX``."""
     text = without_secrets(text[: 16 * TEXT_BYTES_MAX])
     if not text.isprintable():

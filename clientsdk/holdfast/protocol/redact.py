@@ -24,7 +24,7 @@ _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[
 _PRIVATE_KEY: Final = re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL)
 
 
-def has_key(text: str) -> bool:
+def contains_api_key(text: str) -> bool:
     """Return whether the text contains an API key."""
     return _KEY.search(text) is not None
 
@@ -48,10 +48,10 @@ def quoted(value: object) -> str:
     return text if len(text) <= QUOTED_CHARS_MAX else f"{text[:QUOTED_CHARS_MAX]}..."
 
 
-def redacted(value: msgspec.Struct, *secret: str) -> str:
-    """Return a ``repr`` that hides the values of the fields named in ``secret``, unless they are empty."""
+def redacted_repr(value: msgspec.Struct, *secret_fields: str) -> str:
+    """Return a ``repr`` that hides the values of the fields named in ``secret_fields``, unless they are empty."""
     parts = []
     for name in value.__struct_fields__:
         field = getattr(value, name)
-        parts.append(f"{name}={REDACTED if name in secret and field else repr(field)}")
+        parts.append(f"{name}={REDACTED if name in secret_fields and field else repr(field)}")
     return f"{type(value).__name__}({', '.join(parts)})"

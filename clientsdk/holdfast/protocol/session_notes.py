@@ -16,10 +16,10 @@ AS_PART: Final = 2
 """The value in the token column of a HOLDS by session id that requests a :class:`PartView`."""
 NOTES_MAX: Final = 4096
 """The highest group number that a note can describe."""
-OWN: Final = 0
+OWN_PART: Final = 0
 """The group number of a note that is about the receiving part itself. Such a note is not stored."""
 
-_MARK: Final = b"\xff"
+_MAGIC: Final = b"\xff"
 _NOTE: Final = Layout("<HQ??")
 
 
@@ -50,17 +50,17 @@ class PartView(Struct, array_like=True, frozen=True):
 
 def pack_notes(notes: Mapping[int, Note]) -> bytes:
     """Encode notes by group number."""
-    return _MARK + b"".join(_NOTE.pack(group, *notes[group]) for group in sorted(notes))
+    return _MAGIC + b"".join(_NOTE.pack(group, *notes[group]) for group in sorted(notes))
 
 
 def unpack_notes(packed: bytes) -> dict[int, Note]:
     """Decode the result of :func:`pack_notes`. Any other value contains no notes."""
-    if not packed.startswith(_MARK) or (len(packed) - len(_MARK)) % _NOTE.size:
+    if not packed.startswith(_MAGIC) or (len(packed) - len(_MAGIC)) % _NOTE.size:
         return {}
-    rows = _NOTE.iter_unpack(packed[len(_MARK) :])
+    rows = _NOTE.iter_unpack(packed[len(_MAGIC) :])
     return {group: Note(change, holds, excused) for group, change, holds, excused in rows if group <= NOTES_MAX}
 
 
-def later_note(one: Note, other: Note, *, is_excused: bool) -> Note:
+def later_note(first: Note, second: Note, *, is_excused: bool) -> Note:
     """Return the note that describes the later state of a part, with this value of ``is_excused``."""
-    return Note(*max(one[:2], other[:2]), is_excused)
+    return Note(*max(first[:2], second[:2]), is_excused)

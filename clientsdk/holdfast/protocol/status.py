@@ -150,19 +150,19 @@ class ClusterStatus(msgspec.Struct):
 
     def leaders(self) -> dict[int, int]:
         """Return the ready leader's node number for each group. If two nodes claim to lead, the higher term wins."""
-        found: dict[int, tuple[int, int]] = {}
+        newest: dict[int, tuple[int, int]] = {}
         for node in self.nodes:
             for group in node.groups:
                 if group.role == "leader" and group.ready:
-                    found[group.group] = max(found.get(group.group, (0, 0)), (group.term, node.node))
-        return {group: node for group, (_, node) in found.items()}
+                    newest[group.group] = max(newest.get(group.group, (0, 0)), (group.term, node.node))
+        return {group: node for group, (_, node) in newest.items()}
 
     def is_voter(self, group: int, node: int) -> bool:
         """Return whether a node that has a replica of the group is one of its voters.
 
         The replica with the newest log decides, because a node is not told that it was removed.
         """
-        replicas = [each for one in self.nodes for each in one.groups if each.group == group and each.voters]
+        replicas = [each for server in self.nodes for each in server.groups if each.group == group and each.voters]
         return not replicas or node in max(replicas, key=lambda each: (each.commit, each.last)).voters
 
     def diverged(self) -> list[str]:
@@ -172,11 +172,14 @@ class ClusterStatus(msgspec.Struct):
     def disagreements(self) -> dict[tuple[int, int, int], str]:
         """Return the messages of :meth:`diverged`, keyed by the group and the two nodes."""
         seen: dict[tuple[int, int], tuple[int, str]] = {}
-        found: dict[tuple[int, int, int], int] = {}
+        mismatches: dict[tuple[int, int, int], int] = {}
         for node in self.nodes:
             for group in (each for each in node.groups if each.has_state):
                 for index, digest in sorted([*group.checkpoints, (group.digest_index, group.digest)]):
                     other, others_digest = seen.setdefault((group.group, index), (node.node, digest))
                     if digest != others_digest:
-                        found.setdefault((group.group, other, node.node), index)
-        return {at: f"group {at[0]}: nodes {at[1]} and {at[2]} differ at index {index}" for at, index in found.items()}
+                        mismatches.setdefault((group.group, other, node.node), index)
+        return {
+            key: f"group {key[0]}: nodes {key[1]} and {key[2]} differ at index {index}"
+            for key, index in mismatches.items()
+        }

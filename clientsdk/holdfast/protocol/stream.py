@@ -18,14 +18,14 @@ from weakref import WeakKeyDictionary, ref
 
 from holdfast.protocol._compiling import mypyc_attr
 from holdfast.protocol.errors import BadMessage, TooLarge
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import (
     CLOSING_S,
     KEEPALIVE_IDLE_S,
     KEEPALIVE_INTERVAL_S,
     KEEPALIVE_PROBES,
-    LINK_LOOK_S,
-    LINK_SILENT_LOOKS,
+    LINK_CHECK_S,
+    LINK_SILENT_CHECKS,
     MESSAGE_BYTES_MAX,
     STALLED_S,
     UNACKNOWLEDGED_MS_MAX,
@@ -44,7 +44,7 @@ _KEEPALIVE: Final = {
     "TCP_KEEPCNT": KEEPALIVE_PROBES,
 }
 """The TCP keepalive options by name. No platform supports all of them."""
-_EXPECTED: Final = (
+_PROTOCOL_HINT: Final = (
     f"is the peer speaking another protocol? This is {ALPN} (docs/internals/protocol.md), which begins with HELLO"
 )
 
@@ -54,36 +54,36 @@ Message = tuple[int, int, int, bytes]
 """(kind, group, request id, body)."""
 
 
-def pack(kind: int, group: int, request: int, body: bytes) -> bytes:
+def pack(kind: int, group: int, request_id: int, body: bytes) -> bytes:
     """Return one message, encoded with its header."""
-    return _HEADER.pack(len(body), kind, group, request) + body
+    return _HEADER.pack(len(body), kind, group, request_id) + body
 
 
-def _out_of_step(size: int, kind: int, header: bytes) -> BadMessage | TooLarge:
+def _header_error(size: int, kind: int, header: bytes) -> BadMessage | TooLarge:
     """Return the error for an invalid header. It recognizes a peer that speaks HTTP or gRPC by its first bytes."""
     # HTTP/2, and with it gRPC, begins with SETTINGS: a frame of type 4 without flags, on stream 0.
-    other = "HTTP" if header.startswith(b"HTTP/") else "gRPC" if header[3:9] == b"\4\0\0\0\0\0" else ""
-    if other:
+    protocol = "HTTP" if header.startswith(b"HTTP/") else "gRPC" if header[3:9] == b"\4\0\0\0\0\0" else ""
+    if protocol:
         return BadMessage(
-            f"this port is for {other}; SDKs use another port of the same router, by default 8420: holdfast://host:8420"
+            f"this port is for {protocol}; SDKs use another port of the same router, by default 8420: holdfast://host:8420"
         )
     if not 0 < kind <= _KIND_MAX:
-        return BadMessage(f"unknown message kind {kind}: {_EXPECTED}")
-    return TooLarge(f"a message must be at most {MESSAGE_BYTES_MAX} bytes, got a header for {size}: {_EXPECTED}")
+        return BadMessage(f"unknown message kind {kind}: {_PROTOCOL_HINT}")
+    return TooLarge(f"a message must be at most {MESSAGE_BYTES_MAX} bytes, got a header for {size}: {_PROTOCOL_HINT}")
 
 
-def open_socket(host: str, port: int, limit_s: float) -> socket.socket:
+def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
     """Return a connected socket. If ``port`` is 0, ``host`` is the path of an agent's Unix socket."""
     if port:
-        return socket.create_connection((host, port), limit_s)
-    opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        return socket.create_connection((host, port), timeout_s)
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        opened.settimeout(limit_s)
-        opened.connect(host)
+        sock.settimeout(timeout_s)
+        sock.connect(host)
     except BaseException:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock
 
 
 class Splitter:
@@ -94,73 +94,73 @@ class Splitter:
     :class:`BadMessage` or :class:`TooLarge`. The stream is then out of sync and must be closed.
     """
 
-    __slots__ = ("_buffer", "_skip", "_wanted", "body_bytes_max", "unfinished")
+    __slots__ = ("_buffer", "_needed_bytes", "_skip_bytes", "body_bytes_max", "has_partial")
 
     def __init__(self, body_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self._buffer = bytearray()
-        self._wanted = HEADER_BYTES
+        self._needed_bytes = HEADER_BYTES
         """The number of bytes that the buffer needs before parsing is attempted again."""
-        self._skip = 0
+        self._skip_bytes = 0
         self.body_bytes_max = body_bytes_max
         """The largest body that is kept. It may be changed between two messages."""
-        self.unfinished = False
+        self.has_partial = False
         """Whether a message has been received only in part."""
 
     @property
-    def rest(self) -> bytes | None:
+    def partial_message(self) -> bytes | None:
         """The bytes received so far of an incomplete message, or None if they are being discarded."""
-        return None if self._skip else bytes(self._buffer)
+        return None if self._skip_bytes else bytes(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, int, bytes | None]]:
         """Add received data, and yield the messages that it completes."""
-        if self._skip:
-            taken = min(self._skip, len(data))
-            self._skip -= taken
-            data = data[taken:]
+        if self._skip_bytes:
+            skipped = min(self._skip_bytes, len(data))
+            self._skip_bytes -= skipped
+            data = data[skipped:]
         buffer = self._buffer
         if buffer:
             buffer += data
-            if len(buffer) < self._wanted:
+            if len(buffer) < self._needed_bytes:
                 # A large body that arrives in small pieces then costs one append per piece, not a full copy.
                 return
             data = bytes(buffer)
             buffer.clear()
-        self._wanted = HEADER_BYTES
-        at, end = 0, len(data)
-        while end - at >= HEADER_BYTES:
-            size, kind, group, request = _HEADER.unpack_from(data, at)
+        self._needed_bytes = HEADER_BYTES
+        offset, end = 0, len(data)
+        while end - offset >= HEADER_BYTES:
+            size, kind, group, request_id = _HEADER.unpack_from(data, offset)
             if not 0 < kind <= _KIND_MAX or size > MESSAGE_BYTES_MAX:
-                raise _out_of_step(size, kind, data[at : at + HEADER_BYTES])
-            start = at + HEADER_BYTES
+                raise _header_error(size, kind, data[offset : offset + HEADER_BYTES])
+            start = offset + HEADER_BYTES
             if size > self.body_bytes_max:
-                present = min(size, end - start)
-                self._skip = size - present
-                at = start + present
-                yield kind, group, request, None
+                available = min(size, end - start)
+                self._skip_bytes = size - available
+                offset = start + available
+                yield kind, group, request_id, None
                 continue
             if end - start < size:
-                self._wanted = HEADER_BYTES + size
+                self._needed_bytes = HEADER_BYTES + size
                 break
-            at = start + size
-            yield kind, group, request, data[start:at]
-        if at < end:
-            buffer += data[at:]
-        self.unfinished = at < end or self._skip > 0
+            offset = start + size
+            yield kind, group, request_id, data[start:offset]
+        if offset < end:
+            buffer += data[offset:]
+        self.has_partial = offset < end or self._skip_bytes > 0
 
 
-def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UNACKNOWLEDGED_MS_MAX) -> None:
+def enable_keepalive(transport: asyncio.BaseTransport, unacknowledged_ms: int = UNACKNOWLEDGED_MS_MAX) -> None:
     """Make the kernel close the connection if the peer's machine disappears or stops acknowledging data."""
-    stream = transport.get_extra_info("socket")
-    if stream is None or stream.family not in (socket.AF_INET, socket.AF_INET6):
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     # The peer may have disconnected already, in which case some kernels reject socket options. uvloop raises
     # ValueError if it has closed the socket.
     with contextlib.suppress(OSError, ValueError):
-        stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (_KEEPALIVE | {"TCP_USER_TIMEOUT": unacknowledged_ms}).items():
             option = getattr(socket, name, None)
             if option is not None:
-                stream.setsockopt(socket.IPPROTO_TCP, option, value)
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 # Instances are referenced weakly. When mypyc frees an instance of a native class, it corrupts such references.
@@ -176,28 +176,28 @@ class TurnEnd:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.is_scheduled = False
-        self._work: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
         self.flushes: list[Callable[[], None]] = []
         """The callbacks that run after all other work of this event loop turn. After adding one, call
         :meth:`schedule`."""
 
-    def put_off(self, work: Callable[[], None]) -> None:
-        """Run ``work`` after the input of this event loop turn has been handled.
+    def defer(self, callback: Callable[[], None]) -> None:
+        """Run ``callback`` after the input of this event loop turn has been handled.
 
-        If ``work`` itself defers more work, that runs in the next turn.
+        If ``callback`` itself defers more work, that runs in the next turn.
         """
-        self._work.append(work)
+        self._deferred.append(callback)
         if not self.is_scheduled:
             self.is_scheduled = True
-            self._loop.call_soon(self._end)
+            self._loop.call_soon(self._run_deferred)
 
     def schedule(self) -> None:
         """Schedule the end of the turn. Call this after adding to ``flushes``."""
         self.is_scheduled = True
-        self._loop.call_soon(self._end)
+        self._loop.call_soon(self._run_deferred)
 
-    def _end(self) -> None:
-        calls, self._work = self._work[::-1], []
+    def _run_deferred(self) -> None:
+        calls, self._deferred = self._deferred[::-1], []
         flushing = False
         try:
             while True:
@@ -212,13 +212,13 @@ class TurnEnd:
                 calls, self.flushes, flushing = self.flushes[::-1], [], True
         finally:
             # Calls remain if an interrupt occurred, or if the work deferred more work.
-            (self.flushes if flushing else self._work)[:0] = calls[::-1]
+            (self.flushes if flushing else self._deferred)[:0] = calls[::-1]
             self.is_scheduled = False
-            if self._work or self.flushes:
+            if self._deferred or self.flushes:
                 self.schedule()
 
 
-_ENDS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ref[TurnEnd]]] = WeakKeyDictionary()
+_TURN_ENDS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ref[TurnEnd]]] = WeakKeyDictionary()
 """The :class:`TurnEnd` of each event loop.
 
 Both the loop and the instance are referenced weakly, because connections that were left open refer to both.
@@ -228,12 +228,12 @@ Both the loop and the instance are referenced weakly, because connections that w
 def turn_end() -> TurnEnd:
     """Return the :class:`TurnEnd` of the running event loop."""
     loop = asyncio.get_running_loop()
-    known = _ENDS.get(loop)
-    found = known() if known is not None else None
-    if found is None:
-        found = TurnEnd(loop)
-        _ENDS[loop] = ref(found)
-    return found
+    reference = _TURN_ENDS.get(loop)
+    instance = reference() if reference is not None else None
+    if instance is None:
+        instance = TurnEnd(loop)
+        _TURN_ENDS[loop] = ref(instance)
+    return instance
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -273,21 +273,21 @@ class Connection(asyncio.Protocol):
         self._splitter = Splitter(body_bytes_max)
         self._unsent_bytes_max = unsent_bytes_max
         self._on_flow = on_flow
-        self._patient = patient
-        self._prompt = prompt
-        self._is_flush_coming = False
+        self._allows_slow_peer = patient
+        self._flush_after_read = prompt
+        self._is_flush_pending = False
         """Whether a read is being handled that ends with a flush."""
-        self._written = self._taken = 0
+        self._written_bytes = self._sent_at_last_check = 0
         """The number of bytes passed to the transport, and the number that it had sent at the last check for a stalled
         peer."""
-        self._messages = 0
+        self._message_count = 0
         self.receivers: dict[int, Callable[[int, int, bytes], None]] = {}
         """Handlers for specific message kinds, which are called with ``(group, request, body)`` instead of
         ``on_message``.
 
         A decoding error in a handler closes the connection.
         """
-        self._unfinished_timer: asyncio.TimerHandle | None = None
+        self._partial_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._outbox: list[bytes] = []
         self._loop = asyncio.get_running_loop()
@@ -299,9 +299,9 @@ class Connection(asyncio.Protocol):
         self.received_bytes = 0
         self._checked_bytes = -1
         """The value of ``received_bytes`` at the last check for silence. Counting is cheaper than reading a clock."""
-        self._silent_looks = 0
+        self._silent_checks = 0
         self.silence_s_min = 0.0
-        """The silence that :meth:`watch` must tolerate, if that is longer than usual."""
+        """The silence that :meth:`start_pinging` must tolerate, if that is longer than usual."""
         self.on_unfinished: Callable[[], None] | None = None
         """The callback for each read that ends inside a message."""
         self.paused = False
@@ -311,7 +311,7 @@ class Connection(asyncio.Protocol):
     @property
     def received(self) -> int:
         """The number of messages received since the connection was opened."""
-        return self._messages
+        return self._message_count
 
     @property
     def has_unsent(self) -> bool:
@@ -319,9 +319,9 @@ class Connection(asyncio.Protocol):
         return bool(self._outbox) or (self.transport is not None and self.transport.get_write_buffer_size() > 0)
 
     @property
-    def unfinished(self) -> bytes | None:
-        """The bytes received so far of an incomplete message (see :attr:`Splitter.rest`)."""
-        return self._splitter.rest
+    def partial_message(self) -> bytes | None:
+        """The bytes received so far of an incomplete message (see :attr:`Splitter.partial_message`)."""
+        return self._splitter.partial_message
 
     @property
     def body_bytes_max(self) -> int:
@@ -340,73 +340,75 @@ class Connection(asyncio.Protocol):
             self._on_open(self)
 
     def keep_alive(self) -> None:
-        """Enable TCP keepalive and the timeout for unacknowledged data (see :func:`notice_silence`)."""
+        """Enable TCP keepalive and the timeout for unacknowledged data (see :func:`enable_keepalive`)."""
         assert self.transport is not None
-        notice_silence(self.transport)
+        enable_keepalive(self.transport)
 
     def data_received(self, data: bytes) -> None:
-        self._is_flush_coming = self._prompt
+        self._is_flush_pending = self._flush_after_read
         try:
             self._dispatch(data)
         finally:
-            if self._is_flush_coming:
-                self._is_flush_coming = False
+            if self._is_flush_pending:
+                self._is_flush_pending = False
                 self.flush()
 
     def _dispatch(self, data: bytes) -> None:
         self.received_bytes += len(data)
         on_message, receivers, splitter = self._on_message, self.receivers, self._splitter
         messages: Iterable[tuple[int, int, int, bytes | None]] = ()
-        if not splitter.unfinished and len(data) >= HEADER_BYTES:
-            size, kind, group, request = _HEADER.unpack_from(data)
+        if not splitter.has_partial and len(data) >= HEADER_BYTES:
+            size, kind, group, request_id = _HEADER.unpack_from(data)
             if size == len(data) - HEADER_BYTES and size <= splitter.body_bytes_max and 0 < kind <= _KIND_MAX:
-                messages = ((kind, group, request, data[HEADER_BYTES:]),)  # The usual case: exactly one whole message.
+                messages = (
+                    (kind, group, request_id, data[HEADER_BYTES:]),
+                )  # The usual case: exactly one whole message.
         try:
-            for kind, group, request, body in messages or splitter.feed(data):
+            for kind, group, request_id, body in messages or splitter.feed(data):
                 if self._closing:
                     return
-                self._messages += 1
+                self._message_count += 1
                 if kind in receivers and body is not None:
-                    receivers[kind](group, request, body)
+                    receivers[kind](group, request_id, body)
                 else:
-                    on_message(self, kind, group, request, body)
+                    on_message(self, kind, group, request_id, body)
         except (BadMessage, TooLarge) as error:
             self.send(Msg.REFUSED, 0, 0, encode(refusal_of(error)))
             self.close(error)
             return
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             self.abort(BadMessage(f"the peer sent an invalid message: {error}"))
             return
-        if splitter.unfinished and not self._closing:
+        if splitter.has_partial and not self._closing:
             if self.on_unfinished is not None:
                 self.on_unfinished()
-            if not self._patient and self._unfinished_timer is None:
+            if not self._allows_slow_peer and self._partial_timer is None:
                 self._expect_end_of_message()
 
-    def watch(self) -> None:
+    def start_pinging(self) -> None:
         """Start sending PING periodically, and abort with a ``TimeoutError`` if the peer is silent for too long.
 
         Both ends send PING regardless of other traffic, because the PONG for a busy sender would be delayed behind all
         of its data. Silence is counted in checks, not in seconds. A process that was suspended or busy therefore reads
         the pending data before its next check, and does not mistake its own pause for the peer's.
         """
-        self._timer = self._loop.call_later(LINK_LOOK_S, self._look)
+        self._timer = self._loop.call_later(LINK_CHECK_S, self._check_liveness)
 
-    def _look(self) -> None:
-        self._silent_looks = self._silent_looks + 1 if self.received_bytes == self._checked_bytes else 0
+    def _check_liveness(self) -> None:
+        self._silent_checks = self._silent_checks + 1 if self.received_bytes == self._checked_bytes else 0
         self._checked_bytes = self.received_bytes
-        silent_s = self._silent_looks * LINK_LOOK_S
-        if self._silent_looks >= LINK_SILENT_LOOKS and silent_s >= self.silence_s_min:
+        silent_s = self._silent_checks * LINK_CHECK_S
+        if self._silent_checks >= LINK_SILENT_CHECKS and silent_s >= self.silence_s_min:
             self.abort(TimeoutError(f"nothing was received from the peer for {silent_s:g} s"))
             return
         self.send(Msg.PING, 0, 0, b"")
-        self._timer = self._loop.call_later(LINK_LOOK_S, self._look)
+        self._timer = self._loop.call_later(LINK_CHECK_S, self._check_liveness)
 
     def pause_writing(self) -> None:
         self.paused = True
-        if not self._patient:
-            self._taken = self._gone()
-            self._stall_timer = self._loop.call_later(STALLED_S, self._look_for_progress)
+        if not self._allows_slow_peer:
+            self._sent_at_last_check = self._sent_bytes()
+            self._stall_timer = self._loop.call_later(STALLED_S, self._check_send_progress)
         if self._on_flow is not None:
             self._on_flow(self)
 
@@ -417,27 +419,27 @@ class Connection(asyncio.Protocol):
         if self._on_flow is not None:
             self._on_flow(self)
 
-    def _gone(self) -> int:
+    def _sent_bytes(self) -> int:
         assert self.transport is not None
-        return self._written - self.transport.get_write_buffer_size()
+        return self._written_bytes - self.transport.get_write_buffer_size()
 
-    def _look_for_progress(self) -> None:
-        before, self._taken = self._taken, self._gone()
-        if self._taken <= before:
+    def _check_send_progress(self) -> None:
+        before, self._sent_at_last_check = self._sent_at_last_check, self._sent_bytes()
+        if self._sent_at_last_check <= before:
             self.abort(TooLarge(f"the peer read none of its responses in {STALLED_S:g} s"))
         else:
-            self._stall_timer = self._loop.call_later(STALLED_S, self._look_for_progress)
+            self._stall_timer = self._loop.call_later(STALLED_S, self._check_send_progress)
 
     def _expect_end_of_message(self) -> None:
         """Start the deadline for receiving the rest of the current message. Later incomplete messages reuse the same
         timer."""
-        self._unfinished_timer = self._loop.call_later(UNFINISHED_S, self._look_for_end_of_message, self._messages)
+        self._partial_timer = self._loop.call_later(UNFINISHED_S, self._check_message_finished, self._message_count)
 
-    def _look_for_end_of_message(self, messages: int) -> None:
-        self._unfinished_timer = None
-        if not self._splitter.unfinished:
+    def _check_message_finished(self, previous_count: int) -> None:
+        self._partial_timer = None
+        if not self._splitter.has_partial:
             return
-        if self._messages == messages:
+        if self._message_count == previous_count:
             self.abort(TooLarge(f"the peer did not finish a message in {UNFINISHED_S:g} s"))
         else:
             self._expect_end_of_message()
@@ -445,23 +447,23 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._finish(exc)
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Queue a message to be sent at the end of this turn. Does nothing if the connection is closing or closed."""
         if self._closing:
             return
         outbox = self._outbox
-        if not outbox and not self._is_flush_coming:
+        if not outbox and not self._is_flush_pending:
             end = self._turn_end
             end.flushes.append(self.flush)
             if not end.is_scheduled:
                 end.schedule()
-        outbox.append(_HEADER.pack(len(body), kind, group, request))
+        outbox.append(_HEADER.pack(len(body), kind, group, request_id))
         outbox.append(body)
 
-    def send_now(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def send_now(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Send a message, and everything queued before it, immediately."""
         if not self._closing:
-            self._outbox += (_HEADER.pack(len(body), kind, group, request), body)
+            self._outbox += (_HEADER.pack(len(body), kind, group, request_id), body)
             self.flush()
 
     def flush(self) -> None:
@@ -470,7 +472,7 @@ class Connection(asyncio.Protocol):
         if self._closing or self.transport is None or not outbox:
             return
         data = b"".join(outbox)
-        self._written += len(data)
+        self._written_bytes += len(data)
         self.transport.write(data)
         if self.paused and self.transport.get_write_buffer_size() > self._unsent_bytes_max:
             self.abort(TooLarge("the peer is not reading its responses"))
@@ -497,7 +499,7 @@ class Connection(asyncio.Protocol):
         if self.closed:
             return
         self.closed = self._closing = True
-        for timer in (self._timer, self._stall_timer, self._unfinished_timer):
+        for timer in (self._timer, self._stall_timer, self._partial_timer):
             if timer is not None:
                 timer.cancel()
         self._outbox.clear()
@@ -506,7 +508,7 @@ class Connection(asyncio.Protocol):
 
 
 async def open_connection(
-    make: Callable[[], AnyProtocol], host: str, port: int, tls: ssl.SSLContext | None, name: str
+    factory: Callable[[], AnyProtocol], host: str, port: int, tls: ssl.SSLContext | None, name: str
 ) -> AnyProtocol:
     """Connect and return the protocol instance. ``name`` is the host name that the server's certificate must have.
 
@@ -514,7 +516,9 @@ async def open_connection(
     """
     loop = asyncio.get_running_loop()
     if port:
-        _, connection = await loop.create_connection(make, host, port, ssl=tls, server_hostname=name if tls else None)
+        _, connection = await loop.create_connection(
+            factory, host, port, ssl=tls, server_hostname=name if tls else None
+        )
     else:
-        _, connection = await loop.create_unix_connection(make, host)
+        _, connection = await loop.create_unix_connection(factory, host)
     return connection

@@ -100,8 +100,8 @@ def format_traceparent(trace_id: int, span_id: int) -> str:
 
 def parse_traceparent(text: str) -> tuple[int, int, bool] | None:
     """Return the trace id, span id and sampled flag of a ``traceparent`` header, or None if it is invalid."""
-    found = _TRACEPARENT.fullmatch(text)
-    if found is None or (found[1] == "00" and found[5]):
+    match = _TRACEPARENT.fullmatch(text)
+    if match is None or (match[1] == "00" and match[5]):
         return None
-    trace_id, span_id = int(found[2], 16), int(found[3], 16)
-    return (trace_id, span_id, bool(int(found[4], 16) & 1)) if trace_id and span_id else None
+    trace_id, span_id = int(match[2], 16), int(match[3], 16)
+    return (trace_id, span_id, bool(int(match[4], 16) & 1)) if trace_id and span_id else None

@@ -21,7 +21,7 @@ TENANTS_PER_READ_MAX: Final = 100
 
 ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "forbidden")
 GROUP_REFUSALS: Final = ("held", "waiters", "sessions", "waiters_per_lock", "ttl_ms", "metadata_bytes")
-COUNTED: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
+COUNTER_NAMES: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
 """The meaning of each position in ``Counts``: first the admitted requests, then the rejected ones."""
 ROUTER_CAUSES: Final = (*ROUTER_REFUSALS, "unavailable", "outcome_unknown")
 """All causes for which routers fail an operation. Only ``ROUTER_REFUSALS`` are also counted for each API key."""
@@ -34,8 +34,8 @@ FAILURES: Final = ("timeouts", *FAILED_ACQUIRES, *LIMIT_REFUSALS)
 
 _Count = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 _Text = Annotated[str, Meta(max_length=CALLER_CHARS_MAX)]
-Counts = Annotated[tuple[_Count, ...], Meta(min_length=len(COUNTED), max_length=len(COUNTED))]
-NO_COUNTS: Final = (0,) * len(COUNTED)
+Counts = Annotated[tuple[_Count, ...], Meta(min_length=len(COUNTER_NAMES), max_length=len(COUNTER_NAMES))]
+NO_COUNTS: Final = (0,) * len(COUNTER_NAMES)
 CauseCounts = Annotated[tuple[_Count, ...], Meta(min_length=len(ROUTER_CAUSES), max_length=len(ROUTER_CAUSES))]
 NO_CAUSES: Final = (0,) * len(ROUTER_CAUSES)
 
@@ -84,10 +84,10 @@ class FullRouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
 
 WITH_KEYS: Final = 1
-"""A flag in the lease column of a USAGE read in the meta group: fill in ``Reported.keys``."""
+"""A flag in the lease column of a USAGE read in the meta group: fill in ``ReportedUsage.keys``."""
 
 
-class Reported(Struct, array_like=True, frozen=True):
+class ReportedUsage(Struct, array_like=True, frozen=True):
     """The result of USAGE in the meta group: the sum of all routers' reports about a tenant."""
 
     counts: Counts

@@ -22,17 +22,17 @@ def is_zone(text: str) -> bool:
     return _ZONE.fullmatch(text) is not None
 
 
-def zone_rule(what: str) -> str:
-    """Return the sentence that describes a valid zone, for an error message about ``what``."""
-    return f"{what} must be NAME or REGION/NAME, each part with 1 to {ZONE_PART_CHARS_MAX} letters, digits, . _ or -"
+def zone_rule(setting: str) -> str:
+    """Return the sentence that describes a valid zone, for an error message about ``setting``."""
+    return f"{setting} must be NAME or REGION/NAME, each part with 1 to {ZONE_PART_CHARS_MAX} letters, digits, . _ or -"
 
 
-def check_zone(text: str, what: str = "zone") -> None:
+def check_zone(text: str, setting: str = "zone") -> None:
     """Raise :class:`InvalidArgument` unless the text is a zone or empty. Zones are public, so no secret is one."""
     if without_secrets(text) != text:
-        raise InvalidArgument(f"{what} must be the name of a zone, got the secret {quoted(text)}")
+        raise InvalidArgument(f"{setting} must be the name of a zone, got the secret {quoted(text)}")
     if not is_zone(text):
-        raise InvalidArgument(f"{zone_rule(what)}, got {quoted(text)}")
+        raise InvalidArgument(f"{zone_rule(setting)}, got {quoted(text)}")
 
 
 def region_of(zone: str) -> str:
@@ -40,33 +40,33 @@ def region_of(zone: str) -> str:
     return zone.partition("/")[0]
 
 
-def nodes_in(layout: Layout, place: str) -> set[int]:
+def nodes_in_zone(layout: Layout, zone: str) -> set[int]:
     """Return the nodes in a zone or region. The empty string has none."""
-    return {each.node for each in layout.nodes if place and place in (each.zone, region_of(each.zone))}
+    return {each.node for each in layout.nodes if zone and zone in (each.zone, region_of(each.zone))}
 
 
 def zone_warnings(layout: Layout) -> list[str]:
     """Return a warning for each zone whose failure would stop groups, and for groups that cannot lead where wanted."""
     zones = {each.node: each.zone for each in layout.nodes}
-    exposed: dict[str, list[int]] = {}
+    groups_at_risk: dict[str, list[int]] = {}
     if len(set(zones.values())) > 1:
         for group in layout.groups:
             for zone, count in Counter(zones[node] for node in group.voters).items():
                 if zone and count > 1 and 2 * count > len(group.voters):
-                    exposed.setdefault(zone, []).append(group.group)
+                    groups_at_risk.setdefault(zone, []).append(group.group)
     warnings = [
-        f"zone {zone} has most voters of {_named(groups)}, so the cluster would not survive its failure: "
+        f"zone {zone} has most voters of {_format_groups(groups)}, so the cluster would not survive its failure: "
         "run nodes in at least three zones"
-        for zone, groups in sorted(exposed.items())
+        for zone, groups in sorted(groups_at_risk.items())
     ]
-    preferred = nodes_in(layout, layout.leader_zone)
+    preferred = nodes_in_zone(layout, layout.leader_zone)
     outside = [group.group for group in layout.groups if layout.leader_zone and preferred.isdisjoint(group.voters)]
     if outside:
-        warnings.append(f"the leader zone {layout.leader_zone} has no voter of {_named(outside)}")
+        warnings.append(f"the leader zone {layout.leader_zone} has no voter of {_format_groups(outside)}")
     return warnings
 
 
-def _named(groups: Iterable[int]) -> str:
+def _format_groups(groups: Iterable[int]) -> str:
     names = [str(group) for group in groups]
     if len(names) > GROUPS_NAMED_MAX:
         names[GROUPS_NAMED_MAX - 1 :] = [f"{len(names) - GROUPS_NAMED_MAX + 1} others"]

@@ -24,14 +24,14 @@ async def report_start(why_unready: Callable[[], Awaitable[str]], is_cluster_dow
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
-    sent, down_checks = "", 0
-    while why := await why_unready():
+    last_message, down_checks = "", 0
+    while reason := await why_unready():
         down_checks = down_checks + 1 if is_cluster_down() else 0
-        message = f"STATUS=Not ready: {why}"
+        message = f"STATUS=Not ready: {reason}"
         if down_checks >= CLUSTER_DOWN_CHECKS:
-            message = f"READY=1\nSTATUS=Waiting for the cluster: {why}"
-        if message != sent:
-            sent = message
+            message = f"READY=1\nSTATUS=Waiting for the cluster: {reason}"
+        if message != last_message:
+            last_message = message
             await _notify(address, message)
         await asyncio.sleep(CHECK_S)
     await _notify(address, "READY=1\nSTATUS=Running")
@@ -41,9 +41,9 @@ async def _notify(address: str, message: str) -> None:
     # The queue of systemd's socket may be full while the machine boots, and no message may be lost.
     while True:
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-                manager.setblocking(False)
-                manager.sendto(message.encode(), "\0" + address[1:] if address.startswith("@") else address)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+                sock.setblocking(False)
+                sock.sendto(message.encode(), "\0" + address[1:] if address.startswith("@") else address)
         except BlockingIOError:
             await asyncio.sleep(CHECK_S)
             continue

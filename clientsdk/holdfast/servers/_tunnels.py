@@ -39,20 +39,20 @@ class Segment(Struct, array_like=True):
 decode_segment = decoder(Segment)
 
 
-def reject(carrier: Connection, kind: Msg, number: int, segment: Segment) -> None:
+def reject(carrier: Connection, kind: Msg, tunnel_id: int, segment: Segment) -> None:
     """Close the tunnel of a segment that cannot be delivered."""
     if not segment.is_last:
-        carrier.send(kind, 0, number, encode(Segment(segment.address, is_last=True)))
+        carrier.send(kind, 0, tunnel_id, encode(Segment(segment.address, is_last=True)))
 
 
 class Tunnel(asyncio.Transport):
     """One end of a tunnel. It has the peer address and the certificate of the connection that carries it."""
 
-    def __init__(self, owner: Tunnels, address: int, number: int, protocol: Connection) -> None:
+    def __init__(self, owner: Tunnels, address: int, tunnel_id: int, protocol: Connection) -> None:
         super().__init__()
         self._owner = owner
         self._address = address
-        self._number = number
+        self._tunnel_id = tunnel_id
         self._protocol = protocol
         self._unsent = bytearray()
         self._sent = 0
@@ -117,11 +117,11 @@ class Tunnel(asyncio.Transport):
         segment = Segment(self._address, self._sent, self._received, data, is_last)
         self._sent += len(data)
         self._acknowledged = self._received
-        self._owner.carrier.send_now(self._owner.kind, 0, self._number, encode(segment))
+        self._owner.carrier.send_now(self._owner.kind, 0, self._tunnel_id, encode(segment))
 
     def _finish(self, error: Exception | None) -> None:
         self._is_closed = True
-        self._owner.ends.pop((self._address, self._number), None)
+        self._owner.open_tunnels.pop((self._address, self._tunnel_id), None)
         asyncio.get_running_loop().call_soon(self._protocol.connection_lost, error)
 
 
@@ -135,30 +135,30 @@ class Tunnels:
         self.carrier = carrier
         self.kind = Msg.TO_NODE if accept is None else Msg.TO_ROUTER
         """The kind of message that this side sends."""
-        self.ends: dict[tuple[int, int], Tunnel] = {}
+        self.open_tunnels: dict[tuple[int, int], Tunnel] = {}
         """The open tunnels, by address and number."""
         self._accept = accept
-        self._numbers = itertools.count(1)
+        self._tunnel_ids = itertools.count(1)
         carrier.receivers[Msg.TO_ROUTER if accept is None else Msg.TO_NODE] = self._receive
 
     def open(self, node: int, protocol: Connection) -> None:
         """Connect ``protocol`` to a node. The node learns of the tunnel from its first data."""
-        self._add(node, next(self._numbers), protocol)
+        self._add(node, next(self._tunnel_ids), protocol)
 
     def close(self) -> None:
-        for tunnel in list(self.ends.values()):
+        for tunnel in list(self.open_tunnels.values()):
             tunnel.close()
 
-    def _add(self, address: int, number: int, protocol: Connection) -> None:
-        tunnel = self.ends[address, number] = Tunnel(self, address, number, protocol)
+    def _add(self, address: int, tunnel_id: int, protocol: Connection) -> None:
+        tunnel = self.open_tunnels[address, tunnel_id] = Tunnel(self, address, tunnel_id, protocol)
         protocol.connection_made(tunnel)
 
-    def _receive(self, group: int, number: int, body: bytes) -> None:
+    def _receive(self, group: int, tunnel_id: int, body: bytes) -> None:
         segment = decode_segment(body)
-        key = segment.address, number
-        if key not in self.ends and self._accept is not None and segment.data and not segment.offset:
+        key = segment.address, tunnel_id
+        if key not in self.open_tunnels and self._accept is not None and segment.data and not segment.offset:
             self._add(*key, self._accept())
-        if key in self.ends:
-            self.ends[key].receive(segment)
+        if key in self.open_tunnels:
+            self.open_tunnels[key].receive(segment)
         else:
-            reject(self.carrier, self.kind, number, segment)
+            reject(self.carrier, self.kind, tunnel_id, segment)

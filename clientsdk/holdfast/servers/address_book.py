@@ -21,7 +21,7 @@ VERSION_MAX: Final = 1 << 62
 Version = Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)]
 
 
-class Reported(msgspec.Struct, frozen=True):
+class ReportedAddress(msgspec.Struct, frozen=True):
     """The address that a node has reported for itself. A higher version replaces a lower one."""
 
     address: str
@@ -31,7 +31,7 @@ class Reported(msgspec.Struct, frozen=True):
 class Addresses(msgspec.Struct, frozen=True):
     """The addresses that a server knows, by node, and the newest layout that it knows. This is the body of MEMBERS."""
 
-    reported: dict[int, Reported] = {}
+    reported: dict[int, ReportedAddress] = {}
     logged: dict[int, str] = {}
     """The addresses in the meta group's record."""
     logged_version: Version = 0
@@ -55,16 +55,16 @@ class AddressBook:
         self._on_change = on_change
         self.layout: Layout | None = None
         """The newest known layout, or None if only the genesis is known."""
-        self._reported: dict[int, Reported] = {}
+        self._reported: dict[int, ReportedAddress] = {}
         self._logged: dict[int, str] = {}
         self._logged_version = -1
-        self._unreported: dict[int, str] = {}
+        self._legacy_addresses: dict[int, str] = {}
         """The addresses of the nodes that were last seen running an earlier release. Their reports are out of date."""
         self._current: dict[int, str] = {}
         self._first: dict[int, str] = {}
         self._previous: dict[int, str] = {}
         self._attempts: dict[int, int] = {}
-        self._displaced: set[int] = set()
+        self._wrong_server_nodes: set[int] = set()
         """The nodes at whose address another server has responded."""
 
     @property
@@ -79,108 +79,108 @@ class AddressBook:
     def address_of(self, node: int) -> str:
         return self._current[node]
 
-    def follow(self, logged: Mapping[int, str], version: int) -> None:
+    def merge_logged(self, logged: Mapping[int, str], version: int) -> None:
         """Adopt the nodes of a meta record and forget all others, unless those of a later record are known."""
         self.merge(Addresses({}, dict(logged), version))
 
-    def merge(self, news: Addresses) -> None:
-        """Adopt every part of ``news`` that is newer than what is known."""
+    def merge(self, update: Addresses) -> None:
+        """Adopt every part of ``update`` that is newer than what is known."""
         is_changed = False
-        if news.layout is not None and news.layout.version > (self.layout.version if self.layout else 0):
-            self.layout, is_changed = news.layout, True
-        if news.logged and news.logged_version > self._logged_version:
-            self._logged_version = news.logged_version
-            for node in self._logged.keys() - news.logged.keys():
+        if update.layout is not None and update.layout.version > (self.layout.version if self.layout else 0):
+            self.layout, is_changed = update.layout, True
+        if update.logged and update.logged_version > self._logged_version:
+            self._logged_version = update.logged_version
+            for node in self._logged.keys() - update.logged.keys():
                 self._forget(node)
                 is_changed = True
-            for node, address in news.logged.items():
+            for node, address in update.logged.items():
                 if address != self._logged.get(node):
                     self._logged[node], is_changed = address, True
-                    if node in self._unreported:
-                        self._unreported[node] = address
-        for node, report in news.reported.items():
+                    if node in self._legacy_addresses:
+                        self._legacy_addresses[node] = address
+        for node, report in update.reported.items():
             if node in self._logged and self._is_newer(node, report):
                 self._reported[node], is_changed = report, True
-                self._unreported.pop(node, None)
+                self._legacy_addresses.pop(node, None)
         if is_changed:
             self._update()
 
     def _forget(self, node: int) -> None:
-        for known in (self._logged, self._reported, self._unreported, self._current, self._first, self._previous):
-            known.pop(node, None)
-        self._start_over(node)
+        for table in (self._logged, self._reported, self._legacy_addresses, self._current, self._first, self._previous):
+            table.pop(node, None)
+        self._reset_attempts(node)
 
-    def merge_from(self, sender: int, news: Addresses) -> None:
+    def merge_from(self, sender: int, update: Addresses) -> None:
         """Merge the addresses from a node whose identity the caller cannot check.
 
         The sender may be running on a disk that has been replaced. The other nodes reject it and never pass on its
         report of its own address, so that report gets version 0, which any other supersedes.
         """
-        reported = dict(news.reported)
+        reported = dict(update.reported)
         if sender in reported:
-            reported[sender] = Reported(reported[sender].address, 0)
-        self.merge(msgspec.structs.replace(news, reported=reported))
+            reported[sender] = ReportedAddress(reported[sender].address, 0)
+        self.merge(msgspec.structs.replace(update, reported=reported))
 
-    def _is_newer(self, node: int, report: Reported) -> bool:
+    def _is_newer(self, node: int, report: ReportedAddress) -> bool:
         known = self._reported.get(node)
         return known is None or report.version > known.version or known.version == 0
 
-    def met_earlier_release(self, node: int, address: str | None = None) -> None:
+    def record_legacy_node(self, node: int, address: str | None = None) -> None:
         """Record that ``node`` does not report its address. ``address`` is where it was reached, if it was dialled."""
         if node in self._logged:
-            self._unreported[node] = address or self._logged[node]
-            if self._unreported[node] != self._current[node]:
+            self._legacy_addresses[node] = address or self._logged[node]
+            if self._legacy_addresses[node] != self._current[node]:
                 self._update()
 
     def _update(self) -> None:
         moved = []
         for node, logged in self._logged.items():
             report = self._reported.get(node)
-            address = self._unreported.get(node) or (logged if report is None else report.address)
+            address = self._legacy_addresses.get(node) or (logged if report is None else report.address)
             if address != self._current.get(node):
                 self._first.setdefault(node, address)
                 self._previous[node] = self._current.get(node, address)
                 self._current[node] = address
-                self._start_over(node)
+                self._reset_attempts(node)
                 moved.append(node)
         self._on_change(moved)
 
-    def _start_over(self, node: int) -> None:
+    def _reset_attempts(self, node: int) -> None:
         self._attempts.pop(node, None)
-        self._displaced.discard(node)
+        self._wrong_server_nodes.discard(node)
 
     def next_attempt(self, node: int, connected: list[int]) -> str:
         """Return the address for the next attempt to reach ``node``, avoiding those of the ``connected`` nodes.
 
         If another server has the node's address, the nodes may have swapped addresses, so every known one is tried.
         """
-        taken = {self._current[other] for other in connected if other != node and other in self._current}
+        in_use = {self._current[other] for other in connected if other != node and other in self._current}
         choices = [self._current[node], self._logged[node]]
-        if node in self._displaced or choices[0] in taken:
-            for known in (self._previous, self._current, self._logged, self._first):
-                choices += known.values()
-        free = [address for address in dict.fromkeys(choices) if address not in taken] or choices
+        if node in self._wrong_server_nodes or choices[0] in in_use:
+            for table in (self._previous, self._current, self._logged, self._first):
+                choices += table.values()
+        free = [address for address in dict.fromkeys(choices) if address not in in_use] or choices
         attempt = self._attempts.get(node, 0)
         self._attempts[node] = attempt + 1
         return free[attempt % len(free)]
 
-    def displaced(self, node: int) -> None:
+    def record_wrong_server(self, node: int) -> None:
         """Record that another server responded to an attempt to reach ``node``."""
-        self._displaced.add(node)
+        self._wrong_server_nodes.add(node)
 
-    def welcomed(self, node: int, address: str, welcome: Welcome, learn: Callable[[Addresses], None]) -> None:
+    def on_welcome(self, node: int, address: str, welcome: Welcome, merge: Callable[[Addresses], None]) -> None:
         """Process the WELCOME that an attempt to reach ``node`` at ``address`` received from a node of this cluster.
 
-        ``learn`` receives the addresses in it. Raises :class:`WrongCluster` if another node sent it.
+        ``merge`` receives the addresses in it. Raises :class:`WrongCluster` if another node sent it.
         """
-        self.met(address, welcome, learn)
+        self.merge_welcome(address, welcome, merge)
         if welcome.node != node:
             raise WrongCluster(f"node {welcome.node} is listening at this address")
-        self._start_over(node)
+        self._reset_attempts(node)
 
-    def met(self, address: str, welcome: Welcome, learn: Callable[[Addresses], None]) -> None:
-        """Process the WELCOME of whichever node of this cluster is at ``address``. ``learn`` receives its addresses."""
+    def merge_welcome(self, address: str, welcome: Welcome, merge: Callable[[Addresses], None]) -> None:
+        """Process the WELCOME of whichever node of this cluster is at ``address``. ``merge`` receives its addresses."""
         if welcome.members:
-            learn(decode_addresses(welcome.members))
+            merge(decode_addresses(welcome.members))
         else:
-            self.met_earlier_release(welcome.node, address)
+            self.record_legacy_node(welcome.node, address)

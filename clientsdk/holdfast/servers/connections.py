@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from holdfast.protocol.errors import BadMessage, Code, Overloaded, TooLarge, VersionMismatch
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import (
     ADDRESSES_KNOWN_MAX,
     BUSY_RETRY_MS,
@@ -45,45 +45,45 @@ def origin_of(address: str) -> str:
     An IPv6 host usually controls a whole /64, so counting single addresses would not limit it.
     """
     try:
-        found = ipaddress.ip_address(address.partition("%")[0])
+        ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
         return address
-    if isinstance(found, ipaddress.IPv4Address):
+    if isinstance(ip, ipaddress.IPv4Address):
         return address
-    if found.ipv4_mapped is not None:
-        return str(found.ipv4_mapped)
-    return str(ipaddress.IPv6Network((found, 64), strict=False))
+    if ip.ipv4_mapped is not None:
+        return str(ip.ipv4_mapped)
+    return str(ipaddress.IPv6Network((ip, 64), strict=False))
 
 
 class AddressLimit:
-    """Limits concurrent connections or calls to ``total_max`` overall and ``each_max`` per address."""
+    """Limits concurrent connections or calls to ``total_max`` overall and ``per_address_max`` per address."""
 
-    def __init__(self, total_max: int, each_max: int) -> None:
+    def __init__(self, total_max: int, per_address_max: int) -> None:
         self._total_max = total_max
-        self._each_max = each_max
+        self._per_address_max = per_address_max
         self._total = 0
-        self._of: dict[str, int] = {}
+        self._by_origin: dict[str, int] = {}
 
     def enter(self, address: str) -> bool:
         """Take a slot for the address and return True, or return False if a limit is reached. :meth:`leave` frees
         it."""
         origin = origin_of(address)
-        mine = self._of.get(origin, 0)
-        if self._total >= self._total_max or mine >= self._each_max:
+        count = self._by_origin.get(origin, 0)
+        if self._total >= self._total_max or count >= self._per_address_max:
             return False
         self._total += 1
-        self._of[origin] = mine + 1
+        self._by_origin[origin] = count + 1
         return True
 
     def leave(self, address: str) -> None:
         origin = origin_of(address)
         self._total -= 1
-        self._of[origin] -= 1
-        if not self._of[origin]:
-            del self._of[origin]
+        self._by_origin[origin] -= 1
+        if not self._by_origin[origin]:
+            del self._by_origin[origin]
 
 
-SPARE_PART: Final = 8
+RESERVE_DIVISOR: Final = 8
 """A port's capacity divided by this number is the size of each of its two reserves."""
 
 
@@ -100,39 +100,39 @@ class ConnectionLimit(AddressLimit):
         per_address: int = CONNECTIONS_PER_ADDRESS_MAX,
         per_tenant: int = CONNECTIONS_MAX,
     ) -> None:
-        self._spare = capacity // SPARE_PART
-        super().__init__(capacity + 2 * self._spare, per_address)
+        self._reserve = capacity // RESERVE_DIVISOR
+        super().__init__(capacity + 2 * self._reserve, per_address)
         self.per_address = per_address
         self._per_tenant = per_tenant
         self._free = capacity
         """The capacity that tenants do not use. It is negative while they use their reserve."""
-        self._of_tenant: Counter[int] = Counter()
+        self._by_tenant: Counter[int] = Counter()
 
     def assign(self, address: str, previous: int | None, tenant: int) -> None:
         """Count a connection for its tenant from now on, or raise ``Overloaded`` and leave it with its address.
 
         A connection that has a ``previous`` tenant is never rejected, because a balancer shares it among tenants.
         """
-        count = self._of_tenant[tenant]
-        has_room = count < self._per_tenant and (self._free > 0 or count < self._spare + self._free)
+        count = self._by_tenant[tenant]
+        has_room = count < self._per_tenant and (self._free > 0 or count < self._reserve + self._free)
         if previous is None and not has_room:
             text = f"this router has no room for more than this tenant's {count} connections: try another router"
             raise Overloaded(text, BUSY_RETRY_MS)
         self.leave(address, previous)
-        self._count(tenant, 1)
+        self._adjust_count(tenant, 1)
 
     def leave(self, address: str, tenant: int | None = None) -> None:
         if tenant is None:
             super().leave(address)
         else:
-            self._count(tenant, -1)
+            self._adjust_count(tenant, -1)
 
-    def _count(self, tenant: int, change: int) -> None:
+    def _adjust_count(self, tenant: int, change: int) -> None:
         self._total += change
         self._free -= change
-        self._of_tenant[tenant] += change
-        if not self._of_tenant[tenant]:
-            del self._of_tenant[tenant]
+        self._by_tenant[tenant] += change
+        if not self._by_tenant[tenant]:
+            del self._by_tenant[tenant]
 
 
 class FailedLogins:
@@ -148,38 +148,38 @@ class FailedLogins:
         self._clock = clock
         self._burst = burst
         self._every_s = every_s
-        self._forgiven: OrderedDict[str, float] = OrderedDict()
+        self._clears_at: OrderedDict[str, float] = OrderedDict()
 
     def wait_s(self, address: str) -> float:
         """Return the seconds until this address may try to log in again, or 0 if it may do so now."""
-        forgiven = self._forgiven.get(origin_of(address), 0.0)
-        return max(forgiven - self._clock() - (self._burst - 1) * self._every_s, 0.0)
+        clears_at = self._clears_at.get(origin_of(address), 0.0)
+        return max(clears_at - self._clock() - (self._burst - 1) * self._every_s, 0.0)
 
-    def failed(self, address: str) -> None:
+    def record_failure(self, address: str) -> None:
         origin, now = origin_of(address), self._clock()
-        self._forgiven[origin] = max(self._forgiven.get(origin, now), now) + self._every_s
-        self._forgiven.move_to_end(origin)
-        while len(self._forgiven) > ADDRESSES_KNOWN_MAX:
-            self._forgiven.popitem(last=False)
+        self._clears_at[origin] = max(self._clears_at.get(origin, now), now) + self._every_s
+        self._clears_at.move_to_end(origin)
+        while len(self._clears_at) > ADDRESSES_KNOWN_MAX:
+            self._clears_at.popitem(last=False)
 
 
 BACKLOG: Final = 1024
 ACCEPTED_AT_ONCE: Final = 64
 """The most connections accepted in one iteration of the event loop."""
-FILES_KEPT: Final = 64
+RESERVED_FILES: Final = 64
 """The number of file descriptors reserved for journals, snapshots and links to other servers."""
 RETRY_S: Final = 0.2
 """The pause after accept() has failed. New clients wait in the backlog meanwhile."""
 QUEUED_S: Final = 10.0
 """The longest time that a connection waits for the start of its TLS handshake."""
-TOLD_EVERY_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 """The shortest interval between two log messages about rejected connections."""
 
-_FILES_OF_PROCESS: Final = (
+_TOO_MANY_FILES: Final = (
     "this process has too many open files: raise its limit (ulimit -Hn, or LimitNOFILE= of systemd) and restart it"
 )
-_WHY: Final = {
-    errno.EMFILE: _FILES_OF_PROCESS,
+_ERRNO_MESSAGES: Final = {
+    errno.EMFILE: _TOO_MANY_FILES,
     errno.ENFILE: "this machine has too many open files: raise its limit (sysctl fs.file-max)",
 }
 
@@ -202,7 +202,7 @@ class Acceptor:
         on_failed: Callable[[str, str], None],
         queued_max: int = 0,
     ) -> None:
-        self._connection = connection
+        self._protocol_factory = connection
         self._tls = tls
         self._on_failed = on_failed
         self._handshakes = AddressLimit(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX)
@@ -211,10 +211,10 @@ class Acceptor:
         """The connections that wait for a handshake, each with its address and timeout, by origin."""
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[object]] = set()
-        self._refused = 0
-        self._why = ""
-        """The reason for the rejections since the last log message. ``_refused`` counts them."""
-        self._telling: asyncio.TimerHandle | None = None
+        self._refused_count = 0
+        self._refusal_reason = ""
+        """The reason for the rejections since the last log message. ``_refused_count`` counts them."""
+        self._log_timer: asyncio.TimerHandle | None = None
 
     async def listen(self, host: str, port: int) -> tuple[str, int]:
         """Start listening and return the bound address.
@@ -232,37 +232,37 @@ class Acceptor:
 
     def pause(self) -> None:
         """Stop accepting until :meth:`resume`. New clients wait in the backlog."""
-        for each in self._sockets:
-            asyncio.get_running_loop().remove_reader(each)
+        for sock in self._sockets:
+            asyncio.get_running_loop().remove_reader(sock)
 
     def resume(self) -> None:
-        for each in self._sockets:
-            self._accept_from(each)
+        for sock in self._sockets:
+            self._accept_from(sock)
 
-    def _accept_from(self, listening: socket.socket) -> None:
-        if listening in self._sockets:  # not closed meanwhile
-            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+    def _accept_from(self, listener: socket.socket) -> None:
+        if listener in self._sockets:  # not closed meanwhile
+            asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         for _ in range(ACCEPTED_AT_ONCE):
             try:
-                accepted, address = listening.accept()
+                accepted, address = listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionError):
                 return  # The backlog is empty, or the client has already disconnected.
             except OSError as error:
                 # The socket stays readable, so retrying without a pause would spin.
-                loop.remove_reader(listening)
-                loop.call_later(RETRY_S, self._accept_from, listening)
-                self._refuse(_WHY.get(error.errno or 0, str(error)), 0)
+                loop.remove_reader(listener)
+                loop.call_later(RETRY_S, self._accept_from, listener)
+                self._record_refusal(_ERRNO_MESSAGES.get(error.errno or 0, str(error)), 0)
                 return
-            if _is_among_the_last_files(accepted):
+            if _uses_reserved_descriptor(accepted):
                 accepted.close()
-                self._refuse(_FILES_OF_PROCESS, 1)
+                self._record_refusal(_TOO_MANY_FILES, 1)
             elif self._tls is None:
-                self._spawn(loop.connect_accepted_socket(self._connection, accepted))
+                self._spawn(loop.connect_accepted_socket(self._protocol_factory, accepted))
             elif self._handshakes.enter(address[0]):
-                self._spawn(self._secure(accepted, address[0], self._tls()))
+                self._spawn(self._handshake(accepted, address[0], self._tls()))
             elif self._queue_room:
                 self._queue_room -= 1
                 timer = loop.call_later(QUEUED_S, self._expire, accepted, address[0])
@@ -285,20 +285,20 @@ class Acceptor:
         if queue:
             self._queued[origin] = queue  # It is now the last one, so the origins take turns.
 
-    def _secure_next(self) -> None:
+    def _start_next_handshake(self) -> None:
         """Start a waiting handshake. The newest goes first, because the client of the oldest may have timed out."""
         assert self._tls is not None
         for origin, queue in self._queued.items():
             accepted, (address, _) = next(reversed(queue.items()))
             if self._handshakes.enter(address):
                 self._dequeue(accepted, origin)
-                self._spawn(self._secure(accepted, address, self._tls()))
+                self._spawn(self._handshake(accepted, address, self._tls()))
                 return
 
-    async def _secure(self, accepted: socket.socket, address: str, context: ssl.SSLContext) -> None:
+    async def _handshake(self, accepted: socket.socket, address: str, context: ssl.SSLContext) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._connection, accepted, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
+                self._protocol_factory, accepted, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
             )
         except (ConnectionResetError, BrokenPipeError):
             pass  # The client disconnected, or was only checking that the port is open.
@@ -306,32 +306,32 @@ class Acceptor:
             self._on_failed(address, f"TLS: {getattr(error, 'verify_message', '') or error}")
         finally:
             self._handshakes.leave(address)
-            self._secure_next()
+            self._start_next_handshake()
 
-    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.get_running_loop().create_task(work, name="accept")
+    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine, name="accept")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _refuse(self, why: str, count: int) -> None:
+    def _record_refusal(self, reason: str, count: int) -> None:
         """Record rejected connections. The first is logged immediately, and later ones periodically."""
-        self._why = why
-        self._refused += count
-        if self._telling is None:
-            self._tell()
+        self._refusal_reason = reason
+        self._refused_count += count
+        if self._log_timer is None:
+            self._log_refusals()
 
-    def _tell(self) -> None:
-        self._telling = None
-        if self._why:
-            log.error("cannot accept connections", extra={"why": self._why, "refused": self._refused})
-            self._why, self._refused = "", 0
-            self._telling = asyncio.get_running_loop().call_later(TOLD_EVERY_S, self._tell)
+    def _log_refusals(self) -> None:
+        self._log_timer = None
+        if self._refusal_reason:
+            log.error("cannot accept connections", extra={"why": self._refusal_reason, "refused": self._refused_count})
+            self._refusal_reason, self._refused_count = "", 0
+            self._log_timer = asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._log_refusals)
 
     def close(self) -> None:
         """Stop accepting. Established connections stay open."""
-        for each in self._sockets:
-            asyncio.get_running_loop().remove_reader(each)
-            each.close()
+        for sock in self._sockets:
+            asyncio.get_running_loop().remove_reader(sock)
+            sock.close()
         self._sockets = []
         while self._queued:
             for accepted, (_, timer) in self._queued.popitem()[1].items():
@@ -340,36 +340,36 @@ class Acceptor:
         if self._tls is not None:
             for task in self._tasks:
                 task.cancel()
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._log_timer is not None:
+            self._log_timer.cancel()
 
 
-def _is_among_the_last_files(accepted: socket.socket) -> bool:
+def _uses_reserved_descriptor(accepted: socket.socket) -> bool:
     """Return whether the socket uses one of the last, reserved descriptors. The system assigns the lowest free
     number."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return limit != resource.RLIM_INFINITY and accepted.fileno() >= limit - FILES_KEPT
+    return limit != resource.RLIM_INFINITY and accepted.fileno() >= limit - RESERVED_FILES
 
 
 async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
     """Return one listening socket for each address that ``host`` resolves to."""
-    places = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    found: list[socket.socket] = []
+    infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    sockets: list[socket.socket] = []
     try:
-        for family, kind, protocol, _, place in dict.fromkeys(places):
-            each = socket.socket(family, kind, protocol)
-            found.append(each)
-            each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        for family, kind, protocol, _, address in dict.fromkeys(infos):
+            sock = socket.socket(family, kind, protocol)
+            sockets.append(sock)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                each.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            each.bind(place)
-            each.listen(BACKLOG)
-            each.setblocking(False)
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.bind(address)
+            sock.listen(BACKLOG)
+            sock.setblocking(False)
     except BaseException:
-        for each in found:
-            each.close()
+        for sock in sockets:
+            sock.close()
         raise
-    return found
+    return sockets
 
 
 HELLO_TIMEOUT_S: Final = 5.0
@@ -387,7 +387,7 @@ class NewConnections:
         self._log_throttle = LogThrottle()
         self.limit = limit or ConnectionLimit()
         self._tenants: dict[Connection, int] = {}
-        self._silent: set[Connection] = set()
+        self._awaiting_hello: set[Connection] = set()
         """The connections that have not sent HELLO yet."""
 
     def enter(self, connection: Connection) -> bool:
@@ -395,11 +395,11 @@ class NewConnections:
         admitted."""
         if not self.limit.enter(host_of(connection)):
             text = f"this {self._server} has too many connections"
-            self.turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
+            self.refuse(connection, Refusal(Code.OVERLOADED, text, 1000))
             return False
-        self._silent.add(connection)
+        self._awaiting_hello.add(connection)
         connection.keep_alive()
-        asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._expect_hello, connection)
+        asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._on_hello_timeout, connection)
         return True
 
     def assign(self, connection: Connection, tenant: int) -> None:
@@ -408,15 +408,15 @@ class NewConnections:
         self._tenants[connection] = tenant
 
     def leave(self, connection: Connection) -> None:
-        self._silent.discard(connection)
+        self._awaiting_hello.discard(connection)
         self.limit.leave(host_of(connection), self._tenants.pop(connection, None))
 
-    def _expect_hello(self, connection: Connection) -> None:
-        if connection in self._silent:
+    def _on_hello_timeout(self, connection: Connection) -> None:
+        if connection in self._awaiting_hello:
             text = f"a connection must start with HELLO within {HELLO_TIMEOUT_S:g} s"
-            self.turn_away(connection, Refusal(Code.BAD_MESSAGE, text))
+            self.refuse(connection, Refusal(Code.BAD_MESSAGE, text))
 
-    def hello(self, connection: Connection, kind: int, body: bytes | None) -> Hello:
+    def read_hello(self, connection: Connection, kind: int, body: bytes | None) -> Hello:
         """Decode the message that must be this connection's HELLO. ``body`` is None if the message was too large.
 
         Raises ``BadMessage``, ``TooLarge`` or ``VersionMismatch``, after which the connection should be rejected.
@@ -425,25 +425,25 @@ class NewConnections:
             raise TooLarge(f"a message must be at most {HELLO_BYTES_MAX} bytes until HELLO is accepted")
         if kind != Msg.HELLO:
             raise BadMessage("a connection must start with HELLO")
-        if connection not in self._silent:
+        if connection not in self._awaiting_hello:
             raise BadMessage("a connection must send HELLO only once")
-        self._silent.remove(connection)
+        self._awaiting_hello.remove(connection)
         try:
             hello = decode_hello(body)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadMessage(f"invalid HELLO: {error}") from None
         if hello.version != PROTOCOL_VERSION:
             raise VersionMismatch(f"this {self._server} speaks version {PROTOCOL_VERSION}, but got {hello.version}")
         return hello
 
-    def turn_away(self, connection: Connection, refusal: Refusal) -> None:
+    def refuse(self, connection: Connection, refusal: Refusal) -> None:
         self.log_refused(host_of(connection), refusal.message)
         connection.send(Msg.REFUSED, 0, 0, encode(refusal))
         connection.close()
 
-    def log_refused(self, address: str, why: str) -> None:
-        if self._log_throttle.due(address):
-            self._log.warning("refused a caller", extra={"address": address, "why": why})
+    def log_refused(self, address: str, reason: str) -> None:
+        if self._log_throttle.allow(address):
+            self._log.warning("refused a caller", extra={"address": address, "why": reason})
 
 
 def host_of(connection: Connection) -> str:

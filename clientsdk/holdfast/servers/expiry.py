@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.protocol.limits import TLS_LOOK_S
-from holdfast.protocol.security._pem import Certificate, certificates_in, read_file
-from holdfast.protocol.security.tls import Reloading, TlsUnusable
+from holdfast.protocol.security._pem import Certificate, parse_certificates, read_file
+from holdfast.protocol.security.tls import ReloadableTls, TlsUnusable
 
 WARN_DAYS: Final = 30
 REPEAT: Final = datetime.timedelta(days=1)
 
-Source = Reloading | Path | None
+Source = ReloadableTls | Path | None
 """Loaded certificates, or a certificate file that no server has loaded. None is ignored."""
 
 
@@ -25,15 +25,15 @@ async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
     """Log a warning for each certificate that expires within ``WARN_DAYS``: when it is loaded, when it expires, and
     daily. Runs until cancelled."""
     sources = [each for each in files if each is not None]
-    due: dict[tuple[Path, datetime.datetime, bool], datetime.datetime] = {}
+    warn_again_at: dict[tuple[Path, datetime.datetime, bool], datetime.datetime] = {}
     while sources:
         now = datetime.datetime.now(datetime.UTC)
-        due = {warning: at for warning, at in due.items() if at > now}
-        for file, end in certificate_ends(sources):
-            days, expired = (end - now).days, end <= now
-            if days < WARN_DAYS and (file, end, expired) not in due:
-                due[file, end, expired] = now + REPEAT
-                extra = {"file": str(file), "expires": end.isoformat(), "days": days}
+        warn_again_at = {warning: at for warning, at in warn_again_at.items() if at > now}
+        for file, expiry in certificate_expiries(sources):
+            days, expired = (expiry - now).days, expiry <= now
+            if days < WARN_DAYS and (file, expiry, expired) not in warn_again_at:
+                warn_again_at[file, expiry, expired] = now + REPEAT
+                extra = {"file": str(file), "expires": expiry.isoformat(), "days": days}
                 if expired:
                     log.error("a certificate has expired: replace its file", extra=extra)
                 else:
@@ -41,40 +41,46 @@ async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
         await asyncio.sleep(TLS_LOOK_S)
 
 
-def certificate_ends(files: Iterable[Source]) -> list[tuple[Path, datetime.datetime]]:
+def certificate_expiries(files: Iterable[Source]) -> list[tuple[Path, datetime.datetime]]:
     """Return the earliest expiry time for each file. For loaded certificates, that is the time of those in force,
     whatever the file contains now."""
-    ends: dict[Path, datetime.datetime] = {}
+    expiries: dict[Path, datetime.datetime] = {}
     for source in files:
         for file, certificates in _certificates_of(source).items():
-            for each in certificates:
-                ends[file] = min(each.end, ends.get(file, each.end))
-    return list(ends.items())
+            for certificate in certificates:
+                expiries[file] = min(certificate.end, expiries.get(file, certificate.end))
+    return list(expiries.items())
 
 
-def reload_troubles(sources: Iterable[Source]) -> list[str]:
+def reload_errors(sources: Iterable[Source]) -> list[str]:
     """Return the reasons why files on disk are not in force."""
-    return sorted({encodable(each.trouble) for each in sources if isinstance(each, Reloading) and each.trouble})
+    return sorted(
+        {
+            escape_non_utf8(each.reload_error)
+            for each in sources
+            if isinstance(each, ReloadableTls) and each.reload_error
+        }
+    )
 
 
 def certificate_status(sources: Iterable[Source]) -> dict[str, object]:
     """Return the fields about certificates in a server's status."""
     sources = list(sources)
     return {
-        "certificates": {encodable(file): end.timestamp() for file, end in certificate_ends(sources)},
-        "certificate_errors": reload_troubles(sources),
+        "certificates": {escape_non_utf8(file): expiry.timestamp() for file, expiry in certificate_expiries(sources)},
+        "certificate_errors": reload_errors(sources),
     }
 
 
-def encodable(text: Path | str) -> str:
+def escape_non_utf8(text: Path | str) -> str:
     """Escape the bytes of a file name that are not UTF-8, which a status or a metric label cannot carry."""
     return str(text).encode(errors="backslashreplace").decode()
 
 
 def _certificates_of(source: Source) -> dict[Path, tuple[Certificate, ...]]:
-    if isinstance(source, Reloading):
-        return source.in_force()
+    if isinstance(source, ReloadableTls):
+        return source.active_certificates()
     if source is not None:
         with contextlib.suppress(TlsUnusable):
-            return {source: certificates_in("certificate", source, read_file("certificate", source))}
+            return {source: parse_certificates("certificate", source, read_file("certificate", source))}
     return {}

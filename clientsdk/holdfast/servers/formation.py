@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import msgspec
 
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import GroupRecord, NodeRecord
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.values import file_text
 
@@ -28,7 +28,7 @@ class FormationFile(msgspec.Struct, frozen=True):
     groups: tuple[GroupRecord, ...]
 
     def __repr__(self) -> str:
-        return redacted(self, "secret")
+        return redacted_repr(self, "secret")
 
     def check(self) -> None:
         """Raise ``ValueError`` if the fields are inconsistent, so that code that reads a formation can rely on it."""
@@ -38,17 +38,17 @@ class FormationFile(msgspec.Struct, frozen=True):
             raise ValueError("the list of nodes is empty")
         if min(record.node for record in self.nodes) < 1:
             raise ValueError("node numbers must be at least 1")
-        check_unlike("node", [record.node for record in self.nodes])
-        check_unlike("address", [record.address for record in self.nodes])
+        check_unique("node", [record.node for record in self.nodes])
+        check_unique("address", [record.address for record in self.nodes])
         for node in self.nodes:
             split_address(node.address)
             if not node.identity:
                 raise ValueError(f"node {node.node} has no identity")
 
 
-def check_unlike(what: str, values: Sequence[object]) -> None:
+def check_unique(label: str, values: Sequence[object]) -> None:
     if len(set(values)) != len(values):
-        raise ValueError(f"the same {what} appears twice")
+        raise ValueError(f"the same {label} appears twice")
 
 
 File = TypeVar("File", bound=FormationFile)
@@ -59,24 +59,22 @@ def read_formation(path: Path) -> FormationFile:
     try:
         raw = path.read_bytes()
     except OSError as error:
-        raise unreadable(str(path), error.strerror or str(error)) from None
+        raise unreadable_error(str(path), error.strerror or str(error)) from None
     return decode_formation(raw, str(path), FormationFile)
 
 
-def unreadable(place: str, why: str) -> FormationError:
-    return FormationError(f"cannot read {place}: {why}; form a cluster first (holdfast node form)")
+def unreadable_error(path: str, reason: str) -> FormationError:
+    return FormationError(f"cannot read {path}: {reason}; form a cluster first (holdfast node form)")
 
 
-def decode_formation(raw: bytes, place: str, kind: type[File]) -> File:
-    """Decode and validate a formation. ``place`` names the file in the message of a :class:`FormationError`."""
+def decode_formation(raw: bytes, path: str, kind: type[File]) -> File:
+    """Decode and validate a formation. ``path`` names the file in the message of a :class:`FormationError`."""
     try:
         formation = msgspec.json.decode(file_text(raw), type=kind)
-    except UNREADABLE as error:
-        raise FormationError(
-            f"{place} is not a formation file ({error}); restore it from another node's copy"
-        ) from None
+    except DECODE_ERRORS as error:
+        raise FormationError(f"{path} is not a formation file ({error}); restore it from another node's copy") from None
     try:
         formation.check()
     except ValueError as error:
-        raise FormationError(f"{place} is damaged ({error}); restore it from another node's copy") from None
+        raise FormationError(f"{path} is damaged ({error}); restore it from another node's copy") from None
     return formation

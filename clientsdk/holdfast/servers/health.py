@@ -32,11 +32,11 @@ class Finding(msgspec.Struct, frozen=True):
     group: int | None = None
 
 
-def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
+def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
     for node in cluster.nodes:
         if not node.up:
-            at = f" at {node.address}" if node.address else ""
-            yield Finding("down", f"node {node.node}{at} does not respond", (node.node,))
+            location = f" at {node.address}" if node.address else ""
+            yield Finding("down", f"node {node.node}{location} does not respond", (node.node,))
     for router in cluster.routers:
         if not router.up:
             yield Finding("router", f"router {router.name} does not respond")
@@ -53,22 +53,22 @@ def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("lost", text, (member,), group)
 
 
-def find_behind(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:
+def find_lagging(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:
     """Yield the replicas that, in ``later``, have still not applied the entries committed in ``earlier``.
 
     Only voters count. A learner is expected to lag, and a removed replica gets no further entries.
     """
-    before, now = replicas_of(earlier), replicas_of(later)
-    goals: dict[int, int] = {}
+    before, after = replicas_of(earlier), replicas_of(later)
+    commits: dict[int, int] = {}
     for (group, _), replica in before.items():
-        goals[group] = max(goals.get(group, 0), replica.commit)
-    for group, node in sorted(before.keys() & now.keys()):
-        applied = now[group, node].applied
-        if applied < goals[group] and earlier.is_voter(group, node) and later.is_voter(group, node):
+        commits[group] = max(commits.get(group, 0), replica.commit)
+    for group, node in sorted(before.keys() & after.keys()):
+        applied = after[group, node].applied
+        if applied < commits[group] and earlier.is_voter(group, node) and later.is_voter(group, node):
             stuck = applied == before[group, node].applied
             text = (
                 f"node {node} {'is stuck' if stuck else 'lags'} in group {group}: "
-                f"it has applied {applied} of {goals[group]} entries"
+                f"it has applied {applied} of {commits[group]} entries"
             )
             yield Finding("stuck" if stuck else "lags", text, (node,), group)
 
@@ -76,19 +76,19 @@ def find_behind(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Findin
 def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
     up = {node.node for node in cluster.nodes if node.up}
     for node in cluster.nodes:
-        name, where = f"node {node.node}", (node.node,)
+        name, nodes = f"node {node.node}", (node.node,)
         for member in sorted(up & {member for group in node.groups for member in group.members_away}):
-            yield Finding("link", f"{name} is not connected to node {member}", where)
+            yield Finding("link", f"{name} is not connected to node {member}", nodes)
         if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
-            yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", where)
+            yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", nodes)
         if node.slow:
-            yield Finding("slow", f"{name} is slow and should lead no group: {node.slow}", where)
+            yield Finding("slow", f"{name} is slow and should lead no group: {node.slow}", nodes)
         if node.unreached:
             text = f"{name} {node.unreached} and should lead no group: check its --advertise address and the firewall"
-            yield Finding("unreached", text, where)
+            yield Finding("unreached", text, nodes)
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
-            yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
-        yield from _server_warnings(name, where, node)
+            yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", nodes)
+        yield from _server_warnings(name, nodes, node)
     replicas = replicas_of(cluster)
     for group, leader in sorted(cluster.leaders().items()):
         if left_s := math.ceil(replicas[group, leader].closed_ms / 1000):
@@ -105,20 +105,20 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         yield from _server_warnings(f"router {router.name}", (), router)
 
 
-def _server_warnings(name: str, where: tuple[int, ...], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
+def _server_warnings(name: str, nodes: tuple[int, ...], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
     if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
-        yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", where)
+        yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", nodes)
     if isinstance(server, RouterStatus) and server.start_addresses_outdated:
         text = f"{name} may find no node after a restart: set its --join option to the addresses of present nodes"
-        yield Finding("addresses", text, where)
+        yield Finding("addresses", text, nodes)
     for error in server.certificate_errors:
-        yield Finding("certificate", f"{name} keeps its previous certificates: {error}", where)
+        yield Finding("certificate", f"{name} keeps its previous certificates: {error}", nodes)
     for file, end in server.certificates.items():
         left_s = end - time.time()
         if left_s < CERTIFICATE_DAYS * 86400:
             verb = "expires" if left_s > 0 else "expired"
-            text = f"{name} has a certificate that {verb} on {day_of(end)}: replace {file}"
-            yield Finding("certificate", text, where)
+            text = f"{name} has a certificate that {verb} on {format_date(end)}: replace {file}"
+            yield Finding("certificate", text, nodes)
 
 
 def replicas_of(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:
@@ -126,5 +126,5 @@ def replicas_of(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:
     return {(group.group, node.node): group for node in cluster.nodes for group in node.groups}
 
 
-def day_of(unix_s: float) -> str:
+def format_date(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(unix_s))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
 from holdfast.protocol.messages import Hello, Msg, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.security.tls import LinkTls
@@ -27,16 +27,16 @@ _NAME_MISMATCH: Final = 62
 log = logging.getLogger("holdfast.links")
 
 
-async def open_link(connection: Callable[[], Connection], address: str, tls: LinkTls | None) -> Connection:
+async def open_link(factory: Callable[[], Connection], address: str, tls: LinkTls | None) -> Connection:
     """Connect to a server and, with TLS, verify its identity. Raises ``OSError`` or ``ValueError``."""
     host, port = split_address(address)
     loop = asyncio.get_running_loop()
     if tls is None:
-        return (await loop.create_connection(connection, host, port))[1]
+        return (await loop.create_connection(factory, host, port))[1]
     mismatches = []
-    for name in (tls.name, *tls.others):
+    for name in (tls.name, *tls.other_names):
         try:
-            return (await loop.create_connection(connection, host, port, ssl=tls.context, server_hostname=name))[1]
+            return (await loop.create_connection(factory, host, port, ssl=tls.context, server_hostname=name))[1]
         except ssl.SSLCertVerificationError as error:
             if getattr(error, "verify_code", None) != _NAME_MISMATCH:
                 raise
@@ -51,32 +51,32 @@ async def resolve(address: str) -> list[str]:
         ipaddress.ip_address(host)
         return [address]
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except UnicodeError as error:
         raise OSError(f"{host} is not a valid host name: {error}") from None
-    return list(dict.fromkeys(join_address(str(place[0]), port) for *_, place in found))
+    return list(dict.fromkeys(join_address(str(sockaddr[0]), port) for *_, sockaddr in infos))
 
 
 async def resolve_all(
     addresses: Sequence[str], timeout_s: float = LINK_DIAL_S
 ) -> tuple[list[str], dict[str, Exception]]:
     """Return every IP address and port that the addresses stand for, and the errors of those that do not resolve."""
-    found: list[str] = []
+    resolved: list[str] = []
     errors: dict[str, Exception] = {}
     for address in addresses:
         try:
             async with asyncio.timeout(timeout_s):
-                found += await resolve(address)
+                resolved += await resolve(address)
         except OSError as error:
             errors[address] = error
-    return list(dict.fromkeys(found)), errors
+    return list(dict.fromkeys(resolved)), errors
 
 
 class Dialer:
     """Keeps one connection to a server open until :meth:`run` is cancelled.
 
-    ``on_welcome`` may raise a :class:`HoldfastError` if the wrong server responded. ``on_trouble`` receives the reason
-    for a failure, at most once per ``LINK_COMPLAINT_S`` for each reason; a clean close by the peer is not a failure.
+    ``on_welcome`` may raise a :class:`HoldfastError` if the wrong server responded. ``on_error`` receives the reason
+    for a failure, at most once per ``LOG_THROTTLE_S`` for each reason; a clean close by the peer is not a failure.
     ``hello`` and ``tls`` are called for each attempt. If ``tls`` returns None, the connection is plaintext.
     ``on_wrong_server`` is called after each attempt that reached a server other than the intended one.
     ``delay_s`` is an additional wait before the first attempt, and after a connection has ended.
@@ -92,7 +92,7 @@ class Dialer:
         on_welcome: Callable[[Connection, Welcome], None],
         on_message: Callable[[Connection, int, int, int, bytes], None],
         on_closed: Callable[[Connection], None],
-        on_trouble: Callable[[str], None],
+        on_error: Callable[[str], None],
         on_wrong_server: Callable[[], None] = lambda: None,
         delay_s: float = 0.0,
         tunnel: Callable[[Connection], None] | None = None,
@@ -102,18 +102,18 @@ class Dialer:
         self._on_wrong_server = on_wrong_server
         self._delay_s = delay_s
         self._tunnel = tunnel
-        self._limit_s = LINK_DIAL_S
-        self._address = address
+        self._timeout_s = LINK_DIAL_S
+        self._next_address = address
         self._tls = tls
         self._hello = hello
         self._on_welcome = on_welcome
         self._on_message = on_message
         self._on_closed = on_closed
-        self._on_trouble = on_trouble
+        self._on_error = on_error
         self._welcomed = False
         """Whether the current attempt has received WELCOME."""
         self._log_throttle = LogThrottle()
-        self._has_complained = False
+        self._has_reported_failure = False
         """Whether a failure was reported since the last WELCOME."""
 
     async def run(self) -> None:
@@ -122,22 +122,22 @@ class Dialer:
             if self._delay_s and (self._welcomed or not self.address):
                 await asyncio.sleep(self._delay_s)
             self._welcomed = False
-            address = self.address = self._address()
+            address = self.address = self._next_address()
             try:
-                trouble = await self._dial(address)
+                failure = await self._dial(address)
             except (OSError, ValueError, OverflowError) as error:
                 # Keep retrying even if the address is invalid, because it may be corrected in the meta group.
-                trouble = error
-            if isinstance(trouble, WrongCluster | ssl.SSLCertVerificationError):
+                failure = error
+            if isinstance(failure, WrongCluster | ssl.SSLCertVerificationError):
                 self._on_wrong_server()
-            if trouble is not None:
-                self._complain(address, trouble)
+            if failure is not None:
+                self._report_failure(address, failure)
             if self._welcomed:
                 # Reset the backoff only after WELCOME, so that a peer that accepts and then refuses is not retried
                 # thirty times a second.
-                pause_s, self._limit_s = LINK_RETRY_S_MIN, LINK_DIAL_S
-            elif isinstance(trouble, TimeoutError):
-                self._limit_s = min(2 * self._limit_s, LINK_DIAL_S_MAX)
+                pause_s, self._timeout_s = LINK_RETRY_S_MIN, LINK_DIAL_S
+            elif isinstance(failure, TimeoutError):
+                self._timeout_s = min(2 * self._timeout_s, LINK_DIAL_S_MAX)
             # Add jitter, so that servers that disconnected together do not reconnect in lockstep.
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - not used for security
             pause_s = min(2 * pause_s, LINK_RETRY_S_MAX)
@@ -145,20 +145,20 @@ class Dialer:
     async def _dial(self, address: str) -> Exception | None:
         """Connect, wait until the connection closes, and return the error that closed it, if any."""
         loop = asyncio.get_running_loop()
-        greeted = asyncio.Event()
+        handshake_done = asyncio.Event()
         ended: asyncio.Future[Exception | None] = loop.create_future()
 
-        def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+        def on_message(connection: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
             if body is None:
                 return
             try:
-                if not greeted.is_set():
-                    self._greeting(connection, kind, body, greeted)
+                if not handshake_done.is_set():
+                    self._on_handshake_message(connection, kind, body, handshake_done)
                 elif kind == Msg.PING:
-                    connection.send(Msg.PONG, 0, request, b"")
+                    connection.send(Msg.PONG, 0, request_id, b"")
                 else:
-                    self._on_message(connection, kind, group, request, body)
-            except UNREADABLE as error:
+                    self._on_message(connection, kind, group, request_id, body)
+            except DECODE_ERRORS as error:
                 connection.abort(BadMessage(f"the server sent an invalid message: {error}"))
             except HoldfastError as error:
                 connection.abort(error)
@@ -166,41 +166,43 @@ class Dialer:
         def on_closed(connection: Connection, error: Exception | None) -> None:
             if error is None and not self._welcomed:
                 error = ConnectionResetError("the server closed the connection before WELCOME")
-            greeted.set()
+            handshake_done.set()
             if not ended.done():
                 ended.set_result(error)
             self._on_closed(connection)
 
         connection: Connection | None = None
         try:
-            async with asyncio.timeout(self._limit_s):
+            async with asyncio.timeout(self._timeout_s):
                 if self._tunnel is not None:
                     connection = Connection(on_message, on_closed)
                     self._tunnel(connection)
                 else:
                     connection = await open_link(lambda: Connection(on_message, on_closed), address, self._tls())
                 connection.send(Msg.HELLO, 0, 0, encode(self._hello()))
-                await greeted.wait()
+                await handshake_done.wait()
             return await ended
         finally:
             if connection is not None:
                 connection.abort()
 
-    def _greeting(self, connection: Connection, kind: int, body: bytes, greeted: asyncio.Event) -> None:
+    def _on_handshake_message(
+        self, connection: Connection, kind: int, body: bytes, handshake_done: asyncio.Event
+    ) -> None:
         if kind == Msg.REFUSED:
             raise decode_refusal(body).error()
         if kind == Msg.WELCOME:
             self._on_welcome(connection, decode_welcome(body))
             # Set this now rather than in the task, because the next message may be in the same read.
             self._welcomed = True
-            if self._has_complained:
-                self._has_complained = False
+            if self._has_reported_failure:
+                self._has_reported_failure = False
                 log.info("connected again", extra={"address": self.address})
-            greeted.set()
-            connection.watch()
+            handshake_done.set()
+            connection.start_pinging()
 
-    def _complain(self, address: str, trouble: Exception) -> None:
-        reason = (type(trouble), getattr(trouble, "errno", None))
-        if self._log_throttle.due(reason):
-            self._has_complained = True
-            self._on_trouble(f"{address}: {str(trouble) or f'no WELCOME within {self._limit_s:g} s'}")
+    def _report_failure(self, address: str, failure: Exception) -> None:
+        reason = (type(failure), getattr(failure, "errno", None))
+        if self._log_throttle.allow(reason):
+            self._has_reported_failure = True
+            self._on_error(f"{address}: {str(failure) or f'no WELCOME within {self._timeout_s:g} s'}")

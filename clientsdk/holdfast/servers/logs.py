@@ -11,33 +11,33 @@ from collections.abc import Hashable
 from typing import Any, Final
 
 from holdfast.protocol.installation import uncompiled_advice
-from holdfast.protocol.limits import LINK_COMPLAINT_S
+from holdfast.protocol.limits import LOG_THROTTLE_S
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.version import package_version
 
 from .settings import Configuration
 
-KNOWN_MAX: Final = 10_000
+THROTTLE_KEYS_MAX: Final = 10_000
 
 
 class LogThrottle:
-    """Allows one log message per key every ``LINK_COMPLAINT_S`` seconds. The table of keys is cleared when full."""
+    """Allows one log message per key every ``LOG_THROTTLE_S`` seconds. The table of keys is cleared when full."""
 
     def __init__(self) -> None:
-        self._made: dict[Hashable, float] = {}
+        self._logged_at: dict[Hashable, float] = {}
 
-    def due(self, about: Hashable) -> bool:
+    def allow(self, key: Hashable) -> bool:
         """Return whether a message about this key may be logged now, and if so record that it was."""
         now = asyncio.get_running_loop().time()
-        if now - self._made.get(about, -LINK_COMPLAINT_S) < LINK_COMPLAINT_S:
+        if now - self._logged_at.get(key, -LOG_THROTTLE_S) < LOG_THROTTLE_S:
             return False
-        if len(self._made) >= KNOWN_MAX:
-            self._made.clear()
-        self._made[about] = now
+        if len(self._logged_at) >= THROTTLE_KEYS_MAX:
+            self._logged_at.clear()
+        self._logged_at[key] = now
         return True
 
 
-_OF_EVERY_RECORD: Final = logging.LogRecord("", 0, "", 0, "", (), None).__dict__.keys()
+_STANDARD_FIELDS: Final = logging.LogRecord("", 0, "", 0, "", (), None).__dict__.keys()
 
 
 class JsonLines(logging.Formatter):
@@ -52,20 +52,20 @@ class JsonLines(logging.Formatter):
         if record.stack_info:
             line["stack_info"] = record.stack_info
         line["level"] = record.levelname.lower()
-        line.update((name, value) for name, value in record.__dict__.items() if name not in _OF_EVERY_RECORD)
+        line.update((name, value) for name, value in record.__dict__.items() if name not in _STANDARD_FIELDS)
         line["timestamp"] = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat()[:-6] + "Z"
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(_hidden(line), default=lambda value: without_secrets(repr(value)))
+        return json.dumps(_redact(line), default=lambda value: without_secrets(repr(value)))
 
 
-def _hidden(value: Any) -> Any:
+def _redact(value: Any) -> Any:
     """Return the value without the secrets in its strings."""
     if isinstance(value, str):
         return without_secrets(value)
     if isinstance(value, dict):
-        return {name: _hidden(each) for name, each in value.items()}
-    return [_hidden(each) for each in value] if isinstance(value, list | tuple) else value
+        return {name: _redact(each) for name, each in value.items()}
+    return [_redact(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
@@ -89,13 +89,13 @@ def configure_logs(level: int | str = logging.INFO) -> None:
 
 def log_start(log: logging.Logger, configuration: Configuration) -> None:
     """Log the server's version and settings as the first line of its log, and warn if it is not compiled."""
-    extra = {"server": configuration.server, "version": package_version(), "settings": configuration.shown()}
+    extra = {"server": configuration.server, "version": package_version(), "settings": configuration.for_log()}
     log.info("the server starts", extra=extra)
     if advice := uncompiled_advice():
         log.warning("the server is not compiled", extra={"advice": advice})
 
 
-def log_end(log: logging.Logger, code: int, error: Exception) -> None:
+def log_fatal(log: logging.Logger, code: int, error: Exception) -> None:
     """Log a fatal error. Commands that have not configured logging, such as ``node form``, log nothing."""
     if logging.getLogger().handlers:
         log.critical("the server ends", extra={"why": str(error), "exit_code": code})

@@ -28,7 +28,7 @@ from holdfast.protocol.text.addresses import is_loopback, split_address
 from .address_book import decode_addresses
 from .formation import FormationFile
 from .links import resolve_all
-from .visits import FAILURES, Visit, visit
+from .visits import CONNECTION_ERRORS, BriefConnection, connect_to_node
 
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2
@@ -49,83 +49,85 @@ class MetaLeader:
         self._addresses = dict.fromkeys(addresses)
         self._tls = tls
         self._plaintext = plaintext
-        self._has_met_node = False
-        self._troubles: dict[str, Exception] = {}
+        self._has_reached_node = False
+        self._errors: dict[str, Exception] = {}
 
     @property
-    def troubles(self) -> str:
+    def error_summary(self) -> str:
         """The reason why each address did not lead to the leader in the latest attempt."""
-        return "; ".join(f"{address}: {str(error) or 'no response'}" for address, error in self._troubles.items())
+        return "; ".join(f"{address}: {str(error) or 'no response'}" for address, error in self._errors.items())
 
     async def record(self) -> MetaRecord:
         """Return the leader's cluster record."""
-        with closing(await self._find(wants_record=True)) as link:
+        with closing(await self._find_leader(wants_record=True)) as link:
             return decode_meta(link.bodies[Msg.META])
 
     async def apply(self, *changes: Change) -> list[Changed]:
         """Apply the changes in one log entry, exactly once, and return their results."""
         count = len(changes)
-        none, options = [0] * count, {at: Options(change=encode(change)) for at, change in enumerate(changes)}
-        batch = OperationBatch(0, 0, bytes([Kind.CHANGE]) * count, none, [""] * count, none, none, none, none, options)
+        zeros, options = [0] * count, {index: Options(change=encode(change)) for index, change in enumerate(changes)}
+        batch = OperationBatch(
+            0, 0, bytes([Kind.CHANGE]) * count, zeros, [""] * count, zeros, zeros, zeros, zeros, options
+        )
         body = encode(GroupRequestBody([], msgspec.Raw(encode([Stamped(0, b"\xff\xff" * count, batch)]))))
         while True:
-            with closing(await self._find()) as link:
+            with closing(await self._find_leader()) as link:
                 link.connection.send(Msg.OPS, META_GROUP, 1, body)
                 try:
                     async with asyncio.timeout(ATTEMPT_S):
                         (answers,) = decode_answer_list(await link.receive(Msg.ANSWERS))
-                    return msgspec.convert([answers.details.get(at) for at in range(count)], list[Changed])
-                except FAILURES as error:
-                    self._troubles = {link.connection.peer: error}
+                    return msgspec.convert([answers.details.get(index) for index in range(count)], list[Changed])
+                except CONNECTION_ERRORS as error:
+                    self._errors = {link.connection.peer: error}
             await asyncio.sleep(PAUSE_S)
 
-    async def _find(self, *, wants_record: bool = False) -> Visit:
+    async def _find_leader(self, *, wants_record: bool = False) -> BriefConnection:
         while True:
             resolved = await asyncio.gather(*map(self._resolve, list(self._addresses)))
             addresses = dict.fromkeys(chain.from_iterable(resolved))
-            links = await asyncio.gather(*(self._try(address, wants_record) for address in addresses))
+            links = await asyncio.gather(*(self._connect_if_leader(address, wants_record) for address in addresses))
             leaders = [link for link in links if link is not None]
             if leaders:
                 for link in leaders[1:]:
                     link.close()
                 return leaders[0]
-            if not self._has_met_node:
+            if not self._has_reached_node:
                 denials = Unauthenticated | WrongCluster | ssl.SSLError
-                if any(isinstance(error, denials) for error in self._troubles.values()):
-                    raise Unauthenticated(f"no node accepted the formation file and certificate ({self.troubles})")
-                raise Unavailable(f"no node responded ({self.troubles})")
+                if any(isinstance(error, denials) for error in self._errors.values()):
+                    raise Unauthenticated(f"no node accepted the formation file and certificate ({self.error_summary})")
+                raise Unavailable(f"no node responded ({self.error_summary})")
             await asyncio.sleep(PAUSE_S)
 
     async def _resolve(self, address: str) -> list[str]:
-        found, errors = await resolve_all([address], ATTEMPT_S)
-        self._troubles.update(errors)
-        return found
+        resolved, errors = await resolve_all([address], ATTEMPT_S)
+        self._errors.update(errors)
+        return resolved
 
-    async def _try(self, address: str, wants_record: bool) -> Visit | None:
+    async def _connect_if_leader(self, address: str, wants_record: bool) -> BriefConnection | None:
         """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""
         try:
             async with asyncio.timeout(ATTEMPT_S):
                 link = await self._connect(address, wants_record)
-            link.connection.watch()  # A large record may take long, so only silence ends the wait for it.
+            link.connection.start_pinging()  # A large record may take long, so only silence ends the wait for it.
             try:
-                await self._greet(link)
+                await self._check_leader(link)
             except BaseException:
                 link.close()
                 raise
-        except FAILURES as error:
-            self._troubles[address] = error
+        except CONNECTION_ERRORS as error:
+            self._errors[address] = error
             return None
         return link
 
-    async def _connect(self, address: str, wants_record: bool) -> Visit:
+    async def _connect(self, address: str, wants_record: bool) -> BriefConnection:
         if self._tls is None and not self._plaintext and not is_loopback(split_address(address)[0]):
             raise Forbidden("an address of another machine needs TLS or --plaintext")
-        return await visit(self._formation, address, self._tls, wants_record=wants_record)
+        return await connect_to_node(self._formation, address, self._tls, wants_record=wants_record)
 
-    async def _greet(self, link: Visit) -> None:
+    async def _check_leader(self, link: BriefConnection) -> None:
         """Learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""
         welcome, roles = link.welcome, decode_roles(await link.receive(Msg.ROLES))
-        self._has_met_node = True
+        self._has_reached_node = True
         if welcome.members:
             known = decode_addresses(welcome.members)
             addresses = known.logged | {node: report.address for node, report in known.reported.items()}

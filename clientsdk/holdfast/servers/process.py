@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from holdfast.protocol.limits import CONNECTIONS_MAX
 
-from .connections import SPARE_PART
+from .connections import RESERVE_DIVISOR
 
 THRESHOLDS: Final = (5_000, 5, 2_000)
 """The garbage collector's thresholds, chosen to keep its pauses short.
@@ -40,7 +40,7 @@ FREEING_STEP_S: Final = 0.002
 FREEING_PAUSE_S: Final = 0.010
 
 
-class _Growth:
+class _HeapFreezer:
     """A garbage collector callback that freezes all live objects whenever the heap has grown by ``GROWTH_BLOCKS``.
 
     Scanning a million held locks pauses all replicas at once for 0.7 s, and reference counting frees their rows anyway.
@@ -51,21 +51,21 @@ class _Growth:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._blocks = sys.getallocatedblocks()
-        self._due = False
+        self._is_freeze_scheduled = False
 
     def __call__(self, phase: str, info: dict[str, Any]) -> None:
         """Schedule a freeze if the heap has grown enough. The collector calls this before and after each run."""
-        if phase != "stop" or info["generation"] == 0 or self._due or self._loop.is_closed():
+        if phase != "stop" or info["generation"] == 0 or self._is_freeze_scheduled or self._loop.is_closed():
             return
         blocks = sys.getallocatedblocks()
         if blocks > self._blocks + GROWTH_BLOCKS:
-            self._due = True
+            self._is_freeze_scheduled = True
             # A collection cannot be started from inside the collector's callback.
-            self._loop.call_soon_threadsafe(self._keep)
+            self._loop.call_soon_threadsafe(self._freeze)
         elif blocks < self._blocks:
             self._blocks = blocks
 
-    def watch_turnover(self) -> None:
+    def freeze_periodically(self) -> None:
         """Freeze the objects that have replaced frozen ones, now and at regular intervals.
 
         The collector runs only when allocations exceed deallocations. While locks are released as fast as they are
@@ -73,15 +73,15 @@ class _Growth:
         """
         # Count in one call, because another thread cannot finish building a tuple while such a list refers to it.
         if sum(map(len, map(gc.get_objects, range(len(THRESHOLDS))))) > UNFROZEN_MAX:
-            self._keep()
-        self._loop.call_later(TURNOVER_CHECK_S, self.watch_turnover)
+            self._freeze()
+        self._loop.call_later(TURNOVER_CHECK_S, self.freeze_periodically)
 
-    def _keep(self) -> None:
+    def _freeze(self) -> None:
         # Collect first, because garbage that is frozen is never freed.
         gc.collect()
         gc.freeze()
         self._blocks = sys.getallocatedblocks()
-        self._due = False
+        self._is_freeze_scheduled = False
 
 
 @contextmanager
@@ -100,7 +100,7 @@ def collector_paused() -> Iterator[None]:
 def freezing_new_objects() -> Iterator[None]:
     """Freeze the objects that the block creates, without scanning them. The block must leave little cyclic garbage.
 
-    Otherwise :func:`settle_collector` would scan them, and pause a server that its peers already rely on.
+    Otherwise :func:`tune_collector` would scan them, and pause a server that its peers already rely on.
     """
     gc.collect()
     with collector_paused():
@@ -108,7 +108,7 @@ def freezing_new_objects() -> Iterator[None]:
         gc.freeze()
 
 
-def settle_collector(*, has_large_state: bool = False) -> None:
+def tune_collector(*, has_large_state: bool = False) -> None:
     """Freeze the objects created during startup, and make later collections short and rare.
 
     Call this on the event loop once the server is running. ``has_large_state`` also keeps the pauses short while the
@@ -117,19 +117,19 @@ def settle_collector(*, has_large_state: bool = False) -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)
-    growth = _Growth(asyncio.get_running_loop())
-    gc.callbacks.append(growth)
+    freezer = _HeapFreezer(asyncio.get_running_loop())
+    gc.callbacks.append(freezer)
     if has_large_state:
-        growth.watch_turnover()
+        freezer.freeze_periodically()
 
 
 def free_gradually(loop: asyncio.AbstractEventLoop, steps: Iterator[None]) -> None:
     """Run the steps that break the cycles among frozen objects, between the loop's other work."""
 
     def run() -> None:
-        ends = time.perf_counter() + FREEING_STEP_S
+        deadline = time.perf_counter() + FREEING_STEP_S
         for _ in steps:
-            if time.perf_counter() >= ends:
+            if time.perf_counter() >= deadline:
                 free_gradually(loop, steps)
                 return
 
@@ -153,12 +153,12 @@ def _raise_file_limit(wanted: int) -> int:
     return soft
 
 
-def prepare(log: logging.Logger, fronts: int) -> None:
-    """Ignore SIGHUP and raise the limit on open files. Warn if it is too low for ``fronts`` listeners at full
+def prepare_process(log: logging.Logger, listeners: int) -> None:
+    """Ignore SIGHUP and raise the limit on open files. Warn if it is too low for ``listeners`` listeners at full
     capacity."""
     # Log rotation and closed terminals send SIGHUP. Once the server runs, the signal reloads its certificates.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    wanted = fronts * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // SPARE_PART) + OTHER_FILES
+    wanted = listeners * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // RESERVE_DIVISOR) + OTHER_FILES
     limit = _raise_file_limit(wanted)
     if limit != resource.RLIM_INFINITY and limit < wanted:
         log.warning(

@@ -30,18 +30,18 @@ from holdfast.protocol.limits import (
     META_SILENCE_S,
     TRACES_PER_SECOND,
 )
-from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
+from holdfast.protocol.redact import REDACTED, contains_api_key, quoted, without_secrets
 from holdfast.protocol.security.join_tokens import parse_join_token
 from holdfast.protocol.text.addresses import (
     SET_BY_KUBERNETES,
     join_address,
-    typed_address,
-    typed_addresses,
-    typed_origin,
+    parse_addresses,
+    parse_host_port,
+    parse_origin,
 )
 from holdfast.protocol.text.characters import PYTHONS
-from holdfast.protocol.text.durations import typed_seconds
-from holdfast.protocol.text.values import cleaned, file_text, typed_flag, typed_integer, typed_path
+from holdfast.protocol.text.durations import parse_duration_s
+from holdfast.protocol.text.values import clean_input, file_text, parse_bool, parse_int, parse_path
 from holdfast.protocol.zones import check_zone
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
@@ -70,7 +70,7 @@ class Parser(argparse.ArgumentParser):
 def path_argument(text: str) -> Path:
     """Parse a path for the ``type`` of an argparse argument."""
     try:
-        return typed_path(text)
+        return parse_path(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
@@ -79,18 +79,18 @@ def path_argument(text: str) -> Path:
 
 
 def listening_address(text: str) -> str:
-    return join_address(*typed_address(text, port_min=0))
+    return join_address(*parse_host_port(text, port_min=0))
 
 
-def _optional_address(text: str) -> str:
+def _parse_optional_address(text: str) -> str:
     return text and listening_address(text)
 
 
-def _address_list(text: str) -> str:
-    return ",".join(typed_addresses(text))
+def _parse_address_list(text: str) -> str:
+    return ",".join(parse_addresses(text))
 
 
-def _joined_urls(urls: list[str]) -> str:
+def _join_urls(urls: list[str]) -> str:
     """Join service URLs into one, in which a scheme is not repeated."""
     joined = urls[0]
     for url in urls[1:]:
@@ -99,23 +99,23 @@ def _joined_urls(urls: list[str]) -> str:
     return joined
 
 
-def _zone(text: str) -> str:
+def _parse_zone(text: str) -> str:
     check_zone(text, "the zone")
     return text
 
 
-def _join_token(text: str) -> str:
+def _normalize_join_token(text: str) -> str:
     return text and parse_join_token(text).text
 
 
-def _socket_path(text: str) -> Path:
-    if re.fullmatch(r"[^/]*:\d+", cleaned(text)):
+def _parse_socket_path(text: str) -> Path:
+    if re.fullmatch(r"[^/]*:\d+", clean_input(text)):
         raise ValueError(f"must be the path of a Unix socket, got the network address {quoted(text)}")
-    return typed_path(text)
+    return parse_path(text)
 
 
 def reachable_address(text: str) -> str:
-    host, port = typed_address(text)
+    host, port = parse_host_port(text)
     if is_wildcard(host):
         raise ValueError(f"must be an address that other servers can connect to, got the wildcard {text}")
     return join_address(host, port)
@@ -130,32 +130,32 @@ def is_wildcard(host: str) -> bool:
     return False
 
 
-def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]:
-    def read(text: str) -> float:
+def _seconds_parser(above: float, maximum: float = float("inf")) -> Callable[[str], float]:
+    def parse(text: str) -> float:
         try:
-            value = -typed_seconds(text[1:]) if text.startswith("-") else typed_seconds(text)
+            value = -parse_duration_s(text[1:]) if text.startswith("-") else parse_duration_s(text)
         except ValueError:
             raise ValueError(
                 f"must be a number of seconds or a duration such as 5min or 1h30m, got {quoted(text)}"
             ) from None
-        if not above < value <= most:
-            upper = f" and at most {most:g} s" if most < float("inf") else ""
+        if not above < value <= maximum:
+            upper = f" and at most {maximum:g} s" if maximum < float("inf") else ""
             raise ValueError(f"must be greater than {above:g} s{upper}, got {text}")
         return value
 
-    return read
+    return parse
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     try:
-        return typed_integer(text)
+        return parse_int(text)
     except ValueError:
         raise ValueError(f"must be a non-negative integer below 2^63, got {quoted(text)}") from None
 
 
-def _connections(text: str) -> int:
+def _parse_connections(text: str) -> int:
     with contextlib.suppress(ValueError):
-        if 1 <= (count := typed_integer(text)) <= CONNECTIONS_MAX:
+        if 1 <= (count := parse_int(text)) <= CONNECTIONS_MAX:
             return count
     raise ValueError(f"must be an integer from 1 to {CONNECTIONS_MAX}, got {quoted(text)}")
 
@@ -172,52 +172,52 @@ def collector_url(text: str) -> str:
         raise ValueError(
             "the URL must not contain credentials or a query, because it is logged: use OTEL_EXPORTER_OTLP_HEADERS"
         )
-    text = cleaned(text)
+    text = clean_input(text)
     with contextlib.suppress(ValueError):
         url = urlsplit(text)
-        if url.scheme in ("http", "https") and text.isprintable() and not has_key(text) and "#" not in text:
-            typed_address(unquote(url.netloc).removesuffix(":"), port_default=80)
+        if url.scheme in ("http", "https") and text.isprintable() and not contains_api_key(text) and "#" not in text:
+            parse_host_port(unquote(url.netloc).removesuffix(":"), port_default=80)
             if url.path.rstrip("/").endswith(("/v1/traces", "/v1/metrics")):
                 return text.rpartition("/v1/")[0]
             return text
     raise ValueError(f"must be the URL of a collector, such as http://localhost:4318, got {quoted(text)}")
 
 
-def _mode(text: str) -> str:
+def _parse_file_mode(text: str) -> str:
     if not re.fullmatch("0?[0-7]{1,3}", text) or not int(text, 8):
         raise ValueError(f"must be a file mode such as 660, got {quoted(text)}")
     return text
 
 
-def _key_file(text: str) -> str:
+def _parse_key_file(text: str) -> str:
     uid, colon, file = text.partition(":")
-    if has_key(text) and not os.path.lexists(file):
+    if contains_api_key(text) and not os.path.lexists(file):
         raise ValueError("must be UID:FILE with the path of a key file, not the key itself")
     if not (colon and file and uid.isascii() and uid.isdecimal()):
         raise ValueError(f"must be UID:FILE (a numeric user id and the path of a key file), got {quoted(text)}")
-    return f"{typed_integer(uid, most=2**32 - 1)}:{typed_path(file)}"
+    return f"{parse_int(uid, maximum=2**32 - 1)}:{parse_path(file)}"
 
 
-def _log_level(text: str) -> str:
+def _parse_log_level(text: str) -> str:
     if text.lower() not in LOG_LEVELS:
         raise ValueError(f"must be one of {', '.join(LOG_LEVELS)}, got {quoted(text)}")
     return text.lower()
 
 
-def _python(text: str) -> str:
+def _parse_python_version(text: str) -> str:
     version = ".".join(text.split(".")[:2])
     if version not in PYTHONS:
         raise ValueError(f"the version of Python must be one of {', '.join(PYTHONS)}, got {quoted(text)}")
     return version
 
 
-def _file_of(text: str, place: Callable[[str], str]) -> str:
-    return place(text)
+def _map_path(text: str, resolve: Callable[[str], str]) -> str:
+    return resolve(text)
 
 
-def _key_file_of(text: str, place: Callable[[str], str]) -> str:
+def _map_key_file_path(text: str, resolve: Callable[[str], str]) -> str:
     uid, colon, file = text.partition(":")
-    return f"{uid}:{place(file)}" if colon and file else text
+    return f"{uid}:{resolve(file)}" if colon and file else text
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -227,11 +227,11 @@ class Setting(msgspec.Struct, frozen=True):
     help: str
     """The help text, in which ``{server}`` is replaced by the kind of server."""
     metavar: str = ""
-    read: Callable[[str], Any] = str
-    of: type = str
+    parse: Callable[[str], Any] = str
+    toml_type: type = str
     """The type that the value must have in the TOML file."""
     default: Any = None
-    several: bool = False
+    repeatable: bool = False
     required: bool = False
     may_be_empty: bool = False
     """Whether an empty string is a valid value. Otherwise an empty variable counts as unset."""
@@ -240,10 +240,10 @@ class Setting(msgspec.Struct, frozen=True):
     secret: bool = False
     """Whether the value is secret. A secret is never shown and has no option, because all users can see command
     lines."""
-    placed: Callable[[str, Callable[[str], str]], str] | None = None
+    map_path: Callable[[str, Callable[[str], str]], str] | None = None
     """For a setting that names a file, a function that applies a given conversion to the path inside the setting's
     value."""
-    joined: Callable[[list[str]], str] | None = None
+    join_list: Callable[[list[str]], str] | None = None
     """For a comma-separated setting, a function that converts a list in the TOML file to that form."""
 
     @property
@@ -260,106 +260,106 @@ class Setting(msgspec.Struct, frozen=True):
         return text if self.default in (None, False, (), "") else f"{text} (default: {self.default})"
 
 
-def _file(name: str, servers: tuple[str, ...], help: str, **more: Any) -> Setting:  # noqa: A002 - the field's name
-    return Setting(name, servers, help, "FILE", read=typed_path, placed=_file_of, **more)
+def _file_setting(name: str, servers: tuple[str, ...], help: str, **fields: Any) -> Setting:  # noqa: A002 - the field's name
+    return Setting(name, servers, help, "FILE", parse=parse_path, map_path=_map_path, **fields)
 
 
 SETTINGS: Final = (
     Setting(
         "data", (NODE,), "data directory that 'holdfast node form' created, or an empty one for --join", "DIR",
-        read=typed_path, placed=_file_of, required=True,
+        parse=parse_path, map_path=_map_path, required=True,
     ),
-    _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
+    _file_setting("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
     Setting(
         "join", (ROUTER,), "addresses at which to look for nodes, if those in the formation are out of date",
-        "HOST:PORT,...", read=_address_list, joined=",".join,
+        "HOST:PORT,...", parse=_parse_address_list, join_list=",".join,
     ),
     Setting(
         "join", (NODE,), "addresses of nodes through which to join the cluster, or to find it again", "HOST:PORT,...",
-        read=_address_list, joined=",".join,
+        parse=_parse_address_list, join_list=",".join,
     ),
     Setting(
         "join-token", (NODE,), "token from 'holdfast node token'; not an option, since it is secret", "TOKEN",
-        read=_join_token, secret=True,
+        parse=_normalize_join_token, secret=True,
     ),
-    _file("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
+    _file_setting("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
     Setting(
         "zone", (NODE,), "zone of this node, such as eu/a; a group's replicas are spread over zones", "ZONE",
-        read=_zone, default="", may_be_empty=True,
+        parse=_parse_zone, default="", may_be_empty=True,
     ),
     Setting(
         "ready", (NODE,), "address that accepts connections only while this node has caught up", "HOST:PORT",
-        read=listening_address,
+        parse=listening_address,
     ),
     Setting(
         "listen", (NODE,), "address to listen on; defaults to the one the node was created with", "HOST:PORT",
-        read=listening_address,
+        parse=listening_address,
     ),
-    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", read=listening_address,
+    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", parse=listening_address,
             default="127.0.0.1:8420"),
     Setting(
         "advertise", (NODE,), "address at which other servers reach this node, if not the listening one", "HOST:PORT",
-        read=reachable_address,
+        parse=reachable_address,
     ),
     Setting(
         "replay-as-python", (NODE,),
         "Python version with which a release up to 0.4.0 last ran on this data, such as 3.11",
-        "VERSION", read=_python, variable="HOLDFAST_REPLAY_AS_PYTHON",
+        "VERSION", parse=_parse_python_version, variable="HOLDFAST_REPLAY_AS_PYTHON",
     ),
     Setting(
         "keep-leaders", (NODE,), "do not let the controller move leaders to or from this node",
-        read=typed_flag, of=bool, default=False,
+        parse=parse_bool, toml_type=bool, default=False,
     ),
     Setting(
         "election-timeout", (NODE,), "time without a message from a leader after which this node starts an election",
-        "SECONDS", read=_seconds(ELECTION_TIMEOUT_S_ABOVE, ELECTION_TIMEOUT_S_MAX), of=float,
+        "SECONDS", parse=_seconds_parser(ELECTION_TIMEOUT_S_ABOVE, ELECTION_TIMEOUT_S_MAX), toml_type=float,
         default=ELECTION_TIMEOUT_S,
     ),
-    Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", read=listening_address),
+    Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", parse=listening_address),
     Setting(
         "http", (ROUTER,), "address of the HTTP API; defaults to the --listen port plus 1; '' disables it",
-        "HOST:PORT", read=_optional_address, may_be_empty=True,
+        "HOST:PORT", parse=_parse_optional_address, may_be_empty=True,
     ),
     Setting(
         "grpc", (ROUTER,), "address of the gRPC API; defaults to the --listen port plus 2; '' disables it",
-        "HOST:PORT", read=_optional_address, may_be_empty=True,
+        "HOST:PORT", parse=_parse_optional_address, may_be_empty=True,
     ),
     Setting(
-        "resp", (ROUTER,), "address for Redis clients; off by default", "HOST:PORT", read=_optional_address, default="",
+        "resp", (ROUTER,), "address for Redis clients; off by default", "HOST:PORT", parse=_parse_optional_address, default="",
         may_be_empty=True,
     ),
     Setting(
         "cors-origin", (ROUTER,), "web origin whose pages may call the HTTP API; repeatable", "ORIGIN",
-        read=typed_origin, several=True, default=(),
+        parse=parse_origin, repeatable=True, default=(),
     ),
-    _file("tls-cert", (NODE, ROUTER), "TLS certificate chain of this {server} (PEM)"),
-    _file("tls-key", (NODE, ROUTER), "private key for --tls-cert (PEM)"),
-    _file("tls-client-ca", (ROUTER,), "require client certificates signed by this CA (PEM)"),
-    _file("tls-ca", (NODE,), "CA that signed the certificates of the cluster's nodes and routers (PEM)"),
-    _file("tls-ca", (ROUTER,), "CA that signed the nodes' certificates (PEM); enables TLS to the nodes"),
-    _file("tls-peer-cert", (ROUTER,), "certificate chain to present to nodes (PEM); defaults to --tls-cert"),
-    _file("tls-peer-key", (ROUTER,), "private key for --tls-peer-cert (PEM)"),
+    _file_setting("tls-cert", (NODE, ROUTER), "TLS certificate chain of this {server} (PEM)"),
+    _file_setting("tls-key", (NODE, ROUTER), "private key for --tls-cert (PEM)"),
+    _file_setting("tls-client-ca", (ROUTER,), "require client certificates signed by this CA (PEM)"),
+    _file_setting("tls-ca", (NODE,), "CA that signed the certificates of the cluster's nodes and routers (PEM)"),
+    _file_setting("tls-ca", (ROUTER,), "CA that signed the nodes' certificates (PEM); enables TLS to the nodes"),
+    _file_setting("tls-peer-cert", (ROUTER,), "certificate chain to present to nodes (PEM); defaults to --tls-cert"),
+    _file_setting("tls-peer-key", (ROUTER,), "private key for --tls-peer-cert (PEM)"),
     Setting(
         "plaintext", (NODE,), "allow listening without TLS on an address that other machines can reach",
-        read=typed_flag, of=bool, default=False,
+        parse=parse_bool, toml_type=bool, default=False,
     ),
     Setting(
-        "plaintext", (ROUTER,), "allow connections with other machines without TLS", read=typed_flag,
-        of=bool, default=False,
+        "plaintext", (ROUTER,), "allow connections with other machines without TLS", parse=parse_bool,
+        toml_type=bool, default=False,
     ),
     Setting(
         "connections-per-address", (ROUTER,),
-        "maximum connections per port from one address that have not sent an API key yet", "N", read=_connections,
-        of=int, default=CONNECTIONS_PER_ADDRESS_MAX,
+        "maximum connections per port from one address that have not sent an API key yet", "N", parse=_parse_connections,
+        toml_type=int, default=CONNECTIONS_PER_ADDRESS_MAX,
     ),
     Setting(
         "connections-per-tenant", (ROUTER,),
-        "maximum connections of one tenant on each of the SDK, HTTP and Redis ports", "N", read=_connections,
-        of=int, default=CONNECTIONS_MAX,
+        "maximum connections of one tenant on each of the SDK, HTTP and Redis ports", "N", parse=_parse_connections,
+        toml_type=int, default=CONNECTIONS_MAX,
     ),
     Setting(
         "meta-silence", (ROUTER,), "reject new work after this many seconds without the meta group", "SECONDS",
-        read=_seconds(0), of=float, default=META_SILENCE_S, variable="HOLDFAST_META_SILENCE_S",
+        parse=_seconds_parser(0), toml_type=float, default=META_SILENCE_S, variable="HOLDFAST_META_SILENCE_S",
     ),
     Setting(
         "redis-url", (ROUTER,),
@@ -368,50 +368,50 @@ SETTINGS: Final = (
     ),
     Setting(
         "url", (AGENT,), "router addresses: holdfast://HOST:PORT[,HOST:PORT]", "URL", variable="HOLDFAST_URL",
-        joined=_joined_urls,
+        join_list=_join_urls,
     ),
-    _file("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
+    _file_setting("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
     Setting(
         "listen", (AGENT,),
         "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "
-        "/run/holdfast/agent.sock", "PATH", read=_socket_path, placed=_file_of,
+        "/run/holdfast/agent.sock", "PATH", parse=_parse_socket_path, map_path=_map_path,
     ),
-    Setting("mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", read=_mode, default="600"),
+    Setting("mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", parse=_parse_file_mode, default="600"),
     Setting(
         "key-file", (AGENT,), "use the API key in FILE for processes of user UID that send no key; repeatable",
         "UID:FILE",
-        read=_key_file, several=True, default=(), placed=_key_file_of,
+        parse=_parse_key_file, repeatable=True, default=(), map_path=_map_key_file_path,
     ),
     Setting(
-        "idle-locks", (AGENT,), "maximum number of released locks to keep for reuse, per API key", "N", read=_count,
-        of=int, default=IDLE_LOCKS,
+        "idle-locks", (AGENT,), "maximum number of released locks to keep for reuse, per API key", "N", parse=_parse_count,
+        toml_type=int, default=IDLE_LOCKS,
     ),
     Setting(
         "max-hold", (AGENT,), "seconds for which a suspended process keeps its locks", "SECONDS",
-        read=_seconds(0, MAX_HOLD_MS_MAX / 1000), of=float, default=MAX_HOLD_MS_DEFAULT // 1000,
+        parse=_seconds_parser(0, MAX_HOLD_MS_MAX / 1000), toml_type=float, default=MAX_HOLD_MS_DEFAULT // 1000,
     ),
-    _file("tls-cert", (AGENT,), "TLS certificate chain for /metrics (PEM)"),
-    _file("tls-key", (AGENT,), "private key for --tls-cert (PEM)"),
-    _file("tls-ca", (AGENT,), "require /metrics clients to present a certificate signed by this CA (PEM)"),
+    _file_setting("tls-cert", (AGENT,), "TLS certificate chain for /metrics (PEM)"),
+    _file_setting("tls-key", (AGENT,), "private key for --tls-cert (PEM)"),
+    _file_setting("tls-ca", (AGENT,), "require /metrics clients to present a certificate signed by this CA (PEM)"),
     Setting(
         "plaintext", (AGENT,), "allow /metrics without TLS on an address that other machines can reach",
-        read=typed_flag, of=bool, default=False,
+        parse=parse_bool, toml_type=bool, default=False,
     ),
     Setting(
         "otlp-endpoint", SERVERS,
         "URL of the collector that receives telemetry by OTLP over HTTP; defaults to $OTEL_EXPORTER_OTLP_ENDPOINT",
-        "URL", read=collector_url,
+        "URL", parse=collector_url,
     ),
     Setting(
         "trace-ratio", (ROUTER,),
         "fraction (0 to 1) of requests without a trace context to trace; defaults to $OTEL_TRACES_SAMPLER, or 0",
-        "RATIO", read=ratio, of=float,
+        "RATIO", parse=ratio, toml_type=float,
     ),
     Setting(
-        "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N", read=_count,
-        of=int, default=TRACES_PER_SECOND,
+        "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N", parse=_parse_count,
+        toml_type=int, default=TRACES_PER_SECOND,
     ),
-    Setting("log-level", SERVERS, "lowest level to log: " + ", ".join(LOG_LEVELS), "LEVEL", read=_log_level,
+    Setting("log-level", SERVERS, "lowest level to log: " + ", ".join(LOG_LEVELS), "LEVEL", parse=_parse_log_level,
             default="info"),
 )  # fmt: skip
 
@@ -428,12 +428,12 @@ def add_options(parser: argparse.ArgumentParser, server: str) -> None:
     for setting in settings_of(server):
         if setting.secret:
             continue
-        described = setting.help_of(server).replace("%", "%%")
-        if setting.of is bool:
-            parser.add_argument(f"--{setting.name}", action="store_const", const="true", help=described)
+        help_text = setting.help_of(server).replace("%", "%%")
+        if setting.toml_type is bool:
+            parser.add_argument(f"--{setting.name}", action="store_const", const="true", help=help_text)
         else:
-            action = "append" if setting.several else "store"
-            parser.add_argument(f"--{setting.name}", action=action, metavar=setting.metavar, help=described)
+            action = "append" if setting.repeatable else "store"
+            parser.add_argument(f"--{setting.name}", action=action, metavar=setting.metavar, help=help_text)
     parser.add_argument("--config", metavar="FILE", help=CONFIG_HELP)
     parser.add_argument("--show-config", action="store_true", help=SHOW_HELP)
 
@@ -446,7 +446,7 @@ class Configuration(msgspec.Struct, frozen=True):
     origins: Mapping[str, str]
 
     def __repr__(self) -> str:
-        return without_secrets(f"Configuration({self.server!r}, {self.shown()})")
+        return without_secrets(f"Configuration({self.server!r}, {self.for_log()})")
 
     def missing(self) -> list[str]:
         """Return the options of the required settings that have no value."""
@@ -463,29 +463,31 @@ class Configuration(msgspec.Struct, frozen=True):
             elif setting.secret:
                 lines.append(f"# {setting.name} is set and not shown; {origin}")
             else:
-                lines.append(f"{setting.name} = {_toml(_whole(setting, value))}  # {origin}")
+                lines.append(f"{setting.name} = {_to_toml(_with_absolute_paths(setting, value))}  # {origin}")
         return "\n".join(lines).encode(errors="backslashreplace").decode()  # A path need not be valid UTF-8.
 
-    def shown(self) -> dict[str, Any]:
+    def for_log(self) -> dict[str, Any]:
         """Return the settings that have a value, with secrets redacted, for the log."""
-        found = {}
+        values = {}
         for setting in settings_of(self.server):
             value = self.values[setting.attribute]
             if value is not None and (value or not setting.secret):
-                found[setting.name] = REDACTED if setting.secret else _whole(setting, value)
-        return found
+                values[setting.name] = REDACTED if setting.secret else _with_absolute_paths(setting, value)
+        return values
 
 
-def _whole(setting: Setting, value: Any) -> Any:
+def _with_absolute_paths(setting: Setting, value: Any) -> Any:
     """Return the value with its file paths made absolute."""
-    if setting.placed is None:
-        return list(value) if setting.several else value
-    here = Path.cwd()
-    whole = [setting.placed(str(one), lambda file: str(here / file)) for one in (value if setting.several else [value])]
-    return whole if setting.several else whole[0]
+    if setting.map_path is None:
+        return list(value) if setting.repeatable else value
+    cwd = Path.cwd()
+    absolute = [
+        setting.map_path(str(item), lambda file: str(cwd / file)) for item in (value if setting.repeatable else [value])
+    ]
+    return absolute if setting.repeatable else absolute[0]
 
 
-def _toml(value: Any) -> str:
+def _to_toml(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
@@ -498,28 +500,28 @@ def configure(server: str, options: Mapping[str, Any], environment: Mapping[str,
     _check_variables(server, environment)
     file = options.get("config")
     try:
-        path = typed_path(file) if file else None
+        path = parse_path(file) if file else None
     except ValueError as error:
         raise SettingError(f"argument --config: {error}") from None
-    said = _read_file(path, server) if path else {}
+    file_values = _read_file(path, server) if path else {}
     values, origins = {}, {}
     for setting in settings_of(server):
         value, origin = setting.default, "default"
-        if path and setting.name in said:
-            value, origin = _from_file(setting, said[setting.name], path, server), f"from {path}"
+        if path and setting.name in file_values:
+            value, origin = _parse_file_value(setting, file_values[setting.name], path, server), f"from {path}"
         variable = setting.variable_of(server)
         text = environment.get(variable)
-        if text is not None and (cleaned(text) or setting.may_be_empty):
-            texts = _items(text) if setting.several else text
-            value, origin = _read(setting, texts, variable), f"from {variable}"
+        if text is not None and (clean_input(text) or setting.may_be_empty):
+            texts = _split_list(text) if setting.repeatable else text
+            value, origin = _parse_value(setting, texts, variable), f"from {variable}"
         if options.get(setting.attribute) is not None:
-            value = _read(setting, options[setting.attribute], f"argument --{setting.name}")
+            value = _parse_value(setting, options[setting.attribute], f"argument --{setting.name}")
             origin = f"from --{setting.name}"
         values[setting.attribute], origins[setting.attribute] = value, origin
     return Configuration(server, values, origins)
 
 
-def apply(
+def apply_settings(
     parser: argparse.ArgumentParser, server: str, options: argparse.Namespace, unknown: list[str]
 ) -> Configuration:
     """Store the effective settings in ``options``. If they are invalid, exit with an argparse error."""
@@ -535,31 +537,31 @@ def apply(
     return configuration
 
 
-def _items(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     """Split a comma-separated variable. Quotes may surround the whole list or each item."""
-    whole = cleaned(text)
-    parts = (text if re.search(r"[\"']\s*,", whole) else whole).split(",")
-    return [item for item in map(cleaned, parts) if item]
+    unquoted = clean_input(text)
+    parts = (text if re.search(r"[\"']\s*,", unquoted) else unquoted).split(",")
+    return [item for item in map(clean_input, parts) if item]
 
 
-def _read(setting: Setting, text: Any, source: str) -> Any:
-    def read(one: str) -> Any:
+def _parse_value(setting: Setting, text: Any, source: str) -> Any:
+    def parse(item: str) -> Any:
         # A path is cleaned by its parser, and only if no file has the exact name.
-        return setting.read(one if setting.metavar in ("FILE", "DIR", "PATH") else cleaned(one))
+        return setting.parse(item if setting.metavar in ("FILE", "DIR", "PATH") else clean_input(item))
 
     try:
-        return tuple(map(read, text)) if setting.several else read(text)
+        return tuple(map(parse, text)) if setting.repeatable else parse(text)
     except ValueError as error:
         raise SettingError(f"{source}: {error}") from None
 
 
 def _check_variables(server: str, environment: Mapping[str, str]) -> None:
-    begin = f"HOLDFAST_{server}_".upper()
+    prefix = f"HOLDFAST_{server}_".upper()
     known = {setting.attribute.upper(): setting.variable_of(server) for setting in settings_of(server)}
     for name in environment:
-        rest = name.removeprefix(begin)
-        if name.startswith(begin) and name not in known.values() and not _NO_SETTING.fullmatch(rest):
-            raise SettingError(f"unknown variable {name}{_nearest(rest, known, known.__getitem__)}")
+        rest = name.removeprefix(prefix)
+        if name.startswith(prefix) and name not in known.values() and not _NO_SETTING.fullmatch(rest):
+            raise SettingError(f"unknown variable {name}{_suggest_name(rest, known, known.__getitem__)}")
 
 
 def _read_file(path: Path, server: str) -> dict[str, Any]:
@@ -579,29 +581,31 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
         if not isinstance(table, dict):
             raise SettingError(f"{path}: {name} is outside any table: put it below a line [{server}]")
         if name not in SERVERS:
-            near = _nearest(f"[{name}]", [f"[{one}]" for one in SERVERS])
-            raise SettingError(f"{path}: there is no table [{name}]{near}")
+            hint = _suggest_name(f"[{name}]", [f"[{item}]" for item in SERVERS])
+            raise SettingError(f"{path}: there is no table [{name}]{hint}")
         known = [setting.name for setting in settings_of(name)]
         for key in table:
             if key not in known:
-                raise SettingError(f"{path}: [{name}] has no setting {key}{_whose(key, known)}")
-    found: dict[str, Any] = tables.get(server, {})
-    return found
+                raise SettingError(f"{path}: [{name}] has no setting {key}{_unknown_key_hint(key, known)}")
+    server_table: dict[str, Any] = tables.get(server, {})
+    return server_table
 
 
-def _whose(key: str, known: list[str]) -> str:
+def _unknown_key_hint(key: str, known: list[str]) -> str:
     others = [f"[{server}]" for server in SERVERS if key in (setting.name for setting in settings_of(server))]
-    return f": it belongs to {' and '.join(others)}" if others else _nearest(key, known)
+    return f": it belongs to {' and '.join(others)}" if others else _suggest_name(key, known)
 
 
-def _nearest(name: str, known: Iterable[str], shown: Callable[[str], str] = str) -> str:
+def _suggest_name(name: str, known: Iterable[str], display: Callable[[str], str] = str) -> str:
     from difflib import get_close_matches  # noqa: PLC0415 - seldom needed
 
-    near = get_close_matches(name, list(known), 1)
-    return f": did you mean {shown(near[0])}?" if near else f"; expected one of {', '.join(map(shown, known))}"
+    matches = get_close_matches(name, list(known), 1)
+    return (
+        f": did you mean {display(matches[0])}?" if matches else f"; expected one of {', '.join(map(display, known))}"
+    )
 
 
-_IN_FILE: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
+_TOML_TYPES: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
     str: ((str,), "a quoted string"),
     bool: ((bool,), "true or false"),
     int: ((int,), "an integer"),
@@ -609,28 +613,28 @@ _IN_FILE: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
 }
 
 
-def _from_file(setting: Setting, value: Any, path: Path, server: str) -> Any:
+def _parse_file_value(setting: Setting, value: Any, path: Path, server: str) -> Any:
     source = f"{path}: {setting.name} of [{server}]"
-    kinds, meant = _IN_FILE[setting.of]
+    types, expected = _TOML_TYPES[setting.toml_type]
     if setting.metavar == "SECONDS":
-        kinds, meant = (*kinds, str), f'{meant} of seconds or a quoted duration such as "5min"'
-    if setting.joined:
-        meant += " or a list of them"
+        types, expected = (*types, str), f'{expected} of seconds or a quoted duration such as "5min"'
+    if setting.join_list:
+        expected += " or a list of them"
         if isinstance(value, list) and all(isinstance(item, str) for item in value):
             if not value:
                 return setting.default
-            value = setting.joined([cleaned(item) for item in value])
-    said = value if setting.several else [value]
-    if not isinstance(said, list) or any(type(one) not in kinds for one in said):
-        raise SettingError(f"{source} must be {'a list, each item ' if setting.several else ''}{meant}")
-    if "" in said and not setting.may_be_empty:
+            value = setting.join_list([clean_input(item) for item in value])
+    items = value if setting.repeatable else [value]
+    if not isinstance(items, list) or any(type(item) not in types for item in items):
+        raise SettingError(f"{source} must be {'a list, each item ' if setting.repeatable else ''}{expected}")
+    if "" in items and not setting.may_be_empty:
         raise SettingError(f"{source} is empty: leave it out")
 
-    def place(file: str) -> str:
-        return str(typed_path(file, path.absolute().parent))
+    def resolve(file: str) -> str:
+        return str(parse_path(file, path.absolute().parent))
 
     try:
-        texts = [setting.placed(one, place) if setting.placed else str(one) for one in said]
+        texts = [setting.map_path(item, resolve) if setting.map_path else str(item) for item in items]
     except ValueError as error:
         raise SettingError(f"{source}: {error}") from None
-    return _read(setting, texts if setting.several else texts[0], source)
+    return _parse_value(setting, texts if setting.repeatable else texts[0], source)

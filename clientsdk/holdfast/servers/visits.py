@@ -6,8 +6,8 @@ import asyncio
 from typing import Final
 
 from holdfast.protocol.errors import HoldfastError
-from holdfast.protocol.frames import UNREADABLE, encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.frames import DECODE_ERRORS, encode
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.security.tls import Certificates, LinkTls
@@ -17,11 +17,11 @@ from .address_book import VERSION_MAX
 from .formation import FormationFile
 from .links import open_link
 
-FAILURES: Final = (OSError, ValueError, HoldfastError, *UNREADABLE)
+CONNECTION_ERRORS: Final = (OSError, ValueError, HoldfastError, *DECODE_ERRORS)
 """The errors with which a visit can fail."""
 
 
-class Visit:
+class BriefConnection:
     """A connection to one node. It keeps the first message of each kind."""
 
     connection: Connection
@@ -34,9 +34,9 @@ class Visit:
     async def open(self, address: str, tls: LinkTls | None) -> None:
         self.connection = await open_link(lambda: Connection(self._on_message, self._on_closed), address, tls)
 
-    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+    def _on_message(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
         if kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, b"")
+            connection.send(Msg.PONG, 0, request_id, b"")
         elif body is not None:
             self.bodies.setdefault(kind, body)
             self._changed.set()
@@ -63,28 +63,35 @@ class Visit:
         self.connection.abort()
 
 
-def visitor_hello(formation: FormationFile, *, wants_record: bool = False) -> bytes:
+def router_hello(formation: FormationFile, *, wants_record: bool = False) -> bytes:
     """Return the body of the HELLO of a server that acts as a router for a moment.
 
     Without ``wants_record``, the node may omit META, which has megabytes in a cluster with many tenants.
     """
-    known = -1 if wants_record else VERSION_MAX
+    version = -1 if wants_record else VERSION_MAX
     return encode(
-        Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN, meta_version=known)
+        Hello(
+            PROTOCOL_VERSION,
+            Role.ROUTER,
+            formation.secret,
+            formation.cluster,
+            levels=SUPPORTED_LEVELS,
+            meta_version=version,
+        )
     )
 
 
-async def visit(
+async def connect_to_node(
     formation: FormationFile, address: str, tls: Certificates | None, *, wants_record: bool = False
-) -> Visit:
+) -> BriefConnection:
     """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
     likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
-    opened = Visit()
-    await opened.open(address, tls.toward_any_node(formation.cluster, likeliest_first) if tls else None)
+    link = BriefConnection()
+    await link.open(address, tls.for_any_node(formation.cluster, likeliest_first) if tls else None)
     try:
-        opened.connection.send(Msg.HELLO, 0, 0, visitor_hello(formation, wants_record=wants_record))
-        await opened.receive(Msg.WELCOME)
+        link.connection.send(Msg.HELLO, 0, 0, router_hello(formation, wants_record=wants_record))
+        await link.receive(Msg.WELCOME)
     except BaseException:
-        opened.close()
+        link.close()
         raise
-    return opened
+    return link

@@ -23,14 +23,14 @@ import msgspec
 from holdfast._transport import confinement
 from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.discovery import clusters_here
-from holdfast._transport.origins import Origin, Way, all_origins, confined, way_within
+from holdfast._transport.origins import ConnectionSettings, Origin, all_origins, confine, confined_settings
 from holdfast._transport.url import KEY, parse_url
 from holdfast.errors import InvalidArgument
 
-from ._restart import LinkMaker, Restarter, real_links
-from .environment import variables
+from ._restart import Restarter, TransportFactory, real_transport_factory
+from .environment import temporary_variables
 
-OTHER_FRONTS: Final = {
+UNREACHABLE_INTERFACES: Final = {
     "HOLDFAST_HTTP_URL": "http://simulation.invalid",
     "HOLDFAST_GRPC": "simulation.invalid:8422",
     "HOLDFAST_RESP_URL": "redis://simulation.invalid:8423/0",
@@ -42,7 +42,7 @@ OTHER_FRONTS: Final = {
 class Scope:
     rule: Confinement
     """The confinement rule, which contains the address and API key that the scope's clients use."""
-    simulated_links: LinkMaker | None = None
+    simulated_transports: TransportFactory | None = None
     """The factory of simulated links, or None for a tenant of a real cluster."""
 
 
@@ -51,7 +51,7 @@ class _Placement:
     """The kit's state of one client."""
 
     restarter: Restarter
-    born_in: tuple[Scope, ...] = ()
+    scopes_at_creation: tuple[Scope, ...] = ()
     home: Scope | None = None
     """The simulation or tenant for which the client was created. Such a client is closed while no scope is active."""
     destination: Scope | None = None
@@ -74,10 +74,10 @@ class Isolation:
         self._is_sealed = False
         self._is_in_test = False
         self._rule: Confinement | None = None
-        self._exported = ExitStack()
-        self._since = time.time() - 1  # the times of files are coarse
-        self._real: frozenset[tuple[str, int]] = frozenset()
-        self._real_fronts = {name: os.environ.get(name) for name in OTHER_FRONTS}
+        self._exported_variables = ExitStack()
+        self._started_at = time.time() - 1  # the times of files are coarse
+        self._real_endpoints: frozenset[tuple[str, int]] = frozenset()
+        self._real_interfaces = {name: os.environ.get(name) for name in UNREACHABLE_INTERFACES}
         self._test_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         """The threads that were started while a confinement rule applied, and their descendants. They never reach a
         real cluster."""
@@ -85,19 +85,19 @@ class Isolation:
     # Entering and leaving scopes.
 
     @contextmanager
-    def entered(self, scope: Scope, environment: Mapping[str, str]) -> Iterator[None]:
+    def enter_scope(self, scope: Scope, environment: Mapping[str, str]) -> Iterator[None]:
         """Redirect the clients of this process and of its children to ``scope``."""
         with ExitStack() as undo:
             undo.callback(self._move_clients)
-            with self._changing():
+            with self._updating_rule():
                 self._scopes[scope] = os.environ.get(KEY)
                 undo.callback(self._leave, scope, restore := ExitStack())
-                restore.enter_context(variables(environment))
+                restore.enter_context(temporary_variables(environment))
             self._move_clients()
             yield
 
     def _leave(self, scope: Scope, restore: ExitStack) -> None:
-        with self._changing(), restore:
+        with self._updating_rule(), restore:
             del self._scopes[scope]
 
     @property
@@ -111,51 +111,55 @@ class Isolation:
         Child processes are confined only if started during a test, because other children may be pytest workers.
         """
         if (is_sealed, is_in_test) != self.seal:
-            with self._changing():
+            with self._updating_rule():
                 self._is_sealed, self._is_in_test = is_sealed, is_in_test
             self._move_clients()
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
+    def _updating_rule(self) -> Iterator[None]:
         """Recompute the confinement rule and the environment variables after the block has made its changes."""
         with self._mutex:
-            self._install()
-            self._exported.close()
+            self._install_hooks()
+            self._exported_variables.close()
             if not self._scopes:
-                self._real = _real_ways()
+                self._real_endpoints = _find_real_endpoints()
             try:
                 yield
             finally:
                 self._set_rule()
 
     def _set_rule(self) -> None:
-        scope = self._current()
+        scope = self._current_scope()
         if scope is None:
             self._rule = None
             return
-        keys = frozenset(each.rule.api_key for each in self._scopes if each.simulated_links is None)
-        self._rule = msgspec.structs.replace(scope.rule, keys=keys, real=self._real, since=self._since)
+        keys = frozenset(each.rule.api_key for each in self._scopes if each.simulated_transports is None)
+        self._rule = msgspec.structs.replace(scope.rule, keys=keys, real=self._real_endpoints, since=self._started_at)
         if self._scopes or self._is_in_test:
             values = {confinement.VARIABLE: ""}
             if not self._scopes:
-                values |= {name: OTHER_FRONTS[name] for name in OTHER_FRONTS if self._leads_to_real_front(name)}
+                values |= {
+                    name: UNREACHABLE_INTERFACES[name]
+                    for name in UNREACHABLE_INTERFACES
+                    if self._points_to_real_cluster(name)
+                }
             rule = confinement.current()
             assert rule is not None
-            self._exported.enter_context(variables(values))
+            self._exported_variables.enter_context(temporary_variables(values))
             rule.export()
 
-    def _leads_to_real_front(self, name: str) -> bool:
-        return os.environ.get(name) == self._real_fronts[name]
+    def _points_to_real_cluster(self, name: str) -> bool:
+        return os.environ.get(name) == self._real_interfaces[name]
 
-    def _current(self) -> Scope | None:
+    def _current_scope(self) -> Scope | None:
         """Return the latest simulation, else the latest tenant, else the seal."""
         scopes = list(self._scopes)
-        found = [scope for scope in scopes if scope.simulated_links is not None] or scopes
-        if found:
-            return found[-1]
+        candidates = [scope for scope in scopes if scope.simulated_transports is not None] or scopes
+        if candidates:
+            return candidates[-1]
         return _SEALED if self._is_sealed else None
 
-    def _install(self) -> None:
+    def _install_hooks(self) -> None:
         if Origin.kit is self:
             return
         Origin.kit, confinement.source = self, self._rule_of_thread
@@ -178,37 +182,37 @@ class Isolation:
         rule = self._rule
         if rule is None and threading.current_thread() in self._test_threads:
             return _SEALED.rule
-        return rule or confinement.of_environment()
+        return rule or confinement.from_environment()
 
     # New clients.
 
-    def way_of(self, resolve: Callable[[], Way], timeout_s: float) -> Way:
+    def settings_for(self, resolve: Callable[[], ConnectionSettings], timeout_s: float) -> ConnectionSettings:
         """Return the address and key that a new client uses outside of any scope."""
-        scope, nowhere = self._current(), (NOWHERE, NO_KEY, timeout_s, None)
+        scope, unreachable = self._current_scope(), (NOWHERE, NO_KEY, timeout_s, None)
         if scope is _SEALED:
             try:
                 return resolve()
             except InvalidArgument:
-                return nowhere  # a machine that only runs tests needs no settings
-        if scope is not None and scope.simulated_links is not None:
-            return nowhere
-        return confined(resolve(), confinement.current())
+                return unreachable  # a machine that only runs tests needs no settings
+        if scope is not None and scope.simulated_transports is not None:
+            return unreachable
+        return confine(resolve(), confinement.current())
 
     def adopt(self, origin: Origin) -> None:
         """Redirect a new client to its destination."""
         with self._mutex:
-            homes = [scope for scope in self._scopes if scope.rule.api_key == origin.way[1]]
+            homes = [scope for scope in self._scopes if scope.rule.api_key == origin.settings[1]]
             origin.placement = _Placement(Restarter(origin), tuple(self._scopes), homes[-1] if homes else None)
-            self._move(origin)
+            self._move_client(origin)
 
     # Destinations.
 
     def _move_clients(self) -> None:
         for origin in all_origins():
             with self._mutex:
-                self._move(origin)
+                self._move_client(origin)
 
-    def _move(self, origin: Origin) -> None:
+    def _move_client(self, origin: Origin) -> None:
         placement: _Placement = origin.placement or _Placement(Restarter(origin))
         origin.placement, restarter = placement, placement.restarter
         if placement.destination is None:
@@ -221,45 +225,49 @@ class Isolation:
         placement.destination, origin.is_deferred = destination, destination is _SEALED
         if destination is None:
             has_test_threads = any(thread in self._test_threads for thread in threading.enumerate())
-            restarter.restart(None, is_guarded=has_test_threads and origin.way[0] != NOWHERE)
+            restarter.restart(None, checks_threads=has_test_threads and origin.settings[0] != NOWHERE)
         elif destination is _CLOSED:
             restarter.close()
-        elif destination.simulated_links is not None:
-            restarter.restart(destination.simulated_links)
+        elif destination.simulated_transports is not None:
+            restarter.restart(destination.simulated_transports)
         else:
-            way = way_within(destination.rule, origin.way[2])
-            restarter.restart(real_links(way), is_sealed=destination is _SEALED, connects=destination is not _SEALED)
+            settings = confined_settings(destination.rule, origin.settings[2])
+            restarter.restart(
+                real_transport_factory(settings), is_sealed=destination is _SEALED, connects=destination is not _SEALED
+            )
 
     def _destination(self, origin: Origin, placement: _Placement) -> Scope | None:
-        scope, home = self._current(), placement.home
+        scope, home = self._current_scope(), placement.home
         if home is not None and home in self._scopes:
-            return home if home.simulated_links is not None else None
+            return home if home.simulated_transports is not None else None
         if scope is not None and scope is not _SEALED:
-            return None if self._stays(origin, placement, scope) else scope
+            return None if self._keeps_own_address(origin, placement, scope) else scope
         if home is not None or (placement.was_closed and placement.destination is not None):
             return _CLOSED
         rule = confinement.current() if scope is _SEALED else None
-        return _SEALED if rule is not None and not rule.admits(*origin.way[:2]) else None
+        return _SEALED if rule is not None and not rule.admits(*origin.settings[:2]) else None
 
-    def _stays(self, origin: Origin, placement: _Placement, scope: Scope) -> bool:
+    def _keeps_own_address(self, origin: Origin, placement: _Placement, scope: Scope) -> bool:
         """Return whether a test deliberately gave the client its own address and key, instead of the tenant of
         ``scope``."""
-        if scope.simulated_links is not None or placement.home is not None or placement.was_closed:
+        if scope.simulated_transports is not None or placement.home is not None or placement.was_closed:
             return False
-        address, api_key, _, _ = origin.way
-        return scope in placement.born_in or (address == scope.rule.address and api_key != self._scopes[scope])
+        address, api_key, _, _ = origin.settings
+        return scope in placement.scopes_at_creation or (
+            address == scope.rule.address and api_key != self._scopes[scope]
+        )
 
 
-def _real_ways() -> frozenset[tuple[str, int]]:
+def _find_real_endpoints() -> frozenset[tuple[str, int]]:
     """Return the routers and agents of ``HOLDFAST_URL`` and of ``holdfast up``."""
     urls = [os.environ.get("HOLDFAST_URL", "")]
     with contextlib.suppress(OSError, RuntimeError):
         urls += [local.url for local in clusters_here()]
-    found: set[tuple[str, int]] = set()
+    endpoints: set[tuple[str, int]] = set()
     for url in urls:
         with contextlib.suppress(InvalidArgument):
-            found.update(parse_url(url).ways)
-    return frozenset(found)
+            endpoints.update(parse_url(url).endpoints)
+    return frozenset(endpoints)
 
 
 isolation: Final = Isolation()

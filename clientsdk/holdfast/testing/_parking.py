@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from holdfast._client.client import Client
 from holdfast._sync.process import ProcessClient
-from holdfast._transport.agent.aio import LinkWithAgent
-from holdfast._transport.aio import Link
-from holdfast._transport.base import Connector
-from holdfast._transport.confinement import held_elsewhere
+from holdfast._transport.agent.aio import TransportWithAgent
+from holdfast._transport.aio import AsyncTransport
+from holdfast._transport.base import Transport
+from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.fork import after_fork_in_child
 
 _thread_links: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
@@ -21,7 +21,7 @@ _thread_links: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 def renews_locks(link: Any) -> bool:
     """Return whether the link has a lease, and is still able to renew it."""
     has_lease = any(core.holds_locks and not core.closing for core in _cores(link))
-    return has_lease and not (isinstance(link, Link) and link.loop.is_closed())
+    return has_lease and not (isinstance(link, AsyncTransport) and link.loop.is_closed())
 
 
 class ParkedThreadClient:
@@ -32,7 +32,9 @@ class ParkedThreadClient:
         self._states: weakref.WeakKeyDictionary[ProcessClient, dict[str, Any]] = weakref.WeakKeyDictionary()
         for process in processes:
             fields = vars(process)
-            self._states[process] = {name: fields[name] for name in ("_link", "_client", "_agent") if name in fields}
+            self._states[process] = {
+                name: fields[name] for name in ("_transport", "_client", "_agent") if name in fields
+            }
             fields.update({name: None for name in self._states[process] if name != "_client"})
         for link in links:
             vars(link).pop("run", None)  # The guard against the threads of earlier tests would refuse a release.
@@ -57,7 +59,7 @@ class ParkedThreadClient:
 class ParkedTaskClient:
     """The link that was taken from an asyncio client. It renews and releases, but refuses new requests."""
 
-    def __init__(self, client: Client, link: Link) -> None:
+    def __init__(self, client: Client, link: AsyncTransport) -> None:
         self._client = weakref.ref(client)
         self._link = link
         self._state, self._terms = dict(vars(client)), dict(client._terms)
@@ -89,21 +91,21 @@ class ParkedTaskClient:
 
 
 def _cores(link: Any) -> list[Any]:
-    return [link.core, link.agent.core] if isinstance(link, LinkWithAgent) else [link.core]
+    return [link.core, link.agent.core] if isinstance(link, TransportWithAgent) else [link.core]
 
 
 def _allow_reconnecting(link: Any) -> None:
-    if isinstance(link, Connector):
+    if isinstance(link, Transport):
         vars(link)["_check_confinement"] = lambda *_: None
 
 
 async def _refuse(limit_s: float = inf) -> None:
-    raise held_elsewhere()
+    raise held_elsewhere_error()
 
 
 def _after_fork() -> None:
     for link in list(_thread_links):
-        if not link.core.closed or not isinstance(link, Connector):  # An agent's core counts as closed in any child.
+        if not link.core.closed or not isinstance(link, Transport):  # An agent's core counts as closed in any child.
             link.forked()
 
 

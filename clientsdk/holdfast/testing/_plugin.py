@@ -17,7 +17,7 @@ OPTION: Final = "holdfast_isolation"
 MODES: Final = ("fixtures", "all", "off")
 FIXTURES: Final = frozenset({"holdfast_sim", "holdfast_sync_sim", "holdfast_cluster", "holdfast_tenant"})
 
-_mode: Final = pytest.StashKey[str]()
+_mode_key: Final = pytest.StashKey[str]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,22 +28,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object, object]:
     """Start isolating before ``conftest.py`` and Django's settings are imported. This needs ``-p holdfast.testing``."""
-    _begin(early_config)
+    _start_isolation(early_config)
     return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    _begin(config)
+    _start_isolation(config)
 
 
-def _begin(config: pytest.Config) -> None:
-    if _mode in config.stash:
+def _start_isolation(config: pytest.Config) -> None:
+    if _mode_key in config.stash:
         return
     mode = config.getini(OPTION)
     if mode not in MODES:
         raise pytest.UsageError(f"{OPTION} must be one of {', '.join(MODES)}, got {mode!r}")
-    config.stash[_mode] = mode
+    config.stash[_mode_key] = mode
     if mode != "off":
         config.add_cleanup(partial(isolation.set_seal, *isolation.seal))
         isolation.set_seal(is_sealed=True, is_in_test=False)
@@ -51,7 +51,7 @@ def _begin(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    mode = item.config.stash[_mode]
+    mode = item.config.stash[_mode_key]
     if mode == "off":
         return (yield)
     is_sealed = mode == "all" or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))

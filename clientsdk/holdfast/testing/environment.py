@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def variables(values: Mapping[str, str]) -> Iterator[None]:
+def temporary_variables(values: Mapping[str, str]) -> Iterator[None]:
     """Set variables temporarily. Unlike ``mock.patch.dict``, this keeps changes that other fixtures make meanwhile."""
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)

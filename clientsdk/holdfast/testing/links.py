@@ -10,15 +10,15 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from holdfast._transport.aio import Link
+from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.base import log
 from holdfast._transport.threaded.call import BlockingCall
-from holdfast._transport.threaded.transport import BlockingLink, call_program
+from holdfast._transport.threaded.transport import BlockingTransport, run_user_callback
 from holdfast._util.introspection import has_ready_callbacks
 from holdfast.core.runtime import fail, settle
 from holdfast.protocol.stream import turn_end
 
-from .world import SimulatedLink, World
+from .world import SimulatedTransport, World
 
 POLL_S: Final = 0.05
 """The interval at which a waiting thread checks whether the simulation has stalled."""
@@ -40,7 +40,7 @@ def is_idle(loop: asyncio.AbstractEventLoop) -> bool:
     return not has_ready_callbacks(loop)
 
 
-class TaskLink(SimulatedLink, Link):
+class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
     def join(self, world: World) -> None:
         super().join(world)
         self._turns_left = 0
@@ -52,7 +52,7 @@ class TaskLink(SimulatedLink, Link):
         if not self._is_started:
             self.loop = asyncio.get_running_loop()
             self.waiter = self._watched_waiter
-            self.flush_soon = partial(turn_end().put_off, self.core.flush)
+            self.flush_soon = partial(turn_end().defer, self.core.flush)
         super().start()
 
     @property
@@ -72,9 +72,9 @@ class TaskLink(SimulatedLink, Link):
     def _take_turn(self) -> None:
         with self.world:
             if self.has_work:
-                self.work()
+                self.run_pending()
                 # A test in this loop gives the tasks their turns itself.
-                self._turns_left = 1 if threading.get_ident() == self.world.driver else QUIET_TURNS
+                self._turns_left = 1 if threading.get_ident() == self.world.test_thread_id else QUIET_TURNS
             self._turns_left = 0 if is_idle(self.loop) else self._turns_left - 1
             if self._turns_left:
                 self.loop.call_soon(self._take_turn)
@@ -84,12 +84,12 @@ class TaskLink(SimulatedLink, Link):
         return bool(self._turns_left) and self.loop.is_running()
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
-        over = self.waiter()
+        done = self.waiter()
         task = self.loop.create_task(work)
-        task.add_done_callback(lambda _: settle(over))
-        self.core.after(seconds * 1000, partial(settle, over))
+        task.add_done_callback(lambda _: settle(done))
+        self.core.after(seconds * 1000, partial(settle, done))
         try:
-            await over
+            await done
         finally:
             task.cancel()
             await asyncio.wait([task])
@@ -101,15 +101,15 @@ class TaskLink(SimulatedLink, Link):
         self._waiters.add(waiter)
         self.world.note_activity()
         if self._watchdog is None:
-            self._look_for_stall()
+            self._check_stall()
         return waiter
 
-    def _look_for_stall(self) -> None:
+    def _check_stall(self) -> None:
         left_s = self.world.stalls_in_s
-        self._watchdog = self.loop.call_later(left_s, self._look_for_stall) if left_s > 0 else None
+        self._watchdog = self.loop.call_later(left_s, self._check_stall) if left_s > 0 else None
         if self._watchdog is None:
             for waiter in list(self._waiters):
-                fail(waiter, self.world.stalled())
+                fail(waiter, self.world.stall_error())
 
     def shut_down(self) -> None:
         if not self._is_started or self.loop.is_closed():
@@ -120,7 +120,7 @@ class TaskLink(SimulatedLink, Link):
             self.core.close()
 
 
-class ThreadLink(SimulatedLink, BlockingLink):
+class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
     """The simulated transport of a synchronous client.
 
     It needs no renewal thread, because any thread inside ``with world`` drives it.
@@ -138,34 +138,34 @@ class ThreadLink(SimulatedLink, BlockingLink):
         await super().open(lazy=lazy)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        world, me, over = self.world, threading.current_thread(), threading.Event()
-        call = BlockingCall(work, over.set)
+        world, thread, done = self.world, threading.current_thread(), threading.Event()
+        call = BlockingCall(work, done.set)
         with world:
             world.note_activity()
-            self._inbox.append(call.go_on)
+            self._inbox.append(call.resume)
             self.schedule()
-            world.calls[me] = over
+            world.call_done_events[thread] = done
         try:
-            while not over.is_set():
-                skip = world.skippers.get(me)
-                if not (skip and skip(over)) and not over.wait(POLL_S) and world.stalls_in_s <= 0:
-                    raise world.stalled()
+            while not done.is_set():
+                skip = world.clock_skippers.get(thread)
+                if not (skip and skip(done)) and not done.wait(POLL_S) and world.stalls_in_s <= 0:
+                    raise world.stall_error()
         except BaseException:
-            self.soon(call.cancel)
+            self.call_soon(call.cancel)
             raise
         finally:
-            world.calls.pop(me, None)
+            world.call_done_events.pop(thread, None)
         return call.result()
 
     @property
     def has_work(self) -> bool:
-        return super().has_work or (bool(self._inbox) and not self._user)
+        return super().has_work or (bool(self._inbox) and not self._core_thread)
 
     def schedule(self) -> None:
-        if not self._user and not self.is_broken:
-            self._use_core(self.work)
+        if not self._core_thread and not self.is_broken:
+            self._use_core(self.run_pending)
 
-    def soon(self, callback: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
         # Wait only briefly: __del__ calls this, perhaps holding a mutex that the thread inside the world needs.
         if self.world.mutex.acquire(timeout=POLL_S):
@@ -175,22 +175,22 @@ class ThreadLink(SimulatedLink, BlockingLink):
     def _start_keeper(self) -> bool:
         return False
 
-    def tell(self, callback: Callable[[T], object], what: T) -> None:
-        self.soon(partial(callback, what))
+    def notify(self, callback: Callable[[T], object], value: T) -> None:
+        self.call_soon(partial(callback, value))
 
-    def log(self, level: int, text: str, *what: object) -> None:
-        log.log(level, text, *what)
+    def log(self, level: int, text: str, *args: object) -> None:
+        log.log(level, text, *args)
 
-    def call_back(self, callback: Callable[[T], object], what: T) -> None:
+    def call_back(self, callback: Callable[[T], object], value: T) -> None:
         with self.world:
             self._callbacks_left += 1
-            self._callbacks.tell(partial(self._call_back, callback, what))
+            self._callbacks.submit(partial(self._run_callback, callback, value))
 
-    def _call_back(self, callback: Callable[[T], object], what: T) -> None:
+    def _run_callback(self, callback: Callable[[T], object], argument: T) -> None:
         with self.world:
             self._callback_thread = threading.current_thread()
             self.world.threads.add(self._callback_thread)
-        call_program(callback, what)
+        run_user_callback(callback, argument)
         with self.world:
             self._callbacks_left -= 1
 
@@ -199,4 +199,4 @@ class ThreadLink(SimulatedLink, BlockingLink):
         return bool(self._callbacks_left) and not self.world.is_waiting(self._callback_thread)
 
     def shut_down(self) -> None:
-        self.soon(self.end)
+        self.call_soon(self.end)

@@ -20,18 +20,18 @@ from weakref import WeakSet
 import holdfast
 import holdfast.sync
 from holdfast._client.lock import Lock
-from holdfast._transport.aio import Link
+from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.origins import Origin, all_origins
-from holdfast._transport.threaded.transport import BlockingLink
+from holdfast._transport.threaded.transport import BlockingTransport
 from holdfast._util.arguments import Seconds
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import InvalidArgument
 
-from ._isolation import OTHER_FRONTS, Scope, isolation
+from ._isolation import UNREACHABLE_INTERFACES, Scope, isolation
 from ._tokens import tokens
-from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop
-from .world import SimulatedLink, Stalled, World, link_of
+from .links import POLL_S, QUIET_TURNS, SimulatedAsyncTransport, SimulatedBlockingTransport, is_idle, running_loop
+from .world import SimulatedTransport, Stalled, World, transport_of
 
 URL: Final = "holdfast://simulation.invalid"
 """An unresolvable URL, so that a child process cannot reach a real service by mistake."""
@@ -40,7 +40,7 @@ START: Final = datetime(2030, 1, 1, tzinfo=UTC)
 STALL_S: Final = 10.0
 YIELD_S: Final = 0.00005
 """A pause that lets other threads run."""
-STOLEN: Final = "the test has stolen it"
+STEAL_REASON: Final = "the test has stolen it"
 
 Target = holdfast.Client | holdfast.sync.Client | str | None
 """A client, the name of a lock for the clients that hold it, or None for all clients."""
@@ -60,16 +60,16 @@ class _BaseSimulation:
         """
         if not isinstance(start, datetime) or start.tzinfo is None:
             raise InvalidArgument(f"start must be a datetime with a time zone, got {start!r}")
-        self._world = World(start.timestamp() * 1000, _ms_of(stall_after, "stall_after") / 1000)
+        self._world = World(start.timestamp() * 1000, _to_ms(stall_after, "stall_after") / 1000)
         self._seed = str(seed)
-        self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
-        self._earlier: WeakSet[Origin] = WeakSet()
+        self._seed_counters: defaultdict[str, Iterator[int]] = defaultdict(count)
+        self._earlier_clients: WeakSet[Origin] = WeakSet()
         """The clients that were made before the simulation began."""
-        self._undo = ExitStack()
+        self._cleanup = ExitStack()
         self._is_open = False
         self._stolen: list[object] = []
         """References to the stolen locks, because the SDK releases a lock whose object is garbage collected."""
-        self._hurt: dict[Target, list[SimulatedLink]] = {}
+        self._affected: dict[Target, list[SimulatedTransport]] = {}
         """The clients that each fault affected, because a lock may have a new holder by the time the fault ends."""
         self._workers: list[threading.Thread] = []
 
@@ -78,23 +78,25 @@ class _BaseSimulation:
 
     def __enter__(self) -> Self:
         """Redirect every client in this process to the simulation, whatever URL it was given."""
-        self._earlier.update(all_origins())
+        self._earlier_clients.update(all_origins())
         tokens.begin(self._world)
-        self._undo.callback(tokens.end, self._world)
+        self._cleanup.callback(tokens.end, self._world)
         environment = {"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY, "HOLDFAST_OPERATOR_KEY": API_KEY}
-        self._undo.enter_context(isolation.entered(Scope(Confinement(), self._new_link), environment | OTHER_FRONTS))
+        self._cleanup.enter_context(
+            isolation.enter_scope(Scope(Confinement(), self._new_transport), environment | UNREACHABLE_INTERFACES)
+        )
         self._is_open = True
-        for origin in list(self._earlier):
+        for origin in list(self._earlier_clients):
             origin.placement.restarter.connect_to_simulation()
         return self
 
     def __exit__(self, *error: object) -> None:
         """Close all clients. Calls that still wait raise :class:`ClientClosed`."""
         world = self._world
-        with self._undo:
+        with self._cleanup:
             with world:
-                for link in world.links:
-                    link.shut_down()
+                for transport in world.transports:
+                    transport.shut_down()
             try:
                 self._wait_for_threads()
                 for thread in list(world.threads):
@@ -102,63 +104,66 @@ class _BaseSimulation:
             finally:
                 self._is_open = False
 
-    def _new_link(self, kind: type[Link | BlockingLink], origin: Origin) -> SimulatedLink:
-        world, simulated = self._world, TaskLink if kind is Link else ThreadLink
+    def _new_transport(self, kind: type[AsyncTransport | BlockingTransport], origin: Origin) -> SimulatedTransport:
+        world, transport_class = (
+            self._world,
+            SimulatedAsyncTransport if kind is AsyncTransport else SimulatedBlockingTransport,
+        )
         with world:
             # Clients of earlier tests that happen to be alive must not change the random numbers of this test's own.
-            series = f"{self._seed}/{origin.number}" if origin in self._earlier else self._seed
-            rng = Random(f"{series}/{next(self._counts[series])}")  # noqa: S311 - repeatable on purpose
-            way = NOWHERE, API_KEY, origin.way[2], None
-            link = simulated(*way, clock_ms=world.clock_ms, wall=world.wall_ms, rng=rng)
-            link.join(world)
-        return link
+            seed_prefix = f"{self._seed}/{origin.number}" if origin in self._earlier_clients else self._seed
+            rng = Random(f"{seed_prefix}/{next(self._seed_counters[seed_prefix])}")  # noqa: S311 - repeatable on purpose
+            settings = NOWHERE, API_KEY, origin.settings[2], None
+            transport = transport_class(*settings, clock_ms=world.clock_ms, wall=world.wall_ms, rng=rng)
+            transport.join(world)
+        return transport
 
     @property
     def now(self) -> datetime:
         """The simulated wall clock."""
         return datetime.fromtimestamp(self._world.wall_ms() / 1000, UTC)
 
-    def _links(self, target: Target) -> list[SimulatedLink]:
+    def _transports_of(self, target: Target) -> list[SimulatedTransport]:
         if target is None:
-            return list(self._world.links)
+            return list(self._world.transports)
         if isinstance(target, str):
-            return [link_of(holder.caller) for holder in self._world.holders(target)]
+            return [transport_of(holder.caller) for holder in self._world.holders(target)]
         client = target._client if isinstance(target, holdfast.sync.Client) else target
-        link = client._link if isinstance(client, holdfast.Client) else None
-        if not isinstance(link, SimulatedLink) or link.world is not self._world:
+        transport = client._transport if isinstance(client, holdfast.Client) else None
+        if not isinstance(transport, SimulatedTransport) or transport.world is not self._world:
             raise InvalidArgument(f"target must be a lock name or a client of this simulation, got {target!r}")
-        return [link]
+        return [transport]
 
-    def _victims(self, target: Target) -> list[SimulatedLink]:
-        links = self._links(target)
+    def _select_affected(self, target: Target) -> list[SimulatedTransport]:
+        transports = self._transports_of(target)
         if isinstance(target, str):
-            self._hurt.setdefault(target, []).extend(links)
-        return links
+            self._affected.setdefault(target, []).extend(transports)
+        return transports
 
     def _cut_off(self, target: Target) -> None:
         self._world.is_down |= target is None
-        for link in self._victims(target):
-            link.cut_off()
+        for transport in self._select_affected(target):
+            transport.cut_off()
 
     def _heal(self, target: Target) -> None:
         self._world.is_down &= target is not None
-        for link in self._hurt.get(target) or self._links(target):
-            link.heal()
+        for transport in self._affected.get(target) or self._transports_of(target):
+            transport.heal()
 
     def _pause(self, target: Target) -> None:
-        for link in self._victims(target):
-            link.is_paused = True
+        for transport in self._select_affected(target):
+            transport.is_paused = True
 
     def _resume(self, target: Target) -> None:
-        for link in self._hurt.get(target) or self._links(target):
-            link.resume()
+        for transport in self._affected.get(target) or self._transports_of(target):
+            transport.resume()
 
     def _deadline_ms(self) -> float:
         if not self._is_open:
             raise RuntimeError(f"the simulation does not run: use it within 'with {type(self).__name__}()'")
         return boottime_ms() + self._world.stall_s * 1000
 
-    def _check(self, deadline_ms: float) -> None:
+    def _check_stall(self, deadline_ms: float) -> None:
         if boottime_ms() > deadline_ms:
             raise Stalled(
                 f"a callback, task or spawned thread has neither ended nor waited in a call of Holdfast for "
@@ -168,15 +173,17 @@ class _BaseSimulation:
     def _threads_are_busy(self) -> bool:
         world, loop = self._world, running_loop()
         with world.mutex:
-            for link in world.links:
-                if link.is_busy and not (isinstance(link, TaskLink) and link.loop is loop):
+            for transport in world.transports:
+                if transport.is_busy and not (
+                    isinstance(transport, SimulatedAsyncTransport) and transport.loop is loop
+                ):
                     return True
             return not all(map(world.is_waiting, self._workers))
 
     def _wait_for_threads(self) -> None:
         deadline_ms = self._deadline_ms()
         while self._threads_are_busy():
-            self._check(deadline_ms)
+            self._check_stall(deadline_ms)
             time.sleep(YIELD_S)
 
 
@@ -196,10 +203,10 @@ class Simulation(_BaseSimulation):
         Raises:
             Stalled: A task or callback neither finished nor waited in a Holdfast call.
         """
-        until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
-        await self._settle()
+        until_ms = self._world.now_ms + _to_ms(seconds, "the time to pass")
+        await self._wait_until_idle()
         while self._world.step(until_ms):
-            await self._settle()
+            await self._wait_until_idle()
 
     @asynccontextmanager
     async def skipping(self) -> AsyncIterator[None]:
@@ -207,7 +214,7 @@ class Simulation(_BaseSimulation):
 
         async def skip() -> None:
             while True:
-                await self._settle()
+                await self._wait_until_idle()
                 if not self._world.step(inf):
                     await asyncio.sleep(POLL_S)
 
@@ -240,13 +247,13 @@ class Simulation(_BaseSimulation):
         Returns:
             The other client's lock, which stays held until you release it.
         """
-        await self._settle()
+        await self._wait_until_idle()
         thief = await holdfast.connect(lazy=True)
         await self.heal(thief)
-        theft = asyncio.create_task(thief.steal(name, now=True, reason=STOLEN))
-        self._stolen.append(theft)
-        lock = await asyncio.shield(theft)  # the loss cancels a caller that is in a block of this lock
-        await self._settle()
+        steal_task = asyncio.create_task(thief.steal(name, now=True, reason=STEAL_REASON))
+        self._stolen.append(steal_task)
+        lock = await asyncio.shield(steal_task)  # the loss cancels a caller that is in a block of this lock
+        await self._wait_until_idle()
         return lock
 
     async def cut_off(self, target: Target = None) -> None:
@@ -267,25 +274,25 @@ class Simulation(_BaseSimulation):
         await self._inject(self._resume, target)
 
     async def _inject(self, fault: Callable[[T], None], target: T) -> None:
-        await self._settle()
+        await self._wait_until_idle()
         with self._world:
             fault(target)
-        await self._settle()
+        await self._wait_until_idle()
 
-    async def _settle(self) -> None:
+    async def _wait_until_idle(self) -> None:
         world, loop, deadline_ms = self._world, asyncio.get_running_loop(), self._deadline_ms()
-        world.driver = threading.get_ident()
+        world.test_thread_id = threading.get_ident()
         quiet_turns = 0
         while quiet_turns < QUIET_TURNS:
             deliveries = world.deliveries
             await asyncio.sleep(0)
             while self._threads_are_busy():
-                self._check(deadline_ms)
+                self._check_stall(deadline_ms)
                 await asyncio.sleep(YIELD_S)
             world.schedule_due_work()
             if is_idle(loop):
                 return
-            self._check(deadline_ms)
+            self._check_stall(deadline_ms)
             quiet_turns = quiet_turns + 1 if world.deliveries == deliveries else 0
 
 
@@ -305,22 +312,22 @@ class SyncSimulation(_BaseSimulation):
         Raises:
             Stalled: A spawned thread or callback neither finished nor waited in a Holdfast call.
         """
-        until_ms = self._world.now_ms + _ms_of(seconds, "the time to pass")
-        self._settle()
+        until_ms = self._world.now_ms + _to_ms(seconds, "the time to pass")
+        self._wait_until_idle()
         while self._world.step(until_ms):
-            self._settle()
+            self._wait_until_idle()
 
     @contextmanager
     def skipping(self) -> Iterator[None]:
         """Return a context in which the clock jumps to the next timer while this thread waits in a Holdfast call."""
 
-        def skip(over: threading.Event) -> bool:
-            self._settle()
-            return over.is_set() or self._world.step(inf)
+        def skip(done: threading.Event) -> bool:
+            self._wait_until_idle()
+            return done.is_set() or self._world.step(inf)
 
-        with mock.patch.dict(self._world.skippers, {threading.current_thread(): skip}):
+        with mock.patch.dict(self._world.clock_skippers, {threading.current_thread(): skip}):
             yield
-        self._settle()
+        self._wait_until_idle()
 
     def spawn(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run a function in a new thread, and return once it has finished or is waiting in a Holdfast call.
@@ -347,12 +354,12 @@ class SyncSimulation(_BaseSimulation):
                 self._workers.remove(thread)
 
         thread = threading.Thread(target=run, name="holdfast spawned", daemon=True)
-        self._settle()
+        self._wait_until_idle()
         with self._world:
             self._workers.append(thread)
             self._world.threads.add(thread)
         thread.start()
-        self._settle()
+        self._wait_until_idle()
         return future
 
     def expire(self, name: str) -> None:
@@ -375,12 +382,12 @@ class SyncSimulation(_BaseSimulation):
         Returns:
             The other client's lock, which stays held until you release it.
         """
-        self._settle()
+        self._wait_until_idle()
         thief = holdfast.sync.connect(lazy=True)
         self.heal(thief)
-        lock = thief.steal(name, now=True, reason=STOLEN)
+        lock = thief.steal(name, now=True, reason=STEAL_REASON)
         self._stolen.append(lock)
-        self._settle()
+        self._wait_until_idle()
         return lock
 
     def cut_off(self, target: Target = None) -> None:
@@ -401,21 +408,21 @@ class SyncSimulation(_BaseSimulation):
         self._inject(self._resume, target)
 
     def _inject(self, fault: Callable[[T], None], target: T) -> None:
-        self._settle()
+        self._wait_until_idle()
         with self._world:
             fault(target)
-        self._settle()
+        self._wait_until_idle()
 
-    def _settle(self) -> None:
+    def _wait_until_idle(self) -> None:
         if running_loop() is not None:
             raise RuntimeError("this would block the event loop: in a coroutine, use Simulation (holdfast_sim)")
         self._wait_for_threads()
 
 
-def _ms_of(seconds: Seconds, what: str) -> int:
+def _to_ms(seconds: Seconds, label: str) -> int:
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
     if not isinstance(number, int | float) or not 0 <= number < inf:
         raise InvalidArgument(
-            f"{what} must be a non-negative number of seconds or a datetime.timedelta, got {seconds!r}"
+            f"{label} must be a non-negative number of seconds or a datetime.timedelta, got {seconds!r}"
         )
     return round(number * 1000)

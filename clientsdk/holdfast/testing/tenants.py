@@ -85,23 +85,23 @@ def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: in
 
     admit = partial(confinement.admit, cluster.address, cluster.api_key, cluster.operator_key)
     admit()  # in case another scope is open
-    key = _as_operator(cluster, create)
+    key = _run_as_operator(cluster, create)
     scope = Scope(Confinement(parse_url(cluster.url), key, str(cluster.authority or "")))
     environment = {name: value.replace(cluster.api_key, key) for name, value in cluster.environment.items()}
     try:
-        with isolation.entered(scope, environment):
+        with isolation.enter_scope(scope, environment):
             admit()
             yield Tenant(name, cluster.url, cluster.http_url, cluster.grpc_address, key)
     finally:
-        _as_operator(cluster, delete)
+        _run_as_operator(cluster, delete)
 
 
-def _as_operator(cluster: LocalCluster, work: Callable[[holdfast.admin.Admin], Awaitable[T]]) -> T:
-    async def connected() -> T:
+def _run_as_operator(cluster: LocalCluster, operation: Callable[[holdfast.admin.Admin], Awaitable[T]]) -> T:
+    async def connect_and_run() -> T:
         trust = client_context(str(cluster.authority)) if cluster.authority else None
         async with holdfast.admin.connect(cluster.url, cluster.operator_key, tls=trust) as admin:
-            return await work(admin)
+            return await operation(admin)
 
     # In another thread: this one may have an event loop, which asyncio.run would refuse or unset.
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(asyncio.run, connected()).result()
+    with ThreadPoolExecutor(1) as executor:
+        return executor.submit(asyncio.run, connect_and_run()).result()

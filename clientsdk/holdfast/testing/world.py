@@ -9,7 +9,7 @@ from functools import partial
 from math import ceil, inf
 from typing import Final
 
-from holdfast._transport.base import Connector
+from holdfast._transport.base import Transport
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import NotHeld
 from holdfast.protocol.frames import Reason
@@ -35,20 +35,20 @@ class World:
         self.now_ms = START_MS
         self._unix_ahead_ms = unix_ms - START_MS
         self.stall_s = stall_s
-        self.links: list[SimulatedLink] = []
+        self.transports: list[SimulatedTransport] = []
         self.is_down = False
         """Whether new clients are cut off from the start."""
-        self.driver = 0
+        self.test_thread_id = 0
         """The thread in whose event loop an asynchronous test runs."""
         self.threads: set[threading.Thread] = set()
         """The threads that the simulation or its clients have started."""
-        self.calls: dict[threading.Thread | None, threading.Event] = {}
+        self.call_done_events: dict[threading.Thread | None, threading.Event] = {}
         """The event that signals the end of each thread's current SDK call."""
-        self.skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
+        self.clock_skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
         """For each thread, a function that advances the clock while the thread's call waits, and returns whether it
         could."""
         self.deliveries = 0
-        self._active_ms = boottime_ms()
+        self._last_activity_ms = boottime_ms()
         self.mutex = threading.RLock()
         self._depth = 0
         self.service = EmbeddedService(lambda: self.now_ms, TOKENS_UNIX_S, _deliver)
@@ -81,23 +81,25 @@ class World:
         while before != self.deliveries:
             before = self.deliveries
             self.service.advance()
-            for link in self.links:
-                if link.has_work:
-                    link.schedule()
+            for transport in self.transports:
+                if transport.has_work:
+                    transport.schedule()
 
     def is_waiting(self, thread: threading.Thread | None) -> bool:
         """Return whether the thread is waiting in an SDK call, or is the current thread."""
-        over = self.calls.get(thread)
-        return thread is threading.current_thread() or (over is not None and not over.is_set())
+        done = self.call_done_events.get(thread)
+        return thread is threading.current_thread() or (done is not None and not done.is_set())
 
     def note_activity(self) -> None:
-        self._active_ms = boottime_ms()
+        self._last_activity_ms = boottime_ms()
 
     def step(self, until_ms: float) -> bool:
         """Move the clock to the next timer, at most to ``until_ms``. Returns whether it has moved."""
         with self:
-            self.links = [link for link in self.links if not link.core.closed or link.is_busy]
-            timers = [link.due_ms for link in self.links if link.due_ms > self.now_ms]
+            self.transports = [
+                transport for transport in self.transports if not transport.core.closed or transport.is_busy
+            ]
+            timers = [transport.due_ms for transport in self.transports if transport.due_ms > self.now_ms]
             next_ms = min(until_ms, self.service.due_ms, *timers)
             if next_ms == inf or self.now_ms >= until_ms:
                 return False
@@ -108,9 +110,9 @@ class World:
     @property
     def stalls_in_s(self) -> float:
         """The real seconds until waiting calls fail, unless the simulation makes progress."""
-        return self.stall_s - (boottime_ms() - self._active_ms) / 1000
+        return self.stall_s - (boottime_ms() - self._last_activity_ms) / 1000
 
-    def stalled(self) -> Stalled:
+    def stall_error(self) -> Stalled:
         return Stalled(
             f"a call has waited for {self.stall_s:g} real seconds while the simulated clock stood still: make it "
             "within skipping(), call advance(), or heal() or resume() its client"
@@ -126,36 +128,36 @@ class World:
     def expire(self, name: str) -> None:
         with self:
             for holder in self.holders(name):
-                link = link_of(holder.caller)
-                link.mail.append(partial(link.end_lease, holder.group, holder.lease))
+                transport = transport_of(holder.caller)
+                transport.pending_deliveries.append(partial(transport.end_lease, holder.group, holder.lease))
                 self.service.expire(holder)
 
 
-class SimulatedLink(Connector):
+class SimulatedTransport(Transport):
     """A transport that replaces a client's socket and timer with simulated ones. The rest is the real SDK code."""
 
     def join(self, world: World) -> None:
         self.world = world
-        self.mail: deque[Callable[[], object]] = deque()
+        self.pending_deliveries: deque[Callable[[], object]] = deque()
         """The pending deliveries to the client, in order."""
         self.due_ms = inf
         self.is_paused = False
-        self.is_cut = world.is_down
+        self.is_cut_off = world.is_down
         self._is_online = False
         """Whether the service has a connection from this client. The client's core finds out later, through
-        ``mail``."""
+        ``pending_deliveries``."""
         self._is_started = False
         self._unsent: list[tuple[int, int, int, bytes]] = []
-        self.says_farewell = self.core.may_defer = False
+        self.releases_at_exit = self.core.may_defer = False
         self.core.stalls = None
         self.send = self._send
-        self.core.trouble = "the test has cut this client off"
-        world.links.append(self)
+        self.core.last_error = "the test has cut this client off"
+        world.transports.append(self)
 
     # Methods that differ between asyncio and synchronous clients.
 
     def schedule(self) -> None:
-        """Arrange for :meth:`work` to be called in a context that may use the core."""
+        """Arrange for :meth:`run_pending` to be called in a context that may use the core."""
         raise NotImplementedError
 
     @property
@@ -171,15 +173,19 @@ class SimulatedLink(Connector):
 
     @property
     def has_work(self) -> bool:
-        return (bool(self.mail) or self.due_ms <= self.world.now_ms) and not self.is_paused and not self.core.closed
+        return (
+            (bool(self.pending_deliveries) or self.due_ms <= self.world.now_ms)
+            and not self.is_paused
+            and not self.core.closed
+        )
 
-    def work(self) -> None:
+    def run_pending(self) -> None:
         self.world.deliveries += 1
         while self.has_work:
             if self.due_ms <= self.world.now_ms:
                 self.advance()
             else:
-                self.mail.popleft()()
+                self.pending_deliveries.popleft()()
 
     def wake(self, due_ms: float) -> None:
         self.due_ms = due_ms
@@ -200,10 +206,10 @@ class SimulatedLink(Connector):
 
     def deliver(self, kind: int, group: int, request: int, body: bytes) -> None:
         if self._is_online:
-            self.mail.append(partial(self.core.message, kind, group, request, body))
+            self.pending_deliveries.append(partial(self.core.message, kind, group, request, body))
 
-    def end_lease(self, group: int, number: int) -> None:
-        lease = self.core.group(group).leases.get(number)
+    def end_lease(self, group: int, lease_id: int) -> None:
+        lease = self.core.group(group).leases.get(lease_id)
         if lease is not None:
             lease.end(Reason.EXPIRED, "the test has expired it")
 
@@ -214,15 +220,15 @@ class SimulatedLink(Connector):
         if not self._is_started:
             with self.world:
                 self._is_started = True
-                self.mail.append(self._dial_in)
+                self.pending_deliveries.append(self._connect_to_service)
 
     def _wake_dialer(self) -> None:
         """Do nothing, because the test decides when the client connects."""
 
-    def _dial_in(self) -> None:
-        if not self.is_cut and not self.core.connected:
+    def _connect_to_service(self) -> None:
+        if not self.is_cut_off and not self.core.connected:
             self._is_online = True
-            self._connected(self.world.service.welcome, PEER)
+            self._on_connected(self.world.service.welcome, PEER)
             self.world.service.connect(self)
 
     def _hang_up(self) -> None:
@@ -230,10 +236,10 @@ class SimulatedLink(Connector):
         self._unsent.clear()
         self.world.service.disconnect(self)
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         with self.world:
             self._hang_up()
-            self.mail += [partial(self._disconnected, PEER, why), self._dial_in]
+            self.pending_deliveries += [partial(self._on_disconnected, PEER, reason), self._connect_to_service]
 
     async def close(self) -> None:
         """Close without waiting for responses, which would require the clock to advance."""
@@ -242,7 +248,7 @@ class SimulatedLink(Connector):
                 self.core.release_all()
                 self.core.flush()
                 while self.has_work:
-                    self.work()
+                    self.run_pending()
                     self.core.flush()
             self.core.close()
             self._hang_up()
@@ -250,12 +256,12 @@ class SimulatedLink(Connector):
     # Faults.
 
     def cut_off(self) -> None:
-        self.is_cut = True
+        self.is_cut_off = True
         self.drop("the test has cut this client off")
 
     def heal(self) -> None:
-        self.is_cut = False
-        self.mail.append(self._dial_in)
+        self.is_cut_off = False
+        self.pending_deliveries.append(self._connect_to_service)
 
     def resume(self) -> None:
         self.is_paused = False
@@ -264,10 +270,10 @@ class SimulatedLink(Connector):
             self._send(*message)
 
 
-def link_of(caller: object) -> SimulatedLink:
-    assert isinstance(caller, SimulatedLink)
+def transport_of(caller: object) -> SimulatedTransport:
+    assert isinstance(caller, SimulatedTransport)
     return caller
 
 
 def _deliver(caller: object, kind: int, group: int, request: int, body: bytes) -> None:
-    link_of(caller).deliver(kind, group, request, body)
+    transport_of(caller).deliver(kind, group, request, body)

@@ -15,14 +15,14 @@ async def call_each(
     groups: list[int], call: Callable[[int], Awaitable[T]]
 ) -> tuple[dict[int, T], HoldfastError | None]:
     """Return the results of the calls that succeeded, by group, and the first error."""
-    found: dict[int, T] = {}
+    results: dict[int, T] = {}
     errors: list[HoldfastError] = []
 
     async def attempt(group: int) -> None:
         try:
-            found[group] = await call(group)
+            results[group] = await call(group)
         except HoldfastError as error:
             errors.append(error)
 
     await asyncio.gather(*map(attempt, groups))
-    return dict(sorted(found.items())), errors[0] if errors else None
+    return dict(sorted(results.items())), errors[0] if errors else None

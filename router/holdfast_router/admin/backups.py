@@ -46,5 +46,7 @@ class BackupAdmin:
         if isinstance(request, ReadSnapshot):
             return await self._snapshots().read(request)
         outcome = "" if isinstance(request, StartBackup) else f"{request.size} bytes"
-        await self._metadata.note(principal, address, Note(OPERATOR, AUDIT_ACTION, "cluster", {}, outcome=outcome))
+        await self._metadata.write_audit(
+            principal, address, Note(OPERATOR, AUDIT_ACTION, "cluster", {}, outcome=outcome)
+        )
         return self._snapshots().start() if isinstance(request, StartBackup) else Done("cluster")

@@ -36,46 +36,48 @@ class ClusterAdmin:
         self._shape = shape
         self._roles = roles
 
-    async def execute(self, operator: Principal, request: ClusterRequest, address: str, number: bytes) -> AdminResult:
-        """Execute a request that was made with one of the operator's keys. ``number`` is the request id, or empty."""
+    async def execute(
+        self, operator: Principal, request: ClusterRequest, address: str, request_id: bytes
+    ) -> AdminResult:
+        """Execute a request that was made with one of the operator's keys. ``request_id`` is the request id, or empty."""
         if isinstance(request, ShowCluster):
             return await self._shape().show()
         check_permission(operator, KeyRole.ADMIN)
-        make = partial(self._make, operator, address, number)
+        apply = partial(self._apply, operator, address, request_id)
         if isinstance(request, CreateJoinToken):
-            return await self._create_token(request.ttl_ms, make)
-        action = _setting(request) if isinstance(request, SetCluster) else request
+            return await self._create_token(request.ttl_ms, apply)
+        action = _validated_change(request) if isinstance(request, SetCluster) else request
         if isinstance(request, SetCluster) and request.leader_zone:
             await self._shape().await_zone(request.leader_zone)
-        changed = await make(action)
-        state = await self._shape().after_change(changed.version)
+        result = await apply(action)
+        state = await self._shape().after_change(result.version)
         return Done(request.id) if isinstance(request, changes.RevokeJoinToken) else state
 
-    async def _create_token(self, ttl_ms: int | None, make: Callable[[Action], Awaitable[Changed]]) -> JoinTokenMade:
+    async def _create_token(self, ttl_ms: int | None, apply: Callable[[Action], Awaitable[Changed]]) -> JoinTokenMade:
         if ttl_ms is not None and not JOIN_TTL_MS_MIN <= ttl_ms <= JOIN_TTL_MS_MAX:
             raise InvalidArgument(f"ttl_ms must be between {JOIN_TTL_MS_MIN} and {JOIN_TTL_MS_MAX}, got {ttl_ms}")
         token = new_join_token(self._shape().cluster)
         expires_ms = None if ttl_ms is None else int(time.time() * 1000) + ttl_ms
-        changed = await make(changes.CreateJoinToken(token.id, token.digest, expires_ms))
-        if changed.key != token.id:
+        result = await apply(changes.CreateJoinToken(token.id, token.digest, expires_ms))
+        if result.key != token.id:
             raise Conflict(
                 "an earlier attempt of this request succeeded, but its response was lost: revoke join token "
-                f"{changed.key}, and create another"
+                f"{result.key}, and create another"
             )
-        await self._shape().after_change(changed.version)  # The next description must list the token.
+        await self._shape().after_change(result.version)  # The next description must list the token.
         return JoinTokenMade(token.id, token.text, expires_ms)
 
-    async def _make(self, operator: Principal, address: str, number: bytes, action: Action) -> Changed:
+    async def _apply(self, operator: Principal, address: str, request_id: bytes, action: Action) -> Changed:
         # Nodes of earlier releases cannot decode these changes, so none may reach the log before the upgrade.
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         if level is None:
             raise Unavailable("the meta group has no leader: try again")
         if level < HARDENED:
             raise Conflict(f"nodes and replicas can be changed from level {HARDENED} on: run 'holdfast upgrade'")
-        return await self._metadata.make(operator, address, action, number=number)
+        return await self._metadata.apply(operator, address, action, request_id=request_id)
 
 
-def _setting(request: SetCluster) -> changes.SetCluster:
+def _validated_change(request: SetCluster) -> changes.SetCluster:
     if request == SetCluster():
         raise InvalidArgument(f"the request changes nothing: give one of {', '.join(request.__struct_fields__)}")
     if request.replicas is not None:

@@ -75,12 +75,12 @@ from holdfast.protocol.text.metadata import metadata_fields
 
 from ..admission.limiter import AdminLimiter
 from ..conversions import Conversions
-from ..meta.client import NO_SLOT, InternalClient, MetadataClient, Place, detail_of, has_left, read_lock
+from ..meta.client import NO_SLOT, InternalClient, Locate, MetadataClient, detail_of, has_left, read_lock
 from ._fan_out import call_each
 from .ordering import ordered_locks, ordered_sessions
 
-ASK_S: Final = 5.0
-FILL_S: Final = 5.0
+GROUP_TIMEOUT_S: Final = 5.0
+PAGE_FILL_S: Final = 5.0
 """The time after which a page of a list is returned with a cursor, instead of being filled from further groups."""
 CONTENDED_S: Final = 2.0
 EARLIER_GROUP_S: Final = 1.0
@@ -92,8 +92,8 @@ T = TypeVar("T")
 class LockAdmin:
     """Executes administrative requests on locks and sessions.
 
-    ``groups`` returns the numbers of the lock groups in ascending order. ``place(tenant, name)`` returns the group and
-    the slot to which a lock name belongs. ``scans`` limits the reads of sorted lists, of which one page can need
+    ``groups`` returns the numbers of the lock groups in ascending order. ``locate(tenant, name)`` returns the group and
+    the slot to which a lock name belongs. ``scan_limiter`` limits the reads of sorted lists, of which one page can need
     hundreds. It is separate from the limiter of all requests, so that lists cannot delay the revocation of a key.
     """
 
@@ -103,48 +103,56 @@ class LockAdmin:
         metadata: MetadataClient,
         state_before: StateBefore,
         groups: Callable[[], list[int]],
-        place: Place,
-        scans: AdminLimiter,
+        locate: Locate,
+        scan_limiter: AdminLimiter,
     ) -> None:
-        self._scans = scans
+        self._scan_limiter = scan_limiter
         self._conversions = Conversions()
         self._internal = internal
         self._metadata = metadata
         self._state_before = state_before
         self._groups = groups
-        self._place = place
+        self._locate = locate
 
     async def locks(self, tenant: Tenant, request: ListLocks, *, charged: bool) -> LockList:
         """Return one page of the tenant's locks. If ``charged`` is true, the scan counts against the tenant's rate
         limit."""
 
-        async def page_of(group: int, options: Options) -> RankedPage:
+        async def read_page(group: int, options: Options) -> RankedPage:
             if charged and request.order and options.cursor:
-                self._scans.charge(tenant.number)
+                self._scan_limiter.charge(tenant.number)
             answers = await self._internal.ask(
-                group, tenant.number, Kind.LIST, wait_s=ASK_S, name=request.prefix, options=options, charged=charged
+                group,
+                tenant.number,
+                Kind.LIST,
+                wait_s=GROUP_TIMEOUT_S,
+                name=request.prefix,
+                options=options,
+                charged=charged,
             )
             return detail_of(answers, RankedPage)
 
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
-            page = await page_of(group, options)
-            return await self._conversions.each(
-                tenant.number, lambda view: _lock(view, tenant), page.locks
+            page = await read_page(group, options)
+            return await self._conversions.convert_all(
+                tenant.number, lambda view: _lock_detail(view, tenant), page.locks
             ), page.cursor
 
         if request.order:
             if charged:
-                self._scans.check(tenant.number)
+                self._scan_limiter.check(tenant.number)
             views, cursor, incomplete = await ordered_locks(
-                self._groups(), page_of, request.cursor, _page(request.limit), by_age=request.order == "age"
+                self._groups(), read_page, request.cursor, _check_limit(request.limit), by_age=request.order == "age"
             )
-            return LockList([_lock(view, tenant) for view in views], cursor, incomplete)
-        return LockList(*await self._gather(request, read, lambda lock: max(len(lock.holders), 1)))
+            return LockList([_lock_detail(view, tenant) for view in views], cursor, incomplete)
+        return LockList(*await self._fill_page(request, read, lambda lock: max(len(lock.holders), 1)))
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
         check_name(request.name)
-        answers = await read_lock(self._internal, self._place, tenant.number, request.name, Kind.GET, wait_s=ASK_S)
-        return _lock(detail_of(answers, LockView), tenant)
+        answers = await read_lock(
+            self._internal, self._locate, tenant.number, request.name, Kind.GET, wait_s=GROUP_TIMEOUT_S
+        )
+        return _lock_detail(detail_of(answers, LockView), tenant)
 
     async def history(self, tenant: Tenant, request: ShowHistory, *, charged: bool, has_moves: bool) -> LockHistory:
         """Return a lock with its waiters and past holds.
@@ -153,13 +161,13 @@ class LockAdmin:
         only the name's present group must respond.
         """
         check_name(request.name)
-        owner, slot = self._place(tenant.number, request.name)
-        read = partial(read_lock, self._internal, self._place, tenant.number, request.name, wait_s=ASK_S)
+        owner, slot = self._locate(tenant.number, request.name)
+        read = partial(read_lock, self._internal, self._locate, tenant.number, request.name, wait_s=GROUP_TIMEOUT_S)
 
-        async def past_in(group: int) -> list[PastHold]:
+        async def read_past_holds(group: int) -> list[PastHold]:
             try:
                 answers = await self._internal.ask(
-                    group, tenant.number, Kind.HISTORY, wait_s=ASK_S if group == owner else EARLIER_GROUP_S, slot=slot,
+                    group, tenant.number, Kind.HISTORY, wait_s=GROUP_TIMEOUT_S if group == owner else EARLIER_GROUP_S, slot=slot,
                     name=request.name, options=Options(limit=request.limit), charged=charged,
                 )  # fmt: skip
                 return detail_of(answers, list[PastHold])
@@ -169,19 +177,19 @@ class LockAdmin:
                 return []
 
         # The reads are sent together, so that they normally see the same state of the group.
-        lock, waiters, parts = await asyncio.gather(
+        lock, waiters, holds_by_group = await asyncio.gather(
             read(Kind.GET),
             read(Kind.WAITERS, charged=charged),
-            asyncio.gather(*map(past_in, self._groups() if has_moves else [owner])),
+            asyncio.gather(*map(read_past_holds, self._groups() if has_moves else [owner])),
         )
         # No hold outlasts a move, and tokens rise across it, so they order the holds of different groups.
-        past = heapq.merge(*parts, key=lambda hold: -hold.token)
+        past_holds = heapq.merge(*holds_by_group, key=lambda hold: -hold.token)
         return LockHistory(
             tenant.id,
             int(time.time() * 1000),
-            _lock(detail_of(lock, LockView), tenant),
-            [_waiter(view, tenant) for view in detail_of(waiters, list[WaiterView])],
-            [_past(hold, tenant) for hold in islice(past, request.limit)],
+            _lock_detail(detail_of(lock, LockView), tenant),
+            [_waiter_detail(view, tenant) for view in detail_of(waiters, list[WaiterView])],
+            [_past_hold_detail(hold, tenant) for hold in islice(past_holds, request.limit)],
         )
 
     async def contended(self, tenant: Tenant, request: ListContended, *, charged: bool) -> ContendedList:
@@ -192,7 +200,7 @@ class LockAdmin:
         """
         if request.prefix:
             check_name(request.prefix)
-        found: list[Contention] = []
+        samples: list[Contention] = []
         missing: list[int] = []
 
         async def read(group: int) -> None:
@@ -201,38 +209,38 @@ class LockAdmin:
                     group, tenant.number, Kind.CONTENDED, wait_s=CONTENDED_S, name=request.prefix,
                     options=Options(limit=request.limit), charged=charged,
                 )  # fmt: skip
-                found.extend(detail_of(answers, list[Contention]))
+                samples.extend(detail_of(answers, list[Contention]))
             except HoldfastError:
                 missing.append(group)
 
         await asyncio.gather(*map(read, self._groups()))
-        found.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
-        locks = await self._conversions.each(
-            tenant.number, lambda each: _contended(each, tenant), found[: request.limit]
+        samples.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
+        locks = await self._conversions.convert_all(
+            tenant.number, lambda each: _contended_lock(each, tenant), samples[: request.limit]
         )
         return ContendedList(tenant.id, locks, sorted(missing))
 
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:
         """Return one page of the tenant's sessions. ``charged`` has the same meaning as in :meth:`locks`."""
 
-        async def page_of(group: int, options: Options) -> SessionPage:
+        async def read_page(group: int, options: Options) -> SessionPage:
             answers = await self._internal.ask(
-                group, tenant.number, Kind.SESSIONS, wait_s=ASK_S, options=options, charged=charged
+                group, tenant.number, Kind.SESSIONS, wait_s=GROUP_TIMEOUT_S, options=options, charged=charged
             )
             return detail_of(answers, SessionPage)
 
         async def read(group: int, options: Options) -> tuple[list[SessionDetail], str]:
-            page = await page_of(group, options)
-            return [_session(group, view) for view in page.sessions], page.cursor
+            page = await read_page(group, options)
+            return [_session_detail(group, view) for view in page.sessions], page.cursor
 
         if request.order:
             parts, cursor, missing = await ordered_sessions(
-                self._groups(), page_of, request.cursor, _page(request.limit)
+                self._groups(), read_page, request.cursor, _check_limit(request.limit)
             )
-            return SessionList([_session(*part) for part in parts], cursor, missing)
-        return SessionList(*await self._gather(request, read, lambda session: 1))
+            return SessionList([_session_detail(*part) for part in parts], cursor, missing)
+        return SessionList(*await self._fill_page(request, read, lambda session: 1))
 
-    async def _gather(
+    async def _fill_page(
         self,
         request: ListLocks | ListSessions,
         read: Callable[[int, Options], Awaitable[tuple[list[T], str]]],
@@ -243,28 +251,28 @@ class LockAdmin:
         A page is filled from as many groups as possible, because each requested page counts against the rate limit for
         administrative requests.
         """
-        found: list[T] = []
-        cursor, limit, size = request.cursor, _page(request.limit), 0
+        page: list[T] = []
+        cursor, limit, size = request.cursor, _check_limit(request.limit), 0
         clock = asyncio.get_running_loop().time
-        deadline = clock() + FILL_S
+        deadline = clock() + PAGE_FILL_S
         while True:
-            group, inner = self._at(cursor)
+            group, group_cursor = self._split_cursor(cursor)
             try:
-                rows, inner = await read(group, Options(cursor=inner, limit=limit - len(found)))
+                rows, group_cursor = await read(group, Options(cursor=group_cursor, limit=limit - len(page)))
             except HoldfastError:
-                if found:
-                    return found, cursor  # The request for the next page will report the error.
+                if page:
+                    return page, cursor  # The request for the next page will report the error.
                 raise
-            found += rows
+            page += rows
             size += sum(map(size_of, rows))
-            cursor = self._next(group, inner)
-            if inner or not cursor or size >= limit or clock() >= deadline:
-                return found, cursor
+            cursor = self._next_cursor(group, group_cursor)
+            if group_cursor or not cursor or size >= limit or clock() >= deadline:
+                return page, cursor
 
     async def break_lock(
-        self, principal: Principal, address: str, tenant: Tenant, request: BreakLock, number: bytes
+        self, principal: Principal, address: str, tenant: Tenant, request: BreakLock, request_id: bytes
     ) -> Done:
-        """Take a lock from its holders. ``number`` is the request id, or empty if the request has none.
+        """Take a lock from its holders. ``request_id`` is the request id, or empty if the request has none.
 
         Raises:
             NotFound: The lock is not held, or not held under the given token.
@@ -276,71 +284,74 @@ class LockAdmin:
             "now": "yes" if request.now else "",
         }  # fmt: skip
         note = Note(tenant.number, "lock.break", request.name, detail)
-        async with self._audited(principal, address, note, number) as do:
-            if await do(Kind.FORCE, Options(reason=request.reason, now=request.now), request.token) == Status.NOT_HELD:
+        async with self._audited(principal, address, note, request_id) as execute:
+            if (
+                await execute(Kind.FORCE, Options(reason=request.reason, now=request.now), request.token)
+                == Status.NOT_HELD
+            ):
                 raise NotFound(f"lock {request.name!r} is not held{' under that token' if request.token else ''}")
         return Done(request.name)
 
     async def unmark(
-        self, principal: Principal, address: str, tenant: Tenant, request: UnmarkLock, number: bytes
+        self, principal: Principal, address: str, tenant: Tenant, request: UnmarkLock, request_id: bytes
     ) -> Done:
         """Remove the marks (gate, window and offer) stored under a lock name. Raise :class:`NotFound` if there are
         none."""
         check_name(request.name)
         _check_reason(request.reason)
         note = Note(tenant.number, "lock.unmark", request.name, {"reason": request.reason})
-        async with self._audited(principal, address, note, number) as do:
-            if await do(Kind.UNMARK, Options(), 0) != Status.OK:
+        async with self._audited(principal, address, note, request_id) as execute:
+            if await execute(Kind.UNMARK, Options(), 0) != Status.OK:
                 raise NotFound(f"lock {request.name!r} has no marks")
         return Done(request.name)
 
     @asynccontextmanager
     async def _audited(
-        self, principal: Principal, address: str, note: Note, number: bytes
+        self, principal: Principal, address: str, note: Note, request_id: bytes
     ) -> AsyncIterator[Callable[[Kind, Options, int], Awaitable[int]]]:
         """Record an action on one lock name in the audit log before the block runs, and its outcome afterwards.
 
         Yields a function that executes the action, given its kind, options and token, and returns its status.
         """
-        group, _ = self._place(note.tenant, note.target)
-        mine = {group: await self._register(group, note.tenant)}
-        note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=mine)
-        under, ended = await self._metadata.note_once(principal, address, note, number)
+        group, _ = self._locate(note.tenant, note.target)
+        new_clients = {group: await self._register(group, note.tenant)}
+        note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=new_clients)
+        first_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
-            yield partial(self._do_on_name, note, under, is_first=under == mine)
+            yield partial(self._execute_on_name, note, first_clients, is_first=first_clients == new_clients)
         except HoldfastError as error:
-            ended(str(error))
+            record_outcome(str(error))
             raise
         except asyncio.CancelledError:
-            ended("unknown")
+            record_outcome("unknown")
             raise
-        ended("done")
+        record_outcome("done")
 
-    async def _do_on_name(
-        self, note: Note, under: dict[int, int], kind: Kind, options: Options, token: int, *, is_first: bool
+    async def _execute_on_name(
+        self, note: Note, first_clients: dict[int, int], kind: Kind, options: Options, token: int, *, is_first: bool
     ) -> int:
-        """Execute an action as the client in ``under``, which the first attempt of the request has registered.
+        """Execute an action as the client in ``first_clients``, which the first attempt of the request has registered.
 
         Only that attempt follows the name to another group. The new group could not recognize a retry as a duplicate.
         """
         tenant, name = note.tenant, note.target
-        owner, _ = self._place(tenant, name)
-        group = owner if owner in under else min(under)
-        client = under[group]
+        owner, _ = self._locate(tenant, name)
+        group = owner if owner in first_clients else min(first_clients)
+        client = first_clients[group]
         while True:
             try:
-                return await self._do(group, tenant, client, kind, options, name, token)
+                return await self._execute(group, tenant, client, kind, options, name, token)
             except Moved:
                 if not is_first:
                     raise OutcomeUnknown(
                         "the name has moved to another group since the first attempt of this request, whose outcome is "
                         "unknown: check the lock, then send a new request"
                     ) from None
-            group, _ = self._place(tenant, name)
+            group, _ = self._locate(tenant, name)
             client = await self._register(group, tenant)
 
     async def end_session(
-        self, principal: Principal, address: str, tenant: Tenant, request: EndSession, number: bytes
+        self, principal: Principal, address: str, tenant: Tenant, request: EndSession, request_id: bytes
     ) -> Done:
         """End a session in every reachable group.
 
@@ -348,20 +359,20 @@ class LockAdmin:
             NotFound: No group has the session.
             OutcomeUnknown: The session was ended in some groups, but other groups could not be reached.
         """
-        options = Options(session=_session_id(request.session), reason=request.reason)
+        options = Options(session=_parse_session_id(request.session), reason=request.reason)
         _check_reason(request.reason)
-        mine, trouble = await self._register_everywhere(tenant.number)
+        new_clients, register_error = await self._register_everywhere(tenant.number)
         before = await self._state_before.session(tenant.number, options.session)
         detail = {"reason": request.reason}
-        note = Note(tenant.number, "session.end", request.session, detail, before=before, under=mine)
-        under, ended = await self._metadata.note_once(principal, address, note, number)
+        note = Note(tenant.number, "session.end", request.session, detail, before=before, under=new_clients)
+        first_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
-            if not await self._end_everywhere(tenant.number, options, {**mine, **under}, trouble):
+            if not await self._end_everywhere(tenant.number, options, {**new_clients, **first_clients}, register_error):
                 raise NotFound(f"there is no session {request.session}")
         except HoldfastError as error:
-            ended(str(error))
+            record_outcome(str(error))
             raise
-        ended("done")
+        record_outcome("done")
         return Done(request.session)
 
     async def _register_everywhere(self, tenant: int) -> tuple[dict[int, int], HoldfastError | None]:
@@ -370,38 +381,38 @@ class LockAdmin:
 
         The error is raised if no registration succeeded.
         """
-        mine, trouble = await call_each(self._groups(), lambda group: self._register(group, tenant))
-        if trouble is not None and not mine:
-            raise trouble
-        return mine, trouble
+        new_clients, register_error = await call_each(self._groups(), lambda group: self._register(group, tenant))
+        if register_error is not None and not new_clients:
+            raise register_error
+        return new_clients, register_error
 
     async def _end_everywhere(
-        self, tenant: int, options: Options, clients: dict[int, int], trouble: HoldfastError | None
+        self, tenant: int, options: Options, clients: dict[int, int], error: HoldfastError | None
     ) -> bool:
         """End the session in each group of ``clients``, and return whether any group had the session.
 
-        If some groups are missing from ``clients``, ``trouble`` is the error that prevented registering a client there.
+        If some groups are missing from ``clients``, ``error`` is the error that prevented registering a client there.
         """
-        statuses, error = await call_each(
-            list(clients), lambda group: self._do(group, tenant, clients[group], Kind.END, options)
+        statuses, end_error = await call_each(
+            list(clients), lambda group: self._execute(group, tenant, clients[group], Kind.END, options)
         )
-        known, trouble = Status.OK in statuses.values(), error or trouble
-        if trouble is not None and known:
+        has_session, error = Status.OK in statuses.values(), end_error or error
+        if error is not None and has_session:
             raise OutcomeUnknown(
-                f"the session was ended in some groups and may still exist in others: {trouble}; try again"
+                f"the session was ended in some groups and may still exist in others: {error}; try again"
             )
-        if trouble is not None:
-            raise trouble
-        return known
+        if error is not None:
+            raise error
+        return has_session
 
     async def _register(self, group: int, tenant: int) -> int:
         """Register a client with the group for a single operation. The registration later expires by itself."""
-        registered = await self._internal.ask(group, tenant, Kind.REGISTER, wait_s=ASK_S)
-        if registered.statuses != bytes([Status.OK]):
-            raise Unavailable(f"group {group} cannot register a client now: status {registered.statuses.hex()}")
-        return registered.tokens[0]
+        answers = await self._internal.ask(group, tenant, Kind.REGISTER, wait_s=GROUP_TIMEOUT_S)
+        if answers.statuses != bytes([Status.OK]):
+            raise Unavailable(f"group {group} cannot register a client now: status {answers.statuses.hex()}")
+        return answers.tokens[0]
 
-    async def _do(
+    async def _execute(
         self,
         group: int,
         tenant: int,
@@ -412,9 +423,9 @@ class LockAdmin:
         token: int = 0,
     ) -> int:
         answers = await self._internal.ask(
-            group, tenant, kind, wait_s=ASK_S, slot=self._place(tenant, name)[1] if name else NO_SLOT, client=client,
+            group, tenant, kind, wait_s=GROUP_TIMEOUT_S, slot=self._locate(tenant, name)[1] if name else NO_SLOT, client=client,
             name=name, token=token, options=options,
-            has_moved=lambda: bool(name) and has_left(self._place, tenant, name, group),
+            has_moved=lambda: bool(name) and has_left(self._locate, tenant, name, group),
         )  # fmt: skip
         status = answers.statuses[0]
         if status == Status.UNREGISTERED:
@@ -428,25 +439,25 @@ class LockAdmin:
             raise Rejected(f"group {group} rejected the operation with status {status}")
         return status
 
-    def _at(self, cursor: str) -> tuple[int, str]:
+    def _split_cursor(self, cursor: str) -> tuple[int, str]:
         """Split a list cursor into a group number and the cursor within that group."""
         groups = self._groups()
         if not cursor:
             return groups[0], ""
-        number, _, inner = cursor.partition("/")
+        group_part, _, group_cursor = cursor.partition("/")
         for group in groups:
-            if str(group) == number:
-                return group, inner
+            if str(group) == group_part:
+                return group, group_cursor
         raise InvalidArgument("invalid cursor: pass the cursor that the previous page returned")
 
-    def _next(self, group: int, inner: str) -> str:
-        if inner:
-            return f"{group}/{inner}"
-        later = [number for number in self._groups() if number > group]
-        return f"{later[0]}/" if later else ""
+    def _next_cursor(self, group: int, group_cursor: str) -> str:
+        if group_cursor:
+            return f"{group}/{group_cursor}"
+        later_groups = [other for other in self._groups() if other > group]
+        return f"{later_groups[0]}/" if later_groups else ""
 
 
-def _page(limit: int) -> int:
+def _check_limit(limit: int) -> int:
     if not 1 <= limit <= LIST_PAGE_MAX:
         raise InvalidArgument(f"limit must be between 1 and {LIST_PAGE_MAX}, got {limit}")
     return limit
@@ -457,61 +468,61 @@ def _check_reason(reason: str) -> None:
         raise InvalidArgument(f"reason must be at most {REASON_BYTES_MAX} bytes, got {len(reason.encode())}")
 
 
-def _session_id(text: str) -> bytes:
+def _parse_session_id(text: str) -> bytes:
     try:
-        number = bytes.fromhex(text)
+        session_id = bytes.fromhex(text)
     except ValueError:
-        number = b""
-    if len(number) != SESSION_ID_BYTES or len(text) != 2 * SESSION_ID_BYTES:
+        session_id = b""
+    if len(session_id) != SESSION_ID_BYTES or len(text) != 2 * SESSION_ID_BYTES:
         raise InvalidArgument(f"session id must be {2 * SESSION_ID_BYTES} hexadecimal digits")
-    return number
+    return session_id
 
 
-def _lock(view: LockView, tenant: Tenant) -> LockDetail:
-    holders = [_holder(holder, tenant) for holder in view.holders]
+def _lock_detail(view: LockView, tenant: Tenant) -> LockDetail:
+    holders = [_holder_detail(holder, tenant) for holder in view.holders]
     marks = [MarkDetail(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms) for mark in view.marks]
     return LockDetail(view.name, view.capacity, view.waiters, view.held, holders, view.closed_ms, marks)
 
 
-def _holder(view: HolderView, tenant: Tenant) -> HolderDetail:
+def _holder_detail(view: HolderView, tenant: Tenant) -> HolderDetail:
     leaving = Reason(view.leaving).name.lower() if view.leaving else ""
     text, encoded = metadata_fields(view.metadata)
     return HolderDetail(
         view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.held_ms,
         view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
-        *_caller(view.caller, tenant), encoded, unpack_process(view.process), TYPE_NAMES.get(view.key_type, ""),
+        *_parse_caller(view.caller, tenant), encoded, unpack_process(view.process), TYPE_NAMES.get(view.key_type, ""),
         view.deadline == FOREVER,
     )  # fmt: skip
 
 
-def _waiter(view: WaiterView, tenant: Tenant) -> WaiterDetail:
+def _waiter_detail(view: WaiterView, tenant: Tenant) -> WaiterDetail:
     text, encoded = metadata_fields(view.metadata)
     return WaiterDetail(
         Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.waited_ms, view.tree,
-        view.client, *_caller(view.caller, tenant), encoded, unpack_process(view.process),
+        view.client, *_parse_caller(view.caller, tenant), encoded, unpack_process(view.process),
     )  # fmt: skip
 
 
-def _past(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
+def _past_hold_detail(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
     return PastHoldDetail(
         hold.token, Mode(hold.mode).name.lower(), hold.waited_ms, hold.held_ms, hold.ago_ms,
-        Reason(hold.reason).name.lower(), hold.text, hold.delegated, hold.client, *_caller(hold.caller, tenant),
+        Reason(hold.reason).name.lower(), hold.text, hold.delegated, hold.client, *_parse_caller(hold.caller, tenant),
         *metadata_fields(hold.metadata), unpack_process(hold.process),
     )  # fmt: skip
 
 
-def _contended(found: Contention, tenant: Tenant) -> ContendedLock:
-    view = replace(found.lock, holders=found.lock.holders[:HOLDERS_MAX])
-    return ContendedLock(_lock(view, tenant), found.waits, found.waited_ms, found.busy)
+def _contended_lock(sample: Contention, tenant: Tenant) -> ContendedLock:
+    view = replace(sample.lock, holders=sample.lock.holders[:HOLDERS_MAX])
+    return ContendedLock(_lock_detail(view, tenant), sample.waits, sample.waited_ms, sample.busy)
 
 
-def _caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
+def _parse_caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
     """Parse the string by which a group identifies a caller into the API key's id, the key's name and the address."""
     key, _, address = caller.partition(" ")
     return key, next((each.name for each in tenant.keys if each.id == key), "") if key else "", address
 
 
-def _session(group: int, view: SessionView) -> SessionDetail:
+def _session_detail(group: int, view: SessionView) -> SessionDetail:
     return SessionDetail(
         view.session.hex(),
         group,
@@ -536,26 +547,26 @@ State = dict[str, str]
 class StateBefore:
     """Reads the state of a lock or session for the audit log, before an administrator breaks or ends it.
 
-    ``groups`` and ``place`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be
+    ``groups`` and ``locate`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be
     read, the result contains the reason instead.
     """
 
-    def __init__(self, internal: InternalClient, groups: Callable[[], list[int]], place: Place) -> None:
+    def __init__(self, internal: InternalClient, groups: Callable[[], list[int]], locate: Locate) -> None:
         self._internal = internal
         self._groups = groups
-        self._place = place
+        self._locate = locate
 
     async def lock(self, tenant: int, name: str) -> State:
         try:
-            answers = await read_lock(self._internal, self._place, tenant, name, Kind.GET, wait_s=STATE_WAIT_S)
+            answers = await read_lock(self._internal, self._locate, tenant, name, Kind.GET, wait_s=STATE_WAIT_S)
             view = detail_of(answers, LockView)
         except HoldfastError as error:
-            return _unseen(error)
-        shown = [_holder_text(holder) for holder in view.holders[:HOLDERS_MAX]]
-        if view.held > len(shown):
-            shown.append(f"{view.held - len(shown)} more")
+            return _unreadable_state(error)
+        holders = [_holder_text(holder) for holder in view.holders[:HOLDERS_MAX]]
+        if view.held > len(holders):
+            holders.append(f"{view.held - len(holders)} more")
         marks = {MarkKind(mark.kind).name.lower(): str(mark.value) for mark in view.marks}
-        return {"holders": ", ".join(shown) or "none", "waiters": str(view.waiters), **marks}
+        return {"holders": ", ".join(holders) or "none", "waiters": str(view.waiters), **marks}
 
     async def session(self, tenant: int, session: bytes) -> State:
         """Return how many locks the session holds and waits for across all groups, and its metadata."""
@@ -572,14 +583,14 @@ class StateBefore:
             ):
                 parts += [view for view in detail_of(answers, SessionPage).sessions if view.session == session]
         except HoldfastError as error:
-            return _unseen(error)
+            return _unreadable_state(error)
         if not parts:
             return {"locks": "none", "waiting": "0"}
         held, waiting = (sum(counts) for counts in zip(*((view.held, view.waiting) for view in parts), strict=True))
         return {"locks": str(held), "waiting": str(waiting), "metadata": parts[0].metadata.decode(errors="replace")}
 
 
-def together(states: Mapping[str, State]) -> State:
+def merge_states(states: Mapping[str, State]) -> State:
     """Merge the states of several targets into one state. Each value is prefixed with the name of its target."""
     if len(states) == 1:
         return next(iter(states.values()))
@@ -590,7 +601,7 @@ def together(states: Mapping[str, State]) -> State:
     }
 
 
-def _unseen(error: HoldfastError) -> State:
+def _unreadable_state(error: HoldfastError) -> State:
     return {"not seen": str(error)}
 
 

@@ -34,7 +34,7 @@ _AGE_CURSOR: Final = re.compile(r"age(:[0-9]{1,5}\.[0-9]{1,18}\.[0-9]{1,18})+")
 _BAD_CURSOR: Final = "invalid cursor: pass the cursor that the previous page in this order returned"
 
 
-class _Ranked(NamedTuple):
+class _RankedLock(NamedTuple):
     rank: Any
     """The lock's name or :data:`Grant`, by which it is sorted within its group."""
     overall: Any
@@ -47,12 +47,12 @@ async def ordered_locks(
     groups: list[int], read: Read[RankedPage], cursor: str, limit: int, *, by_age: bool
 ) -> tuple[list[LockView], str, list[int]]:
     """Return a page of locks, the cursor of the next page, and the groups that could not be read completely."""
-    after_name, after_grants = (None, _grants_in(cursor)) if by_age else (_name_in(cursor), {})
-    found = await _of_each(
+    after_name, after_grants = (None, _parse_age_cursor(cursor)) if by_age else (_parse_name_cursor(cursor), {})
+    results = await _read_groups(
         groups, lambda group: _first_locks(read, group, Ranking(limit + 1, by_age, after_grants.get(group, after_name)))
     )
-    incomplete = [group for group in groups if group not in found or not found[group][1]]
-    rows = list(islice(merge(*(rows for rows, _ in found.values()), key=lambda row: row.overall), limit + 1))
+    incomplete = [group for group in groups if group not in results or not results[group][1]]
+    rows = list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.overall), limit + 1))
     page = rows[:limit]
     if len(rows) <= limit:
         cursor = ""
@@ -64,13 +64,13 @@ async def ordered_locks(
     return [row.view for row in page], cursor, incomplete
 
 
-async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> tuple[list[_Ranked], bool]:
+async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> tuple[list[_RankedLock], bool]:
     """Return a group's first locks, and whether all its names were scanned.
 
     The ranking is applied here too, because it spans several reads and because older nodes return every lock.
     """
     after = ranking.after
-    best: list[_Ranked] = []
+    best: list[_RankedLock] = []
     cursor = ""
     for _ in range(READS_MAX):
         page = await read(group, Options(cursor=cursor, limit=LIST_PAGE_MAX, change=encode(ranking)))
@@ -78,11 +78,11 @@ async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> 
         for view in page.locks:
             del view.holders[1:]
             if not ranking.by_age:
-                best.append(_Ranked(view.name, view.name, group, view))
+                best.append(_RankedLock(view.name, view.name, group, view))
             elif view.holders:
                 holder = view.holders[0]
                 since = 0 if page.clock_ms is None else page.clock_ms - holder.held_ms
-                best.append(_Ranked((since, holder.token), now_ms - holder.held_ms, group, view))
+                best.append(_RankedLock((since, holder.token), now_ms - holder.held_ms, group, view))
         best = sorted((row for row in best if after is None or row.rank > after), key=lambda row: row.rank)
         del best[ranking.count :]
         if len(best) == ranking.count:
@@ -92,43 +92,43 @@ async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> 
     return best, not cursor
 
 
-def _name_in(cursor: str) -> str:
+def _parse_name_cursor(cursor: str) -> str:
     if cursor and not cursor.startswith(_NAME_CURSOR):
         raise InvalidArgument(_BAD_CURSOR)
     return cursor.removeprefix(_NAME_CURSOR)
 
 
-def _grants_in(cursor: str) -> dict[int, Grant]:
+def _parse_age_cursor(cursor: str) -> dict[int, Grant]:
     if cursor and not _AGE_CURSOR.fullmatch(cursor):
         raise InvalidArgument(_BAD_CURSOR)
-    places = (map(int, place.split(".")) for place in cursor.split(":")[1:])
-    return {group: (since, token) for group, since, token in places}
+    entries = (map(int, entry.split(".")) for entry in cursor.split(":")[1:])
+    return {group: (since, token) for group, since, token in entries}
 
 
 async def ordered_sessions(
     groups: list[int], read: Read[SessionPage], cursor: str, limit: int
 ) -> tuple[list[tuple[int, SessionView]], str, list[int]]:
     """Return the (group, part) pairs of a page of sessions, the next cursor, and the groups that could not be read."""
-    pages = await _of_each(groups, lambda group: read(group, Options(cursor=cursor, limit=limit)))
+    pages = await _read_groups(groups, lambda group: read(group, Options(cursor=cursor, limit=limit)))
     missing = [group for group in groups if group not in pages]
-    every = merge(*([(group, view) for view in page.sessions] for group, page in pages.items()), key=_id_of)
+    merged = merge(*([(group, view) for view in page.sessions] for group, page in pages.items()), key=_session_id)
     has_more = any(page.cursor for page in pages.values())
     parts: list[tuple[int, SessionView]] = []
-    for count, (_, session) in enumerate(groupby(every, _id_of)):
+    for count, (_, session) in enumerate(groupby(merged, _session_id)):
         if count == limit or len(parts) >= LIST_PAGE_MAX:
             has_more = True
             break
         parts += session
-    return parts, _id_of(parts[-1]).hex() if has_more else "", missing
+    return parts, _session_id(parts[-1]).hex() if has_more else "", missing
 
 
-def _id_of(part: tuple[int, SessionView]) -> bytes:
+def _session_id(part: tuple[int, SessionView]) -> bytes:
     return part[1].session
 
 
-async def _of_each(groups: list[int], read: Callable[[int], Awaitable[T]]) -> dict[int, T]:
+async def _read_groups(groups: list[int], read: Callable[[int], Awaitable[T]]) -> dict[int, T]:
     """Read all groups at once, and return the results of those that responded. Raise if none did."""
-    found, error = await call_each(groups, read)
-    if error is not None and not found:
+    results, error = await call_each(groups, read)
+    if error is not None and not results:
         raise error
-    return found
+    return results

@@ -27,18 +27,18 @@ from holdfast.protocol.usage import (
     Failures,
     GroupUsage,
     KeyCounts,
-    Reported,
+    ReportedUsage,
 )
 from holdfast.servers.telemetry.histogram import BOUNDS_S
 
-from ..meta.client import TRY_S, InternalClient
+from ..meta.client import ATTEMPT_TIMEOUT_S, InternalClient
 from ..meta.reporter import KeyReporter
 from ..peers import Gathered, Peers, Query
 
 TOTALS_BOUNDS_MS: Final = [float(2**n) for n in range(DURATION_BUCKETS - 1)]
 _HANDOVER_BOUNDS_MS: Final = [1000 * bound for bound in BOUNDS_S]
-_FROM_ROUTERS: Final = ("reads", "rate", "refusals")
-_FROM_LEVEL_5: Final = ("timeouts", "failed", "wait")
+_ROUTER_FIELDS: Final = ("reads", "rate", "refusals")
+_LEVEL_5_FIELDS: Final = ("timeouts", "failed", "wait")
 
 Handovers = Callable[[Sequence[int]], Awaitable[tuple[dict[int, list[list[int]]], bool]]]
 T = TypeVar("T")
@@ -83,16 +83,16 @@ class UsageAdmin:
 
     async def _report(self, tenants: list[int]) -> bool:
         try:
-            await self._reporter.report(tenants, TRY_S)
+            await self._reporter.report(tenants, ATTEMPT_TIMEOUT_S)
         except HoldfastError:
             return False
         return True
 
-    def check_level(self, what: str) -> None:
+    def check_level(self, data_name: str) -> None:
         """Raise :class:`Conflict` if the cluster has not been upgraded to the level that stores the requested data.
-        ``what`` describes that data."""
+        ``data_name`` describes that data."""
         if any(role.level < COORDINATING for role in self._roles()):
-            raise Conflict(f"a cluster below level {COORDINATING} does not store {what}: run 'holdfast upgrade'")
+            raise Conflict(f"a cluster below level {COORDINATING} does not store {data_name}: run 'holdfast upgrade'")
 
     async def tenants(self, tenants: Sequence[Tenant]) -> list[TenantUsage]:
         """Return the usage of each tenant.
@@ -108,81 +108,87 @@ class UsageAdmin:
             asyncio.gather(*(self._read(group, numbers, GroupUsage) for group in self._groups())),
             self._handovers(numbers),
         )
-        partial = [*(() if _have_reported(routers) else _FROM_ROUTERS), *(() if has_all_nodes else ("handover",))]
+        incomplete = [*(() if _have_reported(routers) else _ROUTER_FIELDS), *(() if has_all_nodes else ("handover",))]
         if any(role.level < HARDENED for role in self._roles()):
-            partial += _FROM_LEVEL_5
+            incomplete += _LEVEL_5_FIELDS
         return [
-            _tenant_usage(tenant, reported[at], [group[at] for group in groups], handovers[tenant.number], partial)
-            for at, tenant in enumerate(tenants)
+            _tenant_usage(
+                tenant, reported[index], [group[index] for group in groups], handovers[tenant.number], incomplete
+            )
+            for index, tenant in enumerate(tenants)
         ]
 
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:
         """Return the usage of all valid API keys, followed by that of the revoked keys that are still recorded."""
         self.check_level("API key usage")
         (reported,), _ = await self._read_reported([tenant.number], WITH_KEYS)
-        used = {each.key: each for each in reported.keys}
-        valid = [_key_usage(key.id, used.pop(key.id, None), revoked=False) for key in tenant.keys]
-        return valid + [_key_usage(key, each, revoked=True) for key, each in used.items()]
+        usage_by_key = {each.key: each for each in reported.keys}
+        valid = [_key_usage(key.id, usage_by_key.pop(key.id, None), revoked=False) for key in tenant.keys]
+        return valid + [_key_usage(key, each, revoked=True) for key, each in usage_by_key.items()]
 
-    async def available(self, tenant: int) -> tuple[Reported | None, list[GroupUsage] | None, bool]:
+    async def read_available(self, tenant: int) -> tuple[ReportedUsage | None, list[GroupUsage] | None, bool]:
         """Return a tenant's usage in the meta group and in all lock groups, and whether every router has reported.
 
         Each of the first two is None if a group does not respond or does not store usage.
         """
         if any(role.level < COORDINATING for role in self._roles()):
             return None, None, False
-        of_meta, *of_groups = await asyncio.gather(
-            _unless_unavailable(self._read_reported([tenant], WITH_KEYS)),
-            *(_unless_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups()),
+        meta_result, *group_results = await asyncio.gather(
+            _none_if_unavailable(self._read_reported([tenant], WITH_KEYS)),
+            *(_none_if_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups()),
         )
-        groups = [each[0] for each in of_groups if each is not None]
-        whole = groups if groups and len(groups) == len(of_groups) else None
-        if of_meta is None:
-            return None, whole, False
-        (reported,), routers = of_meta
-        return reported, whole, _have_reported(routers)
+        groups = [each[0] for each in group_results if each is not None]
+        complete_groups = groups if groups and len(groups) == len(group_results) else None
+        if meta_result is None:
+            return None, complete_groups, False
+        (reported,), routers = meta_result
+        return reported, complete_groups, _have_reported(routers)
 
-    async def _read_reported(self, tenants: list[int], lease: int = 0) -> tuple[list[Reported], Gathered[bool]]:
+    async def _read_reported(self, tenants: list[int], flags: int = 0) -> tuple[list[ReportedUsage], Gathered[bool]]:
         """Make all routers report, so that callers see their latest requests, and then read the sum of all reports."""
-        routers = await self._peers.gather(_REPORT, tenants, TRY_S)
+        routers = await self._peers.gather(_REPORT, tenants, ATTEMPT_TIMEOUT_S)
         if not next(iter(routers.responses.values())):
-            raise Unavailable(_incomplete(META_GROUP, "it did not store this router's report"))
-        return await self._read(META_GROUP, tenants, Reported, lease), routers
+            raise Unavailable(_incomplete_message(META_GROUP, "it did not store this router's report"))
+        return await self._read(META_GROUP, tenants, ReportedUsage, flags), routers
 
-    async def _read(self, group: int, tenants: list[int], kind: type[T], lease: int = 0) -> list[T]:
+    async def _read(self, group: int, tenants: list[int], result_type: type[T], flags: int = 0) -> list[T]:
         try:
-            answers = await self._internal.ask_each(group, Kind.USAGE, tenants, lease=lease, wait_s=TRY_S)
-            return [msgspec.convert(answers.details.get(at), kind) for at in range(len(tenants))]
+            answers = await self._internal.request_each(
+                group, Kind.USAGE, tenants, lease=flags, wait_s=ATTEMPT_TIMEOUT_S
+            )
+            return [msgspec.convert(answers.details.get(index), result_type) for index in range(len(tenants))]
         except (HoldfastError, msgspec.ValidationError) as error:
-            raise Unavailable(_incomplete(group, error)) from None
+            raise Unavailable(_incomplete_message(group, error)) from None
 
 
 def _have_reported(routers: Gathered[bool]) -> bool:
     return not routers.missing and all(routers.responses.values())
 
 
-def _incomplete(group: int, why: object) -> str:
-    return f"usage would be incomplete without group {group} ({why}): see 'holdfast status' and try again"
+def _incomplete_message(group: int, reason: object) -> str:
+    return f"usage would be incomplete without group {group} ({reason}): see 'holdfast status' and try again"
 
 
-async def _unless_unavailable(reading: Awaitable[Any]) -> Any:
+async def _none_if_unavailable(reading: Awaitable[Any]) -> Any:
     try:
         return await reading
     except Unavailable:
         return None
 
 
-def is_key_shown(tenant: Tenant, to: Principal) -> Callable[[str], bool]:
+def is_key_shown(tenant: Tenant, viewer: Principal) -> Callable[[str], bool]:
     """Return a function that says whether the caller may see the usage of the API key with a given id."""
     # The prefix of a revoked key is unknown, so the key is treated as valid for all names.
     prefixes = {key.id: key.prefix for key in tenant.keys}
-    return lambda key: key == to.key or (to.role == KeyRole.ADMIN and prefixes.get(key, "").startswith(to.prefix))
+    return lambda key: (
+        key == viewer.key or (viewer.role == KeyRole.ADMIN and prefixes.get(key, "").startswith(viewer.prefix))
+    )
 
 
-def router_refusals(reported: Reported) -> dict[str, int]:
+def router_refusals(reported: ReportedUsage) -> dict[str, int]:
     """Return the number of a tenant's operations that routers have failed, by cause."""
-    _, _, _, *of_keys = reported.counts
-    return dict(zip(ROUTER_CAUSES, column_sums([of_keys, reported.refusals]), strict=True))
+    _, _, _, *key_refusals = reported.counts
+    return dict(zip(ROUTER_CAUSES, column_sums([key_refusals, reported.refusals]), strict=True))
 
 
 def group_sums(groups: list[GroupUsage]) -> GroupSums:
@@ -206,7 +212,7 @@ def group_sums(groups: list[GroupUsage]) -> GroupSums:
 
 
 def _tenant_usage(
-    tenant: Tenant, reported: Reported, groups: list[GroupUsage], handovers: list[list[int]], partial: list[str]
+    tenant: Tenant, reported: ReportedUsage, groups: list[GroupUsage], handovers: list[list[int]], incomplete: list[str]
 ) -> TenantUsage:
     sums = group_sums(groups)
     totals = sums.totals
@@ -225,17 +231,17 @@ def _tenant_usage(
         wait=_percentiles(totals.waits, TOTALS_BOUNDS_MS),
         hold=_percentiles(totals.holds, TOTALS_BOUNDS_MS),
         handover=_percentiles(column_sums(handovers), _HANDOVER_BOUNDS_MS),
-        partial=partial,
+        partial=incomplete,
         timeouts=sums.timeouts,
         failed=sums.failed,
     )
 
 
-def _key_usage(key: str, used: KeyCounts | None, *, revoked: bool) -> KeyUsage:
-    reads, writes, administration, *refusals = used.counts if used else NO_COUNTS
-    addresses = [AddressUse(*seen) for seen in used.addresses.items()] if used else []
+def _key_usage(key: str, usage: KeyCounts | None, *, revoked: bool) -> KeyUsage:
+    reads, writes, administration, *refusals = usage.counts if usage else NO_COUNTS
+    addresses = [AddressUse(*entry) for entry in usage.addresses.items()] if usage else []
     addresses.sort(key=lambda each: -each.last_used_ms)
-    last_used_ms = used.last_used_ms if used else 0
+    last_used_ms = usage.last_used_ms if usage else 0
     return KeyUsage(key, revoked, last_used_ms, reads, writes, administration, sum(refusals), addresses)
 
 
@@ -252,6 +258,8 @@ def _percentiles(buckets: list[int], bounds_ms: list[float]) -> Percentiles:
     count = sum(buckets)
     if not count:
         return Percentiles(0, 0.0, 0.0)
-    below = list(accumulate(buckets))
-    p50, p99 = (bounds_ms[min(bisect_left(below, count * part), len(bounds_ms) - 1)] for part in (0.5, 0.99))
+    cumulative = list(accumulate(buckets))
+    p50, p99 = (
+        bounds_ms[min(bisect_left(cumulative, count * quantile), len(bounds_ms) - 1)] for quantile in (0.5, 0.99)
+    )
     return Percentiles(count, p50, p99)

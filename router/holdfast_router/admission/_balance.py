@@ -23,32 +23,32 @@ class Balance:
     admits its share, so that a busy router cannot starve the others.
     """
 
-    __slots__ = ("_active", "_is_exceeded", "_routers", "_share", "_tolerance", "total")
+    __slots__ = ("_is_exceeded", "_reported_at", "_routers", "_share", "_tolerance", "total")
 
-    def __init__(self, own: TokenBucket, now: float) -> None:
-        """Start from the level of ``own``, the bucket that counts only this router's operations."""
-        own.refill(now)
-        self.total = TokenBucket(own.rate, own.burst, now)
-        self.total.set(own.tokens, now)
-        self._share = TokenBucket(own.rate, 1.0, now)
+    def __init__(self, local_bucket: TokenBucket, now: float) -> None:
+        """Start from the level of ``local_bucket``, the bucket that counts only this router's operations."""
+        local_bucket.refill(now)
+        self.total = TokenBucket(local_bucket.rate, local_bucket.burst, now)
+        self.total.set(local_bucket.tokens, now)
+        self._share = TokenBucket(local_bucket.rate, 1.0, now)
         self._share.set(0.0, now)
         self._routers = 0
-        self._active: dict[str, float] = {}
+        self._reported_at: dict[str, float] = {}
         """The time of each other router's last report about this tenant."""
         self._tolerance = 0.0
         """The debt that late reports can cause although the tenant is within its quota."""
         self._is_exceeded = False
         """Whether the debt has passed the tolerance since the total was last full. All debt must then be repaid."""
 
-    def update(self, own: TokenBucket, routers: int, delay_s: float, now: float) -> None:
-        """Refill the total and give it the size of ``own``. Call this before the methods that count operations.
+    def update(self, local_bucket: TokenBucket, routers: int, delay_s: float, now: float) -> None:
+        """Refill the total and give it the size of ``local_bucket``. Call this before the methods that count operations.
 
         ``routers`` is the number of routers that share the total, and ``delay_s`` the longest delay of their reports.
         """
         total = self.total
-        if (total.rate, total.burst, self._routers) != (own.rate, own.burst, routers):
-            total.resize(own.rate, own.burst, now)
-            self._routers, self._tolerance = routers, own.rate * delay_s
+        if (total.rate, total.burst, self._routers) != (local_bucket.rate, local_bucket.burst, routers):
+            total.resize(local_bucket.rate, local_bucket.burst, now)
+            self._routers, self._tolerance = routers, local_bucket.rate * delay_s
             self._resize_share(now)
         total.refill(now)
         if total.tokens >= total.burst:
@@ -57,7 +57,7 @@ class Balance:
     def take(self, operations: int, now: float) -> bool:
         """Count a batch and return True, or return False if neither the share nor the total has a token."""
         self._resize_share(now)
-        if not self._share.take(operations, now) and self._missing():
+        if not self._share.take(operations, now) and self._missing_tokens():
             self._is_exceeded = True
             return False
         self._subtract(operations)
@@ -72,7 +72,7 @@ class Balance:
 
     def add_report(self, router: str, operations: float, now: float) -> None:
         """Count operations that another router has admitted."""
-        self._active[router] = now
+        self._reported_at[router] = now
         total = self.total
         # All routers at once cannot overdraw more. Debt would grow for ever while the sender assumes a larger total.
         debt_max = self._routers * (total.burst + total.rate + OPERATIONS_PER_BATCH_MAX)
@@ -80,21 +80,21 @@ class Balance:
 
     def forecast(self) -> tuple[float, float]:
         """Return the seconds until this router has a token, and the tokens per second that it can expect from then."""
-        rate, missing = self.total.rate / (len(self._active) + 1), self._missing()
+        rate, missing = self.total.rate / (len(self._reported_at) + 1), self._missing_tokens()
         if not missing:
             return 0.0, rate
         share_s = max(1.0 - self._share.tokens, 0.0) / self._share.rate
-        if not self._active:
+        if not self._reported_at:
             return min(share_s, missing / rate), rate
         return min(share_s, (missing + self._tolerance) / rate), RESERVED * rate
 
     def expire(self, now: float) -> bool:
         """Drop the routers that the tenant has stopped using, and return whether the balance is still needed."""
-        if self._active:
-            self._active = {router: at for router, at in self._active.items() if now - at < ACTIVE_S}
-        return bool(self._active) or self.total.full_after_s(now) > 0.0
+        if self._reported_at:
+            self._reported_at = {router: then for router, then in self._reported_at.items() if now - then < ACTIVE_S}
+        return bool(self._reported_at) or self.total.full_after_s(now) > 0.0
 
-    def _missing(self) -> float:
+    def _missing_tokens(self) -> float:
         """Return the tokens that the total must earn before it admits a batch."""
         return max(1.0 - self.total.tokens - (0.0 if self._is_exceeded else self._tolerance), 0.0)
 
@@ -106,5 +106,5 @@ class Balance:
     def _resize_share(self, now: float) -> None:
         # Routers can disagree on which are active. Only equal shares are certain to leave tokens for a deep debt.
         rate = self.total.rate
-        routers = self._routers if self.total.tokens < -self._tolerance - SHARE_S * rate else len(self._active) + 1
+        routers = self._routers if self.total.tokens < -self._tolerance - SHARE_S * rate else len(self._reported_at) + 1
         self._share.resize(RESERVED * rate / routers, 1.0 + SHARE_S * rate / self._routers, now)

@@ -26,12 +26,12 @@ class InFlightClaims:
         local: LocalLimiter,
         peers: Peers,
         clock: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
     ) -> None:
         self._local = local
         self._peers = peers
         self._clock = clock
-        self._later = later
+        self._call_later = call_later
         self.receivers = 0
         """The number of other routers that take part."""
         self._timer: asyncio.TimerHandle | None = None
@@ -49,7 +49,7 @@ class InFlightClaims:
         now = self._clock()
         if now - self._claims.get(tenant, {}).get(self._peers.me.identity, -inf) >= CLAIM_S / 2:
             self._send(tenant)
-        claimants = sum(now - at < CLAIM_S for at in self._claims[tenant].values())
+        claimants = sum(now - claimed_at < CLAIM_S for claimed_at in self._claims[tenant].values())
         return quotas.in_flight * (self.receivers + 1) // (self._local.routers * claimants)
 
     def close(self) -> None:
@@ -63,16 +63,16 @@ class InFlightClaims:
     def _record(self, router: str, tenant: int) -> None:
         self._claims.setdefault(tenant, {})[router] = self._clock()
         if self._timer is None:
-            self._timer = self._later(CLAIM_S / 2, self._sweep)
+            self._timer = self._call_later(CLAIM_S / 2, self._sweep)
 
     def _sweep(self) -> None:
         now = self._clock()
         # Operations for a slow group stay in flight for longer than a claim is valid.
-        for tenant in self._local.above_share() & self._claims.keys():
+        for tenant in self._local.tenants_above_share() & self._claims.keys():
             self._send(tenant)
         self._claims = {
             tenant: valid
             for tenant, claims in self._claims.items()
-            if (valid := {router: at for router, at in claims.items() if now - at < CLAIM_S})
+            if (valid := {router: claimed_at for router, claimed_at in claims.items() if now - claimed_at < CLAIM_S})
         }
-        self._timer = self._later(CLAIM_S / 2, self._sweep) if self._claims else None
+        self._timer = self._call_later(CLAIM_S / 2, self._sweep) if self._claims else None

@@ -14,7 +14,7 @@ from holdfast.protocol.errors import Throttled
 
 RATE = "rate"
 IN_FLIGHT = "in_flight"
-_WHAT = {RATE: "operations per second", IN_FLIGHT: "operations in flight to one group"}
+_QUOTA_UNITS = {RATE: "operations per second", IN_FLIGHT: "operations in flight to one group"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Denied:
         return max(ceil(self.retry_after_s * 1000), 1)
 
     def error(self) -> Throttled:
-        text = f"the quota of {self.limit} {_WHAT[self.quota]} is used up: try again in {self.retry_after_ms} ms"
+        text = f"the quota of {self.limit} {_QUOTA_UNITS[self.quota]} is used up: try again in {self.retry_after_ms} ms"
         return Throttled(text, self.retry_after_ms, self.quota, self.limit)
 
 
@@ -44,7 +44,7 @@ class Later(enum.Enum):
 LATER: Final = Later.LATER
 Decision = Denied | None
 """The result of the rate limiter: None if the batch is admitted, otherwise the rejection."""
-Decided = Callable[[Decision], None]
+DecisionCallback = Callable[[Decision], None]
 """A callback that receives a deferred decision. It is called once."""
 
 

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.tenants import OPERATOR, Quotas
 
-from .decision import IN_FLIGHT, LATER, RATE, Decided, Decision, Denied, Later, RateLimitStatus
+from .decision import IN_FLIGHT, LATER, RATE, Decision, DecisionCallback, Denied, Later, RateLimitStatus
 
 ADMITTED: Final = "admitted"
 OVERLOADED: Final = "overloaded"
@@ -19,7 +19,7 @@ OUTCOMES: Final = (ADMITTED, RATE, IN_FLIGHT, OVERLOADED)
 ROWS_PER_OPERATION: Final = 64
 """The number of lock table rows that a list request may scan for the cost of one operation. Scanning an empty slot
 costs a sixteenth of a row."""
-TELLINGS_PER_OPERATION: Final = 16
+NOTIFICATIONS_PER_OPERATION: Final = 16
 """The number of watch notifications that cost one operation. They are cheap because they share one encoded message."""
 RETRY_S_MIN: Final = 0.01
 _SMOOTHING: Final = 8
@@ -30,18 +30,20 @@ FIRST_SPARE_LANE: Final = 1 << 16
 _LANES: Final = 1 << 17
 
 
-class _Rates(Protocol):
+class _RateBackend(Protocol):
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
 
 
-class Lenders(Protocol):
+class RateSharing(Protocol):
     """The other routers, whose shares this router may use while they do not. ``sharing`` implements it."""
 
-    def decide(self, tenant: int, quotas: Quotas, own: TokenBucket, operations: int, now: float) -> Decision: ...
-    def charge(self, tenant: int, own: TokenBucket, operations: int, now: float) -> None: ...
-    def tokens(self, tenant: int, own: TokenBucket, now: float) -> float: ...
+    def decide(
+        self, tenant: int, quotas: Quotas, local_bucket: TokenBucket, operations: int, now: float
+    ) -> Decision: ...
+    def charge(self, tenant: int, local_bucket: TokenBucket, operations: int, now: float) -> None: ...
+    def tokens(self, tenant: int, local_bucket: TokenBucket, now: float) -> float: ...
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int: ...
     def report_early(self, now: float) -> None: ...
 
@@ -52,7 +54,7 @@ class SharedLimiter(Protocol):
     def start(self) -> None: ...
     def close(self) -> Awaitable[None]: ...
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
+    def wait(self, tenant: int, operations: int, on_decision: DecisionCallback) -> None: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
     def status(self) -> dict[str, object]: ...
@@ -75,18 +77,18 @@ class RateLimiter:
         self._quotas = quotas
         self._local = local
         self._shared = shared
-        self._rates: _Rates = local if shared is None else shared
+        self._backend: _RateBackend = local if shared is None else shared
         self._in_flight: dict[int, int] = {}
         """The number of operations in flight, by ``tenant * _LANES + lane``."""
-        self._took_s: dict[int, float] = {}
+        self._latency_s: dict[int, float] = {}
         """The smoothed latency of a batch in each lane, which is used to estimate Retry-After."""
         self.counts: dict[int, dict[str, int]] = {}
         """The number of operations since the router started, by tenant and by outcome (see ``OUTCOMES``)."""
-        self._of_deleted = dict.fromkeys(OUTCOMES, 0)
-        self._rows: dict[int, int] = {}
+        self._deleted_counts = dict.fromkeys(OUTCOMES, 0)
+        self._unpaid_rows: dict[int, int] = {}
         """The number of rows that each tenant has scanned but not paid for, because they cost less than one
         operation."""
-        local.above_share = self._above_share
+        local.tenants_above_share = self._tenants_above_share
 
     def start(self) -> None:
         if self._shared is not None:
@@ -97,9 +99,9 @@ class RateLimiter:
         if self._shared is not None:
             await self._shared.close()
 
-    def follow(self, routers: int) -> None:
+    def set_routers(self, routers: int) -> None:
         """Set the number of live routers, including this one."""
-        self._local.follow(routers)
+        self._local.set_routers(routers)
 
     # Admission.
 
@@ -112,27 +114,27 @@ class RateLimiter:
         quotas = self._quotas[tenant]
         decision: Decision | Later = None
         if priority:
-            self._rates.charge(tenant, quotas, operations)
+            self._backend.charge(tenant, quotas, operations)
         else:
             in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
             is_below_share = in_flight < quotas.in_flight // self._local.routers
             if not is_below_share and in_flight >= (limit := self._in_flight_max(tenant, quotas, in_flight)):
                 # Retry-After is the latency of a batch, scaled by how far the tenant is over its limit.
-                took_s = max(self._took_s.get(lane, 0.0), RETRY_S_MIN)
-                decision = Denied(IN_FLIGHT, quotas.in_flight, took_s * in_flight / limit)
+                latency_s = max(self._latency_s.get(lane, 0.0), RETRY_S_MIN)
+                decision = Denied(IN_FLIGHT, quotas.in_flight, latency_s * in_flight / limit)
             else:
-                decision = self._rates.ask(tenant, quotas, operations)
+                decision = self._backend.ask(tenant, quotas, operations)
         if decision is not LATER:
             self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         return decision
 
     def _in_flight_max(self, tenant: int, quotas: Quotas, in_flight: int) -> int:
         share = max(quotas.in_flight // self._local.routers, 1)
-        if in_flight < share or self._local.lenders is None:
+        if in_flight < share or self._local.sharing is None:
             return share
-        return max(self._local.lenders.in_flight_max(tenant, quotas), share)
+        return max(self._local.sharing.in_flight_max(tenant, quotas), share)
 
-    def _above_share(self) -> set[int]:
+    def _tenants_above_share(self) -> set[int]:
         return {
             tenant
             for key, in_flight in self._in_flight.items()
@@ -160,39 +162,41 @@ class RateLimiter:
         if tenant in self._quotas:
             self.charge(tenant, operations)
 
-    def wait(self, tenant: int, operations: int, decided: Decided, lane: int = NO_GROUP) -> None:
-        """Wait for a deferred decision. ``decided`` is called once, when Redis has responded or timed out.
+    def wait(self, tenant: int, operations: int, on_decision: DecisionCallback, lane: int = NO_GROUP) -> None:
+        """Wait for a deferred decision. ``on_decision`` is called once, when Redis has responded or timed out.
 
         The batch is in flight meanwhile, so that waiting batches cannot together exceed that limit.
         """
         assert self._shared is not None, "only Redis defers decisions"
         key = tenant * _LANES + lane
         self._in_flight[key] = self._in_flight.get(key, 0) + operations
-        self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
+        self._shared.wait(tenant, operations, partial(self._on_decision, tenant, operations, lane, on_decision))
 
-    def _decided(self, tenant: int, operations: int, lane: int, decided: Decided, decision: Decision) -> None:
+    def _on_decision(
+        self, tenant: int, operations: int, lane: int, on_decision: DecisionCallback, decision: Decision
+    ) -> None:
         self.ended(tenant, operations, 0.0, lane)
         self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
-        decided(decision)
+        on_decision(decision)
 
     def charge(self, tenant: int, operations: int) -> None:
         """Charge requests against the tenant's rate limit without ever rejecting them. Their concurrency is limited
         elsewhere."""
-        self._rates.charge(tenant, self._quotas[tenant], operations)
+        self._backend.charge(tenant, self._quotas[tenant], operations)
 
     def told(self, tenant: int, watchers: int) -> None:
         """Charge the tenant for notifying ``watchers`` watchers of a change.
 
         Notifications are always sent. Their cost delays the tenant's next operations.
         """
-        self.looked(tenant, watchers * (ROWS_PER_OPERATION // TELLINGS_PER_OPERATION))
+        self.charge_rows(tenant, watchers * (ROWS_PER_OPERATION // NOTIFICATIONS_PER_OPERATION))
 
-    def looked(self, tenant: int, rows: int) -> None:
+    def charge_rows(self, tenant: int, rows: int) -> None:
         """Charge the tenant for the rows that its reads have scanned.
 
         The number is known only after the reads, so the cost delays the tenant's next operations.
         """
-        operations, self._rows[tenant] = divmod(self._rows.get(tenant, 0) + rows, ROWS_PER_OPERATION)
+        operations, self._unpaid_rows[tenant] = divmod(self._unpaid_rows.get(tenant, 0) + rows, ROWS_PER_OPERATION)
         if operations:
             self.charge(tenant, operations)
 
@@ -203,13 +207,13 @@ class RateLimiter:
             return decision
         waiter: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
 
-        def decided(decision: Decision) -> None:
+        def on_decision(decision: Decision) -> None:
             if not waiter.done():
                 waiter.set_result(decision)
             elif decision is None:
                 self.ended(tenant, operations, 0.0, lane)
 
-        self.wait(tenant, operations, decided, lane)
+        self.wait(tenant, operations, on_decision, lane)
         try:
             return await waiter
         except asyncio.CancelledError:
@@ -231,44 +235,44 @@ class RateLimiter:
             key = tenant * _LANES + lane
             self._in_flight[key] = self._in_flight.get(key, 0) + operations
 
-    def ended(self, tenant: int, operations: int, took_s: float, lane: int = NO_GROUP) -> None:
-        """Record that an admitted batch is no longer in flight. ``took_s`` is its latency, or 0 if it got no
+    def ended(self, tenant: int, operations: int, latency_s: float, lane: int = NO_GROUP) -> None:
+        """Record that an admitted batch is no longer in flight. ``latency_s`` is its latency, or 0 if it got no
         response."""
         key = tenant * _LANES + lane
-        left = self._in_flight[key] - operations
-        if left:
-            self._in_flight[key] = left
+        remaining = self._in_flight[key] - operations
+        if remaining:
+            self._in_flight[key] = remaining
         else:
             del self._in_flight[key]
-        if took_s:
-            before_s = self._took_s.get(lane, RETRY_S_MIN)
-            self._took_s[lane] = before_s + (took_s - before_s) / _SMOOTHING
+        if latency_s:
+            before_s = self._latency_s.get(lane, RETRY_S_MIN)
+            self._latency_s[lane] = before_s + (latency_s - before_s) / _SMOOTHING
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Drop the counters of deleted tenants. Their counts remain in the totals."""
         for tenant in tenants:
-            self._rows.pop(tenant, None)
+            self._unpaid_rows.pop(tenant, None)
             for outcome, operations in self.counts.pop(tenant, {}).items():
-                self._of_deleted[outcome] += operations
+                self._deleted_counts[outcome] += operations
 
     # Status.
 
     def rate_limit_status(self, tenant: int) -> RateLimitStatus:
-        return self._rates.rate_limit_status(tenant, self._quotas[tenant])
+        return self._backend.rate_limit_status(tenant, self._quotas[tenant])
 
     def status(self) -> dict[str, object]:
         """Return the operation counts, summed over all tenants, and the status of the Redis connection."""
-        found: dict[str, object] = {
+        status: dict[str, object] = {
             "admitted": self._sum(ADMITTED),
             "throttled": {quota: self._sum(quota) for quota in (RATE, IN_FLIGHT)},
             "under_way": sum(self._in_flight.values()),
         }
         if self._shared is not None:
-            found.update(self._shared.status())
-        return found
+            status.update(self._shared.status())
+        return status
 
     def _sum(self, outcome: str) -> int:
-        return sum((counts[outcome] for counts in self.counts.values()), self._of_deleted[outcome])
+        return sum((counts[outcome] for counts in self.counts.values()), self._deleted_counts[outcome])
 
 
 RATE_MIN: Final = 0.001
@@ -279,50 +283,50 @@ FORGET_EVERY_S: Final = 60.0
 
 class LocalLimiter:
     """The rate limiter that works without Redis. Each live router has an equal share of each tenant's quota. The
-    buckets hold the shares of this router and of its partners, and ``lenders`` counts what the partners use."""
+    buckets hold the shares of this router and of its partners, and ``sharing`` counts what the partners use."""
 
     def __init__(self, clock: Callable[[], float], routers: int = 1) -> None:
         self._clock = clock
         self.routers = routers
         """The number of live routers, including this one."""
-        self.lenders: Lenders | None = None
+        self.sharing: RateSharing | None = None
         self.partners = 0
         """The number of other routers that report their operations to this one."""
         self.has_redis = False
         self.bypass_redis: Callable[[bool], None] = lambda is_bypassed: None
         """Receives whether a partner lacks Redis."""
-        self.above_share: Callable[[], set[int]] = set
+        self.tenants_above_share: Callable[[], set[int]] = set
         """Returns the tenants that have more operations in flight than this router's equal share."""
         self._buckets: dict[int, TokenBucket] = {}
         self._quotas: dict[int, Quotas] = {}
         """The quotas from which each tenant's bucket was sized."""
-        self._forget_at = clock() + FORGET_EVERY_S
+        self._cleanup_at = clock() + FORGET_EVERY_S
 
     @property
     def fraction(self) -> float:
         """The part of each quota that this router and its partners have."""
         return (self.partners + 1) / self.routers
 
-    def follow(self, routers: int, partners: int = 0) -> None:
+    def set_routers(self, routers: int, partners: int = 0) -> None:
         """Set the numbers of live routers and of partners, and resize all buckets."""
         before = self.fraction
         self.routers, self.partners = routers, partners
         if self.fraction != before:
             now = self._clock()
             for tenant, quotas in self._quotas.items():
-                self._buckets[tenant].resize(*self._share(quotas), now)
+                self._buckets[tenant].resize(*self._rate_and_burst(quotas), now)
 
-    def follow_redis(self, has_redis: bool) -> None:
+    def set_has_redis(self, has_redis: bool) -> None:
         """Set whether Redis responds, and notify the partners: the tenant gets its rate twice while they disagree."""
-        if has_redis != self.has_redis and self.lenders is not None:
-            self.lenders.report_early(self._clock())
+        if has_redis != self.has_redis and self.sharing is not None:
+            self.sharing.report_early(self._clock())
         self.has_redis = has_redis
 
     def bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         """Return the tenant's bucket, after creating or resizing it to match ``quotas``."""
-        if now >= self._forget_at:
-            self._forget(now)
-        rate, burst = self._share(quotas)
+        if now >= self._cleanup_at:
+            self._drop_full_buckets(now)
+        rate, burst = self._rate_and_burst(quotas)
         bucket = self._buckets.get(tenant)
         if bucket is None:
             bucket = self._buckets[tenant] = TokenBucket(rate, burst, now)
@@ -331,53 +335,53 @@ class LocalLimiter:
         self._quotas[tenant] = quotas
         return bucket
 
-    def _share(self, quotas: Quotas) -> tuple[float, float]:
+    def _rate_and_burst(self, quotas: Quotas) -> tuple[float, float]:
         """Return the rate and the burst of this router and its partners."""
         shares = self.partners + 1
         return max(quotas.rate * shares / self.routers, RATE_MIN), max(quotas.burst * shares / self.routers, 1.0)
 
-    def used(self) -> list[tuple[int, Quotas]]:
+    def active_tenants(self) -> list[tuple[int, Quotas]]:
         """Return the tenants whose buckets may not be full, with their quotas."""
         return list(self._quotas.items())
 
-    def _forget(self, now: float) -> None:
-        self._forget_at = now + FORGET_EVERY_S
+    def _drop_full_buckets(self, now: float) -> None:
+        self._cleanup_at = now + FORGET_EVERY_S
         for tenant in [tenant for tenant, bucket in self._buckets.items() if bucket.full_after_s(now) <= 0.0]:
             del self._buckets[tenant], self._quotas[tenant]
 
-    def current(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
+    def cached_bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         """Return the tenant's bucket like :meth:`bucket`, but without refilling it."""
-        is_known = self._quotas.get(tenant) is quotas and now < self._forget_at
+        is_known = self._quotas.get(tenant) is quotas and now < self._cleanup_at
         return self._buckets[tenant] if is_known else self.bucket(tenant, quotas, now)
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision:
         now = self._clock()
-        bucket = self.current(tenant, quotas, now)
-        if self.partners and self.lenders is not None:
-            return self.lenders.decide(tenant, quotas, bucket, operations, now)
+        bucket = self.cached_bucket(tenant, quotas, now)
+        if self.partners and self.sharing is not None:
+            return self.sharing.decide(tenant, quotas, bucket, operations, now)
         if bucket.take(operations, now):
             return None
         return Denied(RATE, quotas.rate, bucket.book_retry_after_s(operations, now))
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         now = self._clock()
-        bucket = self.current(tenant, quotas, now)
-        if self.partners and self.lenders is not None:
-            self.lenders.charge(tenant, bucket, operations, now)
+        bucket = self.cached_bucket(tenant, quotas, now)
+        if self.partners and self.sharing is not None:
+            self.sharing.charge(tenant, bucket, operations, now)
         bucket.charge(operations, now)
 
     def tokens(self, tenant: int, quotas: Quotas) -> float:
         """Return the tokens that the tenant has left at this router and its partners. A debt is negative."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
-        if self.partners and self.lenders is not None:
-            return min(bucket.tokens, self.lenders.tokens(tenant, bucket, now))
+        if self.partners and self.sharing is not None:
+            return min(bucket.tokens, self.sharing.tokens(tenant, bucket, now))
         return bucket.tokens
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
         """Return the rate limit status for as much of the tenant's quota as this router can admit."""
         tokens = self.tokens(tenant, quotas)
-        rate, burst = self._share(quotas)
+        rate, burst = self._rate_and_burst(quotas)
         return RateLimitStatus(rate if quotas.rate else 0.0, int(burst), max(int(tokens), 0), (burst - tokens) / rate)
 
 
@@ -386,7 +390,7 @@ BOOKED_S_MAX: Final = 5.0
 
 Without this limit, clients that never retry would make Retry-After grow without bound.
 """
-_WHOLE: Final = 1.0 - 1e-6
+_ONE_TOKEN: Final = 1.0 - 1e-6
 """One token, with a tolerance for rounding errors."""
 
 
@@ -401,13 +405,13 @@ class TokenBucket:
     ``rate`` is positive, ``burst`` is at least 1, and ``tokens`` never exceeds ``burst``.
     """
 
-    __slots__ = ("_at", "_booked_until", "burst", "rate", "tokens")
+    __slots__ = ("_booked_until", "_refilled_at", "burst", "rate", "tokens")
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self.rate = rate
         self.burst = burst
         self.tokens = burst
-        self._at = now
+        self._refilled_at = now
         self._booked_until = now
 
     def resize(self, rate: float, burst: float, now: float) -> None:
@@ -419,18 +423,18 @@ class TokenBucket:
 
     def set(self, tokens: float, now: float) -> None:
         self.tokens = min(tokens, self.burst)
-        self._at = now
+        self._refilled_at = now
 
     def refill(self, now: float) -> None:
         """Add the tokens that have accrued since the last refill."""
-        if now > self._at:
-            self.tokens = min(self.tokens + (now - self._at) * self.rate, self.burst)
-            self._at = now
+        if now > self._refilled_at:
+            self.tokens = min(self.tokens + (now - self._refilled_at) * self.rate, self.burst)
+            self._refilled_at = now
 
     def take(self, operations: int, now: float) -> bool:
         """Take one token per operation and return True, or return False if the bucket is empty."""
         self.refill(now)
-        if self.tokens < _WHOLE:
+        if self.tokens < _ONE_TOKEN:
             return False
         self.tokens -= operations
         return True
@@ -451,16 +455,16 @@ class TokenBucket:
         """Reserve like :meth:`book_retry_after_s`, under a second limit that admits ``rate`` after ``wait_s``."""
         self.refill(now)
         free_at = now + max((1.0 - self.tokens) / self.rate, wait_s)
-        booked = max(self._booked_until, free_at)
-        self._booked_until = min(booked + operations / rate, free_at + BOOKED_S_MAX)
-        return booked - now
+        retry_at = max(self._booked_until, free_at)
+        self._booked_until = min(retry_at + operations / rate, free_at + BOOKED_S_MAX)
+        return retry_at - now
 
     def full_after_s(self, now: float) -> float:
         self.refill(now)
         return (self.burst - self.tokens) / self.rate
 
 
-ADMIN_PART: Final = 100
+ADMIN_RATE_DIVISOR: Final = 100
 """A tenant's rate and burst are divided by this number to get its limits for administrative requests at each router."""
 ADMIN_RATE_MIN: Final = 1.0
 ADMIN_BURST_MIN: Final = 20.0
@@ -489,8 +493,8 @@ class AdminLimiter:
         bucket = self._bucket(tenant, now)
         if not bucket.take(1, now):
             rate, wait_ms = bucket.rate, max(ceil(1000 * bucket.book_retry_after_s(1, now)), 1)
-            told = f"the quota of {rate:g} administrative requests per second is used up: try again in {wait_ms} ms"
-            raise Throttled(told, wait_ms, "administration", int(rate))
+            message = f"the quota of {rate:g} administrative requests per second is used up: try again in {wait_ms} ms"
+            raise Throttled(message, wait_ms, "administration", int(rate))
 
     def charge(self, tenant: int) -> None:
         """Count further work of an admitted request as one request. It delays the tenant's next requests."""
@@ -500,16 +504,19 @@ class AdminLimiter:
 
     def _bucket(self, tenant: int, now: float) -> TokenBucket:
         quotas = self._quotas[tenant]
-        rate, burst = max(quotas.rate / ADMIN_PART, ADMIN_RATE_MIN), max(quotas.burst / ADMIN_PART, ADMIN_BURST_MIN)
+        rate, burst = (
+            max(quotas.rate / ADMIN_RATE_DIVISOR, ADMIN_RATE_MIN),
+            max(quotas.burst / ADMIN_RATE_DIVISOR, ADMIN_BURST_MIN),
+        )
         bucket = self._buckets.get(tenant)
         if bucket is None:
             if len(self._buckets) >= BUCKETS_KEPT:
-                self._forget(now)
+                self._drop_full_buckets(now)
             bucket = self._buckets[tenant] = TokenBucket(rate, burst, now)
         elif (bucket.rate, bucket.burst) != (rate, burst):
             bucket.resize(rate, burst, now)
         return bucket
 
-    def _forget(self, now: float) -> None:
+    def _drop_full_buckets(self, now: float) -> None:
         for tenant in [tenant for tenant, bucket in self._buckets.items() if bucket.full_after_s(now) <= 0.0]:
             del self._buckets[tenant]

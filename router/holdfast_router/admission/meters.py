@@ -44,34 +44,34 @@ class TenantRefusals:
         self.all[cause] += operations
         self.unreported[cause] += operations
 
-    def take(self) -> tuple[int, ...]:
-        taken, self.unreported = self.unreported, dict.fromkeys(ROUTER_CAUSES, 0)
-        return tuple(taken.values())
+    def take_unreported(self) -> tuple[int, ...]:
+        counts, self.unreported = self.unreported, dict.fromkeys(ROUTER_CAUSES, 0)
+        return tuple(counts.values())
 
 
 class KeyMeter:
     """The usage counters of one API key since the router started. Request handlers update the fields directly."""
 
-    __slots__ = ("_of_tenant", "_taken", "addresses", "administration", "reads", "refusals", "writes")
+    __slots__ = ("_reported_counts", "_tenant_refusals", "addresses", "administration", "reads", "refusals", "writes")
 
-    def __init__(self, of_tenant: TenantRefusals | None = None) -> None:
-        self._of_tenant = of_tenant or TenantRefusals()
+    def __init__(self, tenant_refusals: TenantRefusals | None = None) -> None:
+        self._tenant_refusals = tenant_refusals or TenantRefusals()
         self.reads = self.writes = self.administration = 0
         self.refusals = dict.fromkeys(ROUTER_REFUSALS, 0)
         self.addresses: dict[str, float] = {}
-        """The event loop time at which each client address was last seen since the last call of :meth:`take`."""
-        self._taken = NO_COUNTS
+        """The event loop time at which each client address was last seen since the last call of :meth:`take_unreported`."""
+        self._reported_counts = NO_COUNTS
 
     @property
     def counts(self) -> tuple[int, ...]:
         return (self.reads, self.writes, self.administration, *self.refusals.values())
 
-    def seen(self, host: str, now: float) -> None:
+    def record_address(self, host: str, now: float) -> None:
         self.addresses[host] = now
         if len(self.addresses) > 2 * ADDRESSES_MAX:
-            self.addresses = self._latest()
+            self.addresses = self._latest_addresses()
 
-    def refused(self, refusal: Refusal, operations: int = 1) -> bool:
+    def count_refusal(self, refusal: Refusal, operations: int = 1) -> bool:
         """Count failed operations if the cause is a quota, overload, an outage or a missing permission. Return whether
         they were counted."""
         return self.count(_CAUSES.get(refusal.code, refusal.quota), operations)
@@ -80,19 +80,19 @@ class KeyMeter:
         """Count failed operations if ``cause`` is one of ``ROUTER_CAUSES``. Return whether it is."""
         if cause in self.refusals:
             self.refusals[cause] += operations
-            self._of_tenant.all[cause] += operations
+            self._tenant_refusals.all[cause] += operations
         elif cause in ROUTER_CAUSES:
-            self._of_tenant.add(cause, operations)
+            self._tenant_refusals.add(cause, operations)
         return cause in ROUTER_CAUSES
 
-    def take(self, key: str, unix_offset_s: float) -> KeyCounts:
+    def take_unreported(self, key: str, unix_offset_s: float) -> KeyCounts:
         """Return the counts and the client addresses that were added since the last call."""
-        before, self._taken = self._taken, self.counts
-        latest, self.addresses = self._latest(), {}
+        before, self._reported_counts = self._reported_counts, self.counts
+        latest, self.addresses = self._latest_addresses(), {}
         addresses = {host[:CALLER_CHARS_MAX]: max(int(1000 * (at + unix_offset_s)), 0) for host, at in latest.items()}
-        return KeyCounts(key, tuple(map(sub, self._taken, before)), addresses)
+        return KeyCounts(key, tuple(map(sub, self._reported_counts, before)), addresses)
 
-    def _latest(self) -> dict[str, float]:
+    def _latest_addresses(self) -> dict[str, float]:
         return dict(nlargest(ADDRESSES_MAX, self.addresses.items(), key=itemgetter(1)))
 
 
@@ -100,13 +100,13 @@ class _TenantMeter:
     def __init__(self, now: float) -> None:
         self.keys: dict[str, KeyMeter] = {}
         self.refusals = TenantRefusals()
-        self.of_dropped = 0
+        self.dropped_key_operations = 0
         self.samples = ((now, 0), (now, 0))
         """The time and the operation count at the last two ticks. The rate is measured from the older sample."""
 
     @property
     def operations(self) -> int:
-        return self.of_dropped + sum(meter.reads + meter.writes for meter in self.keys.values())
+        return self.dropped_key_operations + sum(meter.reads + meter.writes for meter in self.keys.values())
 
 
 class Meters:
@@ -122,24 +122,24 @@ class Meters:
         The meter remains the same object for as long as the key is valid.
         """
         now = self._clock()
-        tenant = self.tenants.get(principal.tenant) or self._add(principal.tenant)
+        tenant = self.tenants.get(principal.tenant) or self._add_tenant(principal.tenant)
         meter = tenant.keys.get(principal.key)
         if meter is None:
             meter = tenant.keys[principal.key] = KeyMeter(tenant.refusals)
-        meter.seen(host, now)
+        meter.record_address(host, now)
         return meter
 
-    def _add(self, number: int) -> _TenantMeter:
-        tenant = self.tenants[number] = _TenantMeter(self._clock())
+    def _add_tenant(self, tenant_number: int) -> _TenantMeter:
+        tenant = self.tenants[tenant_number] = _TenantMeter(self._clock())
         return tenant
 
-    def refused(self, number: int, cause: str, operations: int = 1) -> None:
+    def count_refusal(self, tenant_number: int, cause: str, operations: int = 1) -> None:
         """Count a tenant's operations that were rejected before their API key was used."""
-        (self.tenants.get(number) or self._add(number)).refusals.add(cause, operations)
+        (self.tenants.get(tenant_number) or self._add_tenant(tenant_number)).refusals.add(cause, operations)
 
-    def refusals(self, number: int) -> dict[str, int]:
+    def refusals(self, tenant_number: int) -> dict[str, int]:
         """Return the number of the tenant's operations that this router has failed, by cause."""
-        tenant = self.tenants.get(number)
+        tenant = self.tenants.get(tenant_number)
         return dict.fromkeys(ROUTER_CAUSES, 0) if tenant is None else tenant.refusals.all.copy()
 
     @contextmanager
@@ -153,33 +153,35 @@ class Meters:
             raise
         finally:
             meter = self.use(principal, host)
-            if refusal is None or not meter.refused(refusal):
+            if refusal is None or not meter.count_refusal(refusal):
                 meter.administration += 1
 
-    def take(self, number: int, unix_s: float, keys_max: int) -> FullTenantReport | None:
+    def take_unreported(self, tenant_number: int, unix_s: float, keys_max: int) -> FullTenantReport | None:
         """Return the usage of a tenant's keys since the last call, or None if there is nothing to report.
 
         At most ``keys_max`` keys are returned. The others are left for the next call.
         """
-        tenant, now = self.tenants.get(number), self._clock()
+        tenant, now = self.tenants.get(tenant_number), self._clock()
         if tenant is None:
             return None
-        used = [key for key, meter in tenant.keys.items() if meter.addresses][:keys_max]
-        refusals = tenant.refusals.take()
-        if not used and refusals == NO_CAUSES:
+        used_keys = [key for key, meter in tenant.keys.items() if meter.addresses][:keys_max]
+        refusals = tenant.refusals.take_unreported()
+        if not used_keys and refusals == NO_CAUSES:
             return None
         since, operations = tenant.samples[0]
         rate = round((tenant.operations - operations) / max(now - since, 1.0))
-        return FullTenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used], refusals)
+        return FullTenantReport(
+            tenant_number, rate, [tenant.keys[key].take_unreported(key, unix_s - now) for key in used_keys], refusals
+        )
 
     def tick(self, is_valid: Callable[[str], object], existing: Container[int] = ()) -> None:
         """Start the next interval for measuring rates, and drop the meters of revoked API keys once all their usage has
         been reported. A tenant without meters is dropped unless it is in ``existing``."""
         now = self._clock()
-        for number, tenant in list(self.tenants.items()):
+        for tenant_number, tenant in list(self.tenants.items()):
             tenant.samples = (tenant.samples[1], (now, tenant.operations))
             for key in [key for key, meter in tenant.keys.items() if not meter.addresses and not is_valid(key)]:
                 meter = tenant.keys.pop(key)
-                tenant.of_dropped += meter.reads + meter.writes
-            if not tenant.keys and number not in existing:
-                del self.tenants[number]
+                tenant.dropped_key_operations += meter.reads + meter.writes
+            if not tenant.keys and tenant_number not in existing:
+                del self.tenants[tenant_number]

@@ -35,14 +35,14 @@ a batch.
 RATE_MIN: Final = 100
 """The lowest rate that is used to size the budget, so that a full batch is paid for within the SDK's default
 timeout."""
-DUE_PART: Final = 4
+RENEWALS_PER_TTL: Final = 4
 """A lease is due for renewal after its TTL divided by this number. Clients renew after a third of the TTL."""
 RESERVE_BATCHES: Final = 4
 """The number of full batches by which a sender with no recent excess operations may overdraw the bucket.
 
 This is in addition to twice the number of leases that the tenant's quotas allow.
 """
-FORGIVEN_PART: Final = 10
+EXCESS_DECAY_DIVISOR: Final = 10
 """The excess operations recorded for a sender are forgotten at the bucket's refill rate divided by this number."""
 TURNOVER_PER_RATE: Final = 3
 """The number of needed (free) operations that one acquire can lead to: the first renewal, a withdrawal and the
@@ -86,13 +86,13 @@ class PriorityRequest:
     size_bytes: int
     deadline: float
     """The time at which the request is rejected if it is still waiting."""
-    decided: Callable[[Overloaded | None], None]
+    on_decision: Callable[[Overloaded | None], None]
     """The callback that ends a wait. It is called once, with None if the request is admitted or else with the error."""
     is_vital: bool = False
     """Whether keeping a lease may depend on this request, even though the request itself renews none."""
     # The budget sets the remaining fields.
-    arrived: float = 0.0
-    admitted: float = 0.0
+    arrived_at: float = 0.0
+    admitted_at: float = 0.0
     cost: int = 0
     has_renewal: bool = False
     """Whether the request renews a lease that is due for renewal or is unknown to the router."""
@@ -100,7 +100,7 @@ class PriorityRequest:
     """Whether every operation of the request renews a lease that is not yet due for renewal."""
     changes_at: float = inf
     """The next time at which one of the request's leases becomes due for renewal, which changes the request's cost."""
-    due: dict[int, _Lease] | None = None
+    due_leases: dict[int, _Lease] | None = None
     """The previous state of the leases that were due for renewal when the request was admitted. None until the request
     is admitted."""
     needed: float = 0.0
@@ -108,12 +108,12 @@ class PriorityRequest:
 
 
 class _Sender:
-    __slots__ = ("clean_at", "paid")
+    __slots__ = ("cost_in_flight", "excess_ends_at")
 
     def __init__(self) -> None:
-        self.paid = 0
+        self.cost_in_flight = 0
         """The total cost of the sender's requests in flight."""
-        self.clean_at = -inf
+        self.excess_ends_at = -inf
         """The time at which the sender's recorded excess will have decayed to zero."""
 
 
@@ -135,11 +135,11 @@ class _Budget:
         self._senders: dict[Hashable, _Sender] = {}
         self.waiting: dict[PriorityRequest, None] = {}
         self.waiting_bytes = 0
-        self.forget_at = now + FORGET_EVERY_S
+        self.cleanup_at = now + FORGET_EVERY_S
         self.least_needed = inf
         """The number of tokens that the bucket must hold to admit the next waiting request, as of the last check."""
 
-    def follow(self, quotas: Quotas, groups: int, now: float) -> None:
+    def set_quotas(self, quotas: Quotas, groups: int, now: float) -> None:
         self.quotas = quotas
         # Lowering a quota does not end any lease, so the tenant may still have as many as the higher quota allowed.
         self._leases_max = max(self._leases_max, quotas.held + quotas.waiters + quotas.sessions * groups, 1)
@@ -147,20 +147,20 @@ class _Budget:
         self.bucket.resize(EXCESS_PER_RATE * rate, OPERATIONS_PER_BATCH_MAX + quotas.burst, now)
         self._turnover.resize(TURNOVER_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
 
-    def assess(self, request: PriorityRequest, now: float) -> None:
+    def update_cost(self, request: PriorityRequest, now: float) -> None:
         """Compute the current cost of the request, and store it in the request."""
-        due = unknown = 0
+        due_count = unknown_count = 0
         request.changes_at = inf
         for key in set(request.leases) - {NO_LEASE}:
             lease = self._leases.get(key)
             if lease is None:
-                unknown += 1
+                unknown_count += 1
             elif lease[0] <= now:
-                due += 1
+                due_count += 1
             elif lease[0] < request.changes_at:
                 request.changes_at = lease[0]
-        request.cost = _cost_of(len(request.leases) - due)
-        request.has_renewal = bool(due or unknown)
+        request.cost = _cost_of(len(request.leases) - due_count)
+        request.has_renewal = bool(due_count or unknown_count)
         request.only_repeats = not request.has_renewal and NO_LEASE not in request.leases
 
     def tokens_needed(self, request: PriorityRequest, now: float) -> float:
@@ -168,14 +168,17 @@ class _Budget:
         request may overdraw the bucket."""
         if not request.cost:
             return -inf
-        excess = paid = 0.0
+        excess = prepaid = 0.0
         if (sender := self._senders.get(request.sender)) is not None:
-            excess, paid = max(sender.clean_at - now, 0.0) * self._forgiven_per_s, float(sender.paid)
-        if request.only_repeats and (excess or paid):
+            excess, prepaid = (
+                max(sender.excess_ends_at - now, 0.0) * self._excess_decay_per_s,
+                float(sender.cost_in_flight),
+            )
+        if request.only_repeats and (excess or prepaid):
             return request.cost
         # Requests in flight count half, because a well-behaved sender may have renewals of all its leases in flight to
         # a group that has no leader.
-        trust = max(1.0 - (excess + paid / 2) / self._leases_max, 0.0) ** 2
+        trust = max(1.0 - (excess + prepaid / 2) / self._leases_max, 0.0) ** 2
         overdraft = trust * (2 * self._leases_max + RESERVE_BATCHES * OPERATIONS_PER_BATCH_MAX)
         if request.has_renewal or request.is_vital:
             # Allow extra overdraft, because an agent's connection can carry one process's flood together with the
@@ -184,39 +187,39 @@ class _Budget:
         return request.cost - overdraft
 
     @property
-    def _forgiven_per_s(self) -> float:
-        return self.bucket.rate / FORGIVEN_PART
+    def _excess_decay_per_s(self) -> float:
+        return self.bucket.rate / EXCESS_DECAY_DIVISOR
 
     def admit(self, request: PriorityRequest, now: float) -> None:
         """Charge the request's cost. Mark its leases as no longer due for renewal, so that renewing them again is not
         free."""
-        request.admitted, request.due = now, {}
+        request.admitted_at, request.due_leases = now, {}
         for key in request.leases:
             lease = self._leases.get(key)
-            if lease is not None and lease[0] <= now and key not in request.due:
-                request.due[key] = lease
-                self._leases[key] = max(request.arrived, lease[0]) + lease[1], lease[1]
-        request.cost = _cost_of(len(request.leases) - len(request.due))
+            if lease is not None and lease[0] <= now and key not in request.due_leases:
+                request.due_leases[key] = lease
+                self._leases[key] = max(request.arrived_at, lease[0]) + lease[1], lease[1]
+        request.cost = _cost_of(len(request.leases) - len(request.due_leases))
         self.bucket.tokens -= request.cost
-        self._senders.setdefault(request.sender, _Sender()).paid += request.cost
+        self._senders.setdefault(request.sender, _Sender()).cost_in_flight += request.cost
 
     def count_excess(self, request: PriorityRequest, results: Sequence[int], now: float) -> int:
         """Return the number of excess operations in the request, and remember the leases that it renewed."""
-        assert request.due is not None
+        assert request.due_leases is not None
         self._turnover.refill(now)
         excess = turnover = 0
         for key, result in zip(request.leases, results, strict=True):
-            was_due = request.due.pop(key, None) is not None
-            known = self._leases.pop(key, None)
+            was_due = request.due_leases.pop(key, None) is not None
+            lease = self._leases.pop(key, None)
             if key != NO_LEASE and result > 0:
-                every_s = max(result, TTL_MS_MIN) / 1000 / DUE_PART
-                due = request.arrived + every_s
-                if known is not None:
+                interval_s = max(result, TTL_MS_MIN) / 1000 / RENEWALS_PER_TTL
+                due_at = request.arrived_at + interval_s
+                if lease is not None:
                     # An early renewal does not postpone the next needed renewal.
-                    due = max(due, known[0] - known[1] + every_s) if was_due else min(due, known[0])
-                self._leases[key] = due, every_s
-                turnover += known is None
-                excess += known is not None and not was_due
+                    due_at = max(due_at, lease[0] - lease[1] + interval_s) if was_due else min(due_at, lease[0])
+                self._leases[key] = due_at, interval_s
+                turnover += lease is None
+                excess += lease is not None and not was_due
             elif result == ENDED:
                 turnover += 1
             else:
@@ -229,10 +232,10 @@ class _Budget:
 
     def settle(self, request: PriorityRequest, cost: int, now: float, *, is_refunded: bool = False) -> None:
         """Replace what the request paid in advance with its real cost."""
-        assert request.due is not None
+        assert request.due_leases is not None
         # Holders resend renewals that got no response. The resent renewals are free only if the original request cannot
         # have been part of a flood.
-        for key, lease in request.due.items():
+        for key, lease in request.due_leases.items():
             if is_refunded:
                 self._leases[key] = lease
             else:
@@ -240,18 +243,20 @@ class _Budget:
         self.bucket.refill(now)
         self.bucket.set(self.bucket.tokens + request.cost - cost, now)
         sender = self._senders.setdefault(request.sender, _Sender())
-        sender.paid -= request.cost
-        longest_s = 2 * self._leases_max / self._forgiven_per_s
-        sender.clean_at = min(max(sender.clean_at, now) + cost / self._forgiven_per_s, now + longest_s)
-        if not sender.paid and sender.clean_at <= now:
+        sender.cost_in_flight -= request.cost
+        longest_s = 2 * self._leases_max / self._excess_decay_per_s
+        sender.excess_ends_at = min(max(sender.excess_ends_at, now) + cost / self._excess_decay_per_s, now + longest_s)
+        if not sender.cost_in_flight and sender.excess_ends_at <= now:
             del self._senders[request.sender]
 
-    def forget_old(self, now: float) -> None:
-        self._senders = {key: sender for key, sender in self._senders.items() if sender.paid or sender.clean_at > now}
-        self.forget_at = now + FORGET_EVERY_S
+    def drop_expired(self, now: float) -> None:
+        self._senders = {
+            key: sender for key, sender in self._senders.items() if sender.cost_in_flight or sender.excess_ends_at > now
+        }
+        self.cleanup_at = now + FORGET_EVERY_S
         for _ in range(min(len(self._leases), FORGOTTEN_MAX)):
-            due, every_s = next(iter(self._leases.values()))
-            if due + DUE_PART * every_s > now:
+            due_at, interval_s = next(iter(self._leases.values()))
+            if due_at + RENEWALS_PER_TTL * interval_s > now:
                 break
             self._leases.popitem(last=False)
 
@@ -264,7 +269,7 @@ class PriorityBudgets:
     """The priority budgets of all tenants on one router, shared by all its interfaces.
 
     Call :meth:`admit_unseen` first. If it returns False, build a :class:`PriorityRequest` and call :meth:`admit`, and
-    then :meth:`wait` if the request was not admitted. Call :meth:`answered` or :meth:`unanswered` once for every
+    then :meth:`wait` if the request was not admitted. Call :meth:`on_response` or :meth:`on_no_response` once for every
     :class:`PriorityRequest`. ``groups`` returns the number of groups.
     """
 
@@ -273,14 +278,14 @@ class PriorityBudgets:
         quotas: Mapping[int, Quotas],
         groups: Callable[[], int],
         clock: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
     ) -> None:
         self._quotas = quotas
         self._groups = groups
         self._clock = clock
-        self._later = later
+        self._call_later = call_later
         self._budgets: dict[int, _Budget] = {}
-        self._with_waiting: dict[_Budget, None] = {}
+        self._backlogged: dict[_Budget, None] = {}
         self._waiting_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -295,22 +300,22 @@ class PriorityBudgets:
         if budget is None:
             budget = self._budgets[tenant] = _Budget(now)
         if budget.quotas is not quotas:
-            budget.follow(quotas, self._groups(), now)
-        if now >= budget.forget_at:
-            budget.forget_old(now)
+            budget.set_quotas(quotas, self._groups(), now)
+        if now >= budget.cleanup_at:
+            budget.drop_expired(now)
         bucket = budget.bucket
         bucket.refill(now)
-        left = bucket.tokens - (operations if operations > EXCESS_PER_RATE else EXCESS_PER_RATE)
-        if 2 * left < bucket.burst or budget.waiting:
+        tokens_left = bucket.tokens - (operations if operations > EXCESS_PER_RATE else EXCESS_PER_RATE)
+        if 2 * tokens_left < bucket.burst or budget.waiting:
             return False
-        bucket.tokens = left
+        bucket.tokens = tokens_left
         return True
 
     def admit(self, request: PriorityRequest) -> float:
         """Admit the request and return 0, or return the seconds until the bucket has enough tokens for it."""
-        now = request.arrived = self._clock()
+        now = request.arrived_at = self._clock()
         budget = self._budgets[request.tenant]
-        budget.assess(request, now)
+        budget.update_cost(request, now)
         needed = request.needed = budget.tokens_needed(request, now)
         if needed > budget.bucket.tokens:
             return (needed - budget.bucket.tokens) / budget.bucket.rate
@@ -325,22 +330,22 @@ class PriorityBudgets:
         budget.waiting[request] = None
         budget.waiting_bytes += request.size_bytes
         self._waiting_bytes += request.size_bytes
-        self._with_waiting[budget] = None
+        self._backlogged[budget] = None
         if self._timer is None:
-            self._timer = self._later(CHECK_EVERY_S, self._check)
+            self._timer = self._call_later(CHECK_EVERY_S, self._check_waiting)
         while self._waiting_bytes > ALL_WAITING_BYTES_MAX:
-            self._refuse_last(max(self._with_waiting, key=lambda each: each.waiting_bytes))
+            self._refuse_last(max(self._backlogged, key=lambda each: each.waiting_bytes))
         while len(budget.waiting) > WAITING_MAX or budget.waiting_bytes > WAITING_BYTES_MAX:
             self._refuse_last(budget)
 
-    def answered(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
+    def on_response(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
         """Refund the cost of a completed request's needed operations. ``more_excess`` is an extra charge for the rows
         that the request scanned."""
         budget, now = self._budgets.get(request.tenant), self._clock()
         if budget is not None:
             budget.settle(request, _cost_of(budget.count_excess(request, results, now) + more_excess), now)
 
-    def unanswered(self, request: PriorityRequest, *, was_sent: bool) -> None:
+    def on_no_response(self, request: PriorityRequest, *, was_sent: bool) -> None:
         """End a request that was rejected or whose caller disconnected.
 
         ``was_sent`` is true if the request may have reached a group.
@@ -348,9 +353,9 @@ class PriorityBudgets:
         budget = self._budgets.get(request.tenant)
         if budget is None:
             return
-        if request.due is not None:
+        if request.due_leases is not None:
             now = self._clock()
-            is_refunded = not was_sent or now - request.admitted >= OUTAGE_S
+            is_refunded = not was_sent or now - request.admitted_at >= OUTAGE_S
             budget.settle(request, 0 if is_refunded else request.cost, now, is_refunded=is_refunded)
         elif request in budget.waiting:
             self._dequeue(budget, request)
@@ -365,21 +370,21 @@ class PriorityBudgets:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _check(self) -> None:
+    def _check_waiting(self) -> None:
         self._timer = None
         now = self._clock()
-        for budget in list(self._with_waiting):
+        for budget in list(self._backlogged):
             for request in budget.waiting:
                 if request.changes_at <= now:
-                    budget.assess(request, now)
+                    budget.update_cost(request, now)
                 request.needed = budget.tokens_needed(request, now)
-            self._serve(budget, now)
+            self._admit_waiting(budget, now)
             for request in [request for request in budget.waiting if request.deadline <= now]:
                 self._refuse(budget, request)
-        if self._with_waiting and self._timer is None:
-            self._timer = self._later(CHECK_EVERY_S, self._check)
+        if self._backlogged and self._timer is None:
+            self._timer = self._call_later(CHECK_EVERY_S, self._check_waiting)
 
-    def _serve(self, budget: _Budget, now: float) -> None:
+    def _admit_waiting(self, budget: _Budget, now: float) -> None:
         """Admit waiting requests, starting with the request that needs the fewest tokens."""
         budget.bucket.refill(now)
         while budget.waiting:
@@ -388,11 +393,11 @@ class PriorityBudgets:
             if budget.least_needed > budget.bucket.tokens:
                 return
             # Another request may have renewed the same leases since this request was assessed.
-            budget.assess(request, now)
+            budget.update_cost(request, now)
             if budget.tokens_needed(request, now) <= budget.bucket.tokens:
                 self._dequeue(budget, request)
                 budget.admit(request, now)
-                request.decided(None)
+                request.on_decision(None)
 
     def _refuse_last(self, budget: _Budget) -> None:
         self._refuse(budget, max(reversed(budget.waiting), key=attrgetter("needed")))
@@ -405,7 +410,7 @@ class PriorityBudgets:
             "this tenant sends more renewals and releases than its locks need: renew a lease after a third of its TTL, "
             "and release only what is held"
         )
-        request.decided(Overloaded(text, RETRY_MS))
+        request.on_decision(Overloaded(text, RETRY_MS))
 
     def _dequeue(self, budget: _Budget, request: PriorityRequest) -> None:
         del budget.waiting[request]
@@ -413,4 +418,4 @@ class PriorityBudgets:
         self._waiting_bytes -= request.size_bytes
         if not budget.waiting:
             budget.least_needed = inf
-            del self._with_waiting[budget]
+            del self._backlogged[budget]

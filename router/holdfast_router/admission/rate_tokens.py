@@ -1,6 +1,6 @@
 """A sans-io cache of the tokens that this router has taken from Redis, and of the usage that it has yet to report.
 
-Tokens are prefetched, about as many as the tenant uses in :data:`AHEAD_S`, so that most batches are decided
+Tokens are prefetched, about as many as the tenant uses in :data:`PREFETCH_S`, so that most batches are decided
 immediately. If no tokens are cached, a batch waits at most for the Redis call in flight and the next call.
 """
 
@@ -13,10 +13,10 @@ from typing import Final
 
 from holdfast.protocol.tenants import Quotas
 
-from .decision import LATER, RATE, Decided, Decision, Denied, Later
+from .decision import LATER, RATE, Decision, DecisionCallback, Denied, Later
 from .limiter import BOOKED_S_MAX, RATE_MIN
 
-AHEAD_S: Final = 0.1
+PREFETCH_S: Final = 0.1
 """The period for which tokens are prefetched, at the tenant's recent rate.
 
 This bounds the tokens that one router withholds from the other routers.
@@ -55,8 +55,23 @@ class Granted:
 
 class _Account:
     __slots__ = (
-        "asked", "asked_at", "booked_until", "cached", "called_at", "ceiling", "demand", "empty_until", "exempt",
-        "free_at", "limit", "measured_at", "quotas", "rate", "refused", "waiting", "waiting_since",
+        "booked_until",
+        "cached",
+        "called_at",
+        "ceiling",
+        "demand",
+        "empty_until",
+        "exempt",
+        "free_at",
+        "limit",
+        "measured_at",
+        "quotas",
+        "rate",
+        "refused",
+        "requested",
+        "requested_at",
+        "waiting",
+        "waiting_since",
     )  # fmt: skip
 
     def __init__(self, quotas: Quotas, now: float) -> None:
@@ -70,32 +85,32 @@ class _Account:
         """The operation counts since the last Redis call: ``exempt`` counts priority operations, and ``refused`` counts
         rejected ones."""
         self.ceiling = -1.0
-        self.waiting: deque[tuple[int, Decided]] = deque()
+        self.waiting: deque[tuple[int, DecisionCallback]] = deque()
         self.waiting_since = 0.0
-        self.asked = 0
-        self.asked_at = self.called_at = self.measured_at = now
+        self.requested = 0
+        self.requested_at = self.called_at = self.measured_at = now
         self.demand = 0.0
         """The smoothed number of operations that the tenant requests per second."""
         self.empty_until = now
         self.free_at = now
         self.booked_until = now
 
-    def measure(self, now: float) -> None:
+    def update_demand(self, now: float) -> None:
         elapsed = now - self.measured_at
         if elapsed >= PAUSE_S:
-            self.demand += (self.asked / elapsed - self.demand) * min(elapsed / AHEAD_S, 1.0)
-            self.asked = 0
+            self.demand += (self.requested / elapsed - self.demand) * min(elapsed / PREFETCH_S, 1.0)
+            self.requested = 0
             self.measured_at = now
 
     @property
-    def ahead(self) -> int:
-        return int(min(self.demand, self.rate) * AHEAD_S)
+    def prefetch_count(self) -> int:
+        return int(min(self.demand, self.rate) * PREFETCH_S)
 
     def deny(self, operations: int, now: float) -> Denied:
         self.refused += operations
-        booked = max(self.booked_until, self.free_at, now)
-        self.booked_until = min(booked + operations / self.rate, max(self.free_at, now) + BOOKED_S_MAX)
-        return Denied(RATE, self.limit, booked - now)
+        retry_at = max(self.booked_until, self.free_at, now)
+        self.booked_until = min(retry_at + operations / self.rate, max(self.free_at, now) + BOOKED_S_MAX)
+        return Denied(RATE, self.limit, retry_at - now)
 
     def serve(self, now: float, *, has_more: bool) -> None:
         """Admit waiting batches for as long as there are cached tokens.
@@ -104,14 +119,14 @@ class _Account:
         they wait for the next call. Otherwise they are rejected.
         """
         waiting, self.waiting, self.waiting_since = self.waiting, deque(), self.called_at
-        for operations, decided in waiting:
+        for operations, on_decision in waiting:
             if self.cached > 0:
                 self.cached -= operations
-                decided(None)
+                on_decision(None)
             elif has_more:
-                self.waiting.append((operations, decided))
+                self.waiting.append((operations, on_decision))
             else:
-                decided(self.deny(operations, now))
+                on_decision(self.deny(operations, now))
 
 
 class RateTokenCache:
@@ -120,20 +135,20 @@ class RateTokenCache:
     Args:
         clock: Returns the current time in seconds.
         estimate: Returns the initial number of tokens for a tenant's bucket that does not exist in Redis yet.
-        learned: Receives the tenant, its quotas and the number of tokens that Redis reports as left.
-        wake: Called when the owner of the cache should call :meth:`rows`.
+        on_tokens_left: Receives the tenant, its quotas and the number of tokens that Redis reports as left.
+        wake: Called when the owner of the cache should call :meth:`take_rows`.
     """
 
     def __init__(
         self,
         clock: Callable[[], float],
         estimate: Callable[[int, Quotas], float],
-        learned: Callable[[int, Quotas, float], None],
+        on_tokens_left: Callable[[int, Quotas, float], None],
         wake: Callable[[], None],
     ) -> None:
         self._clock = clock
         self._estimate = estimate
-        self._learned = learned
+        self._on_tokens_left = on_tokens_left
         self._wake = wake
         self._accounts: dict[int, _Account] = {}
         self._urgent: dict[int, None] = {}
@@ -155,24 +170,24 @@ class RateTokenCache:
         """Decide whether to admit a batch. If the result is :data:`LATER`, call :meth:`wait`."""
         now = self._clock()
         account = self._account(tenant, quotas, now)
-        account.asked += operations
-        account.asked_at = now
+        account.requested += operations
+        account.requested_at = now
         if account.cached > 0 and not account.waiting:
             account.cached -= operations
-            if account.cached < 0 or (2 * account.cached <= account.ahead and now >= account.empty_until):
-                self._hurry(tenant)
+            if account.cached < 0 or (2 * account.cached <= account.prefetch_count and now >= account.empty_until):
+                self._request_sync(tenant)
             return None
         if now < account.empty_until or len(account.waiting) >= WAITING_MAX:
             return account.deny(operations, now)
         return LATER
 
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
-        """Queue a batch until Redis responds, and then call ``decided`` with the decision."""
+    def wait(self, tenant: int, operations: int, on_decision: DecisionCallback) -> None:
+        """Queue a batch until Redis responds, and then call ``on_decision`` with the decision."""
         account = self._accounts[tenant]
         if not account.waiting:
-            account.waiting_since = account.asked_at
-        account.waiting.append((operations, decided))
-        self._hurry(tenant)
+            account.waiting_since = account.requested_at
+        account.waiting.append((operations, on_decision))
+        self._request_sync(tenant)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         self._account(tenant, quotas, self._clock()).exempt += operations
@@ -181,7 +196,7 @@ class RateTokenCache:
         account = self._accounts.get(tenant)
         return account.cached if account is not None else 0
 
-    def _hurry(self, tenant: int) -> None:
+    def _request_sync(self, tenant: int) -> None:
         self._urgent[tenant] = None
         self._wake()
 
@@ -198,30 +213,30 @@ class RateTokenCache:
         accounts = [self._accounts[row.tenant] for row in rows]
         return min((account.waiting_since for account in accounts if account.waiting), default=now)
 
-    def rows(self, everything: bool) -> list[Row]:
+    def take_rows(self, all_tenants: bool) -> list[Row]:
         """Return the arguments of the next Redis call, one row per tenant, and record that this usage has been sent.
 
-        Unless ``everything`` is true, the rows cover only the tenants whose tokens must be synchronized now.
+        Unless ``all_tenants`` is true, the rows cover only the tenants whose tokens must be synchronized now.
         """
         now = self._clock()
-        if everything:
-            self._forget(now)
-        wanted = list(self._accounts) if everything else list(self._urgent)
-        found: list[Row] = []
+        if all_tenants:
+            self._drop_idle(now)
+        tenants = list(self._accounts) if all_tenants else list(self._urgent)
+        rows: list[Row] = []
         self._urgent.clear()
-        for tenant in wanted:
-            row = self._row(tenant, self._accounts[tenant], now)
+        for tenant in tenants:
+            row = self._take_row(tenant, self._accounts[tenant], now)
             if row is not None:
-                found.append(row)
-        return found
+                rows.append(row)
+        return rows
 
-    def _row(self, tenant: int, account: _Account, now: float) -> Row | None:
-        account.measure(now)
-        unused = now - account.asked_at >= IDLE_S
+    def _take_row(self, tenant: int, account: _Account, now: float) -> Row | None:
+        account.update_demand(now)
+        is_idle = now - account.requested_at >= IDLE_S
         want = sum(operations for operations, _ in account.waiting)
-        if now >= account.empty_until and not unused:
-            want = max(want + account.ahead - max(account.cached, 0), 0)
-        spent = -account.cached if account.cached < 0 or unused else 0
+        if now >= account.empty_until and not is_idle:
+            want = max(want + account.prefetch_count - max(account.cached, 0), 0)
+        spent = -account.cached if account.cached < 0 or is_idle else 0
         if not (want or spent or account.exempt or account.refused or account.ceiling >= 0):
             return None
         quotas = account.quotas
@@ -236,28 +251,28 @@ class RateTokenCache:
         account.ceiling = -1.0
         return row
 
-    def answered(self, rows: list[Row], answers: list[Granted]) -> None:
+    def on_response(self, rows: list[Row], grants: list[Granted]) -> None:
         now = self._clock()
-        for row, granted in zip(rows, answers, strict=True):
+        for row, granted in zip(rows, grants, strict=True):
             account = self._accounts[row.tenant]
             account.cached += granted.tokens
             account.free_at = now + max(1.0 - granted.left, 0.0) / account.rate
             account.booked_until = now + granted.booked_s
             if granted.tokens < row.want:
                 account.empty_until = min(max(account.free_at, now + PAUSE_S), now + PAUSE_S_MAX)
-            self._learned(row.tenant, account.quotas, granted.left)
+            self._on_tokens_left(row.tenant, account.quotas, granted.left)
             account.serve(now, has_more=granted.tokens >= row.want and granted.left >= 1)
             if account.cached < 0:
-                self._hurry(row.tenant)
+                self._request_sync(row.tenant)
 
     # Redis outages.
 
-    def close(self) -> list[tuple[int, Quotas, int, Decided]]:
+    def close(self) -> list[tuple[int, Quotas, int, DecisionCallback]]:
         """Clear the cache, and return the waiting batches as tuples of tenant, quotas, operations and callback."""
         waiting = [
-            (tenant, account.quotas, operations, decided)
+            (tenant, account.quotas, operations, on_decision)
             for tenant, account in self._accounts.items()
-            for operations, decided in account.waiting
+            for operations, on_decision in account.waiting
         ]
         self._accounts.clear()
         self._urgent.clear()
@@ -270,10 +285,12 @@ class RateTokenCache:
         for tenant, quotas, tokens in ceilings:
             self._account(tenant, quotas, now).ceiling = max(tokens, 0.0)
 
-    def _forget(self, now: float) -> None:
+    def _drop_idle(self, now: float) -> None:
         """Drop the accounts of idle tenants that have nothing to request from Redis or report to it. No information is
         lost, because a new account starts in the same state."""
         for tenant, account in list(self._accounts.items()):
-            told = not (account.cached or account.exempt or account.refused or account.waiting or account.ceiling >= 0)
-            if told and now - account.asked_at >= 2 * IDLE_S and now >= account.booked_until:
+            is_synced = not (
+                account.cached or account.exempt or account.refused or account.waiting or account.ceiling >= 0
+            )
+            if is_synced and now - account.requested_at >= 2 * IDLE_S and now >= account.booked_until:
                 del self._accounts[tenant]

@@ -13,24 +13,24 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError, Try
 
 from holdfast.protocol.tenants import Quotas
 
-from .decision import Decided, Decision, Later, RateLimitStatus
+from .decision import Decision, DecisionCallback, Later, RateLimitStatus
 from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
 from .redis_script import RedisScript
 
-ANSWER_S_MAX: Final = 0.1
+RESPONSE_S_MAX: Final = 0.1
 """The maximum time for which a batch waits for Redis before the local limiter decides instead."""
-ANSWER_S_MIN: Final = 0.02
+RESPONSE_S_MIN: Final = 0.02
 """The minimum timeout of a Redis call, even if a batch was already waiting before the call."""
 PROBE_PART: Final = 0.4
-"""The part of :data:`ANSWER_S_MAX` within which Redis must respond before a router uses it. A batch may wait for two
+"""The part of :data:`RESPONSE_S_MAX` within which Redis must respond before a router uses it. A batch may wait for two
 calls, so a more distant Redis would delay batches and then time out, again and again."""
-TELL_EVERY_S: Final = 0.05
+REPORT_EVERY_S: Final = 0.05
 """The interval at which non-urgent usage is reported to Redis."""
 PROBE_EVERY_S: Final = 1.0
 CONNECT_S_MAX: Final = 1.0
 """The timeout for connecting to Redis and receiving the first response. Batches do not wait for a connection."""
-HANG_UP_S_MAX: Final = 0.5
+DISCONNECT_S_MAX: Final = 0.5
 """The timeout for closing a connection."""
 ROWS_MAX: Final = 512
 """The maximum number of tenants in one Redis call."""
@@ -54,13 +54,13 @@ class RedisBuckets:
         self._prefix = f"holdfast:{{{cluster}}}:rate:"
         self._clock = clock
         self._local = local
-        self._tokens = RateTokenCache(clock, self._estimate, self._learned, self._wake_up)
+        self._cache = RateTokenCache(clock, self._estimate_tokens, self._mirror_tokens, self._wake_up)
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_bypassed = False
         """Whether a partner lacks Redis. All routers then decide locally, so that they count each other's use."""
         self.fallbacks = 0
-        self._logged: set[str] = set()
+        self._logged_failures: set[str] = set()
         """The kinds of failure that have been logged since Redis last worked."""
         self.calls = 0
         local.bypass_redis = self._bypass
@@ -71,7 +71,7 @@ class RedisBuckets:
         return self._local.has_redis
 
     @property
-    def _decides(self) -> bool:
+    def _uses_redis(self) -> bool:
         return self._local.has_redis and not self._is_bypassed
 
     def start(self) -> None:
@@ -82,25 +82,25 @@ class RedisBuckets:
             self._task.cancel()
             await asyncio.wait([self._task])
         self._decide_locally()
-        await self._hang_up()
+        await self._disconnect()
 
     # Admission.
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
-        return (self._tokens if self._decides else self._local).ask(tenant, quotas, operations)
+        return (self._cache if self._uses_redis else self._local).ask(tenant, quotas, operations)
 
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
+    def wait(self, tenant: int, operations: int, on_decision: DecisionCallback) -> None:
         """Wait for the decision on a batch after :meth:`ask` has returned :data:`LATER`."""
-        self._tokens.wait(tenant, operations, decided)
+        self._cache.wait(tenant, operations, on_decision)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
-        (self._tokens if self._decides else self._local).charge(tenant, quotas, operations)
+        (self._cache if self._uses_redis else self._local).charge(tenant, quotas, operations)
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
         status = self._local.rate_limit_status(tenant, quotas)
-        if not self._decides:
+        if not self._uses_redis:
             return status
-        remaining = int(status.remaining / self._local.fraction) + max(self._tokens.cached(tenant), 0)
+        remaining = int(status.remaining / self._local.fraction) + max(self._cache.cached(tenant), 0)
         return RateLimitStatus(quotas.rate, quotas.burst, min(remaining, quotas.burst), status.reset_s)
 
     def status(self) -> dict[str, object]:
@@ -112,11 +112,11 @@ class RedisBuckets:
 
     # The local limiter mirrors its part of each Redis bucket, so that it can take over during an outage.
 
-    def _estimate(self, tenant: int, quotas: Quotas) -> float:
+    def _estimate_tokens(self, tenant: int, quotas: Quotas) -> float:
         return min(self._local.tokens(tenant, quotas) / self._local.fraction, float(quotas.burst))
 
-    def _learned(self, tenant: int, quotas: Quotas, tokens: float) -> None:
-        if self._decides:
+    def _mirror_tokens(self, tenant: int, quotas: Quotas, tokens: float) -> None:
+        if self._uses_redis:
             now = self._clock()
             self._local.bucket(tenant, quotas, now).set(tokens * self._local.fraction, now)
 
@@ -128,43 +128,43 @@ class RedisBuckets:
     async def _run(self) -> None:
         while True:
             try:
-                await self._work()
+                await self._exchange_tokens()
             except Exception as error:  # noqa: BLE001 - waiting batches depend on this task
                 self._fall_back(error)
-            await self._hang_up()
+            await self._disconnect()
             await asyncio.sleep(PROBE_EVERY_S)
 
-    async def _work(self) -> None:
+    async def _exchange_tokens(self) -> None:
         """Connect to Redis and exchange tokens with it until a call fails."""
         async with asyncio.timeout(CONNECT_S_MAX):
             await self._call([_PROBE])
-        async with asyncio.timeout(PROBE_PART * ANSWER_S_MAX):
+        async with asyncio.timeout(PROBE_PART * RESPONSE_S_MAX):
             await self._call([_PROBE])
-        self._share()
-        tell_at = self._clock()
+        self._start_sharing()
+        report_at = self._clock()
         while True:
-            await self._pause(tell_at)
+            await self._wait_for_work(report_at)
             now = self._clock()
-            everything = now >= tell_at
-            if everything:
-                tell_at = now + TELL_EVERY_S
-            rows = self._tokens.rows(everything)
-            if self._is_bypassed and self._tokens.idle:
+            all_tenants = now >= report_at
+            if all_tenants:
+                report_at = now + REPORT_EVERY_S
+            rows = self._cache.take_rows(all_tenants)
+            if self._is_bypassed and self._cache.idle:
                 # No batch calls Redis meanwhile, but the status must still show a failure.
-                async with asyncio.timeout(ANSWER_S_MAX):
+                async with asyncio.timeout(RESPONSE_S_MAX):
                     await self._call([_PROBE])
             for first in range(0, len(rows), ROWS_MAX):
-                some = rows[first : first + ROWS_MAX]
-                waited_s = self._clock() - self._tokens.waiting_since(some, now)
-                async with asyncio.timeout(max(ANSWER_S_MAX - waited_s, ANSWER_S_MIN)):
-                    answers = await self._call(some)
-                self._tokens.answered(some, answers)
+                chunk = rows[first : first + ROWS_MAX]
+                waited_s = self._clock() - self._cache.waiting_since(chunk, now)
+                async with asyncio.timeout(max(RESPONSE_S_MAX - waited_s, RESPONSE_S_MIN)):
+                    grants = await self._call(chunk)
+                self._cache.on_response(chunk, grants)
 
-    async def _pause(self, tell_at: float) -> None:
+    async def _wait_for_work(self, report_at: float) -> None:
         """Wait until a tenant urgently needs a Redis call, or until the next regular report or probe is due."""
         timer = None
-        if not self._tokens.idle:
-            timer = asyncio.get_running_loop().call_later(max(tell_at - self._clock(), 0.0), self._wake.set)
+        if not self._cache.idle:
+            timer = asyncio.get_running_loop().call_later(max(report_at - self._clock(), 0.0), self._wake.set)
         elif self._is_bypassed:
             timer = asyncio.get_running_loop().call_later(PROBE_EVERY_S, self._wake.set)
         await self._wake.wait()
@@ -181,20 +181,20 @@ class RedisBuckets:
         ]
         self.calls += 1
         try:
-            answer = await self._script.run(keys, arguments)
+            values = await self._script.run(keys, arguments)
         except TryAgainError:
             if len(rows) == 1:
                 raise
             # A Redis Cluster is moving the slot, and these keys are on two members.
             return [granted for row in rows for granted in await self._call([row])]
-        if len(answer) != 3 * len(rows):
+        if len(values) != 3 * len(rows):
             raise ResponseError("Redis sent a response of the wrong length")
-        return [Granted(answer[at], answer[at + 1] / 1000, answer[at + 2] / 1000) for at in range(0, len(answer), 3)]
+        return [Granted(values[i], values[i + 1] / 1000, values[i + 2] / 1000) for i in range(0, len(values), 3)]
 
-    async def _hang_up(self) -> None:
+    async def _disconnect(self) -> None:
         with contextlib.suppress(RedisError, OSError):  # This includes TimeoutError.
-            async with asyncio.timeout(HANG_UP_S_MAX):
-                await self._script.hang_up()
+            async with asyncio.timeout(DISCONNECT_S_MAX):
+                await self._script.disconnect()
 
     # Switching between Redis and the local limiter.
 
@@ -206,31 +206,31 @@ class RedisBuckets:
 
     def _resume(self) -> None:
         """Limit the shared buckets to what the local ones have left, if Redis decides from now on."""
-        if self._decides:
-            used = self._local.used()
-            self._tokens.reopen([(tenant, quotas, self._estimate(tenant, quotas)) for tenant, quotas in used])
+        if self._uses_redis:
+            tenants = self._local.active_tenants()
+            self._cache.reopen([(tenant, quotas, self._estimate_tokens(tenant, quotas)) for tenant, quotas in tenants])
 
-    def _share(self) -> None:
-        self._local.follow_redis(True)
+    def _start_sharing(self) -> None:
+        self._local.set_has_redis(True)
         self._resume()
         log.info("rates are shared with all routers through Redis", extra={"redis": self._script.address})
 
     def _fall_back(self, error: Exception) -> None:
         if self.shared or not self.fallbacks:
             self.fallbacks += 1
-            self._logged.clear()
-        trouble = "refuses" if isinstance(error, AuthenticationError | ResponseError) else "does not answer"
-        if trouble not in self._logged:
+            self._logged_failures.clear()
+        failure = "refuses" if isinstance(error, AuthenticationError | ResponseError) else "does not answer"
+        if failure not in self._logged_failures:
             # Log each cause once, so that a second cause still appears after the first is fixed.
-            self._logged.add(trouble)
-            limit_s = ANSWER_S_MAX if self.shared else PROBE_PART * ANSWER_S_MAX
+            self._logged_failures.add(failure)
+            limit_s = RESPONSE_S_MAX if self.shared else PROBE_PART * RESPONSE_S_MAX
             log.warning(
-                f"Redis {trouble}: until it does, this router shares rates through the nodes",
+                f"Redis {failure}: until it does, this router shares rates through the nodes",
                 extra={"redis": self._script.address, "why": str(error) or f"no response within {limit_s:g} s"},
             )
         self._decide_locally()
 
     def _decide_locally(self) -> None:
-        self._local.follow_redis(False)
-        for tenant, quotas, operations, decided in self._tokens.close():
-            decided(self._local.ask(tenant, quotas, operations))
+        self._local.set_has_redis(False)
+        for tenant, quotas, operations, on_decision in self._cache.close():
+            on_decision(self._local.ask(tenant, quotas, operations))

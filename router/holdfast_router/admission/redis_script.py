@@ -34,29 +34,34 @@ class RedisScript:
     """A script and the connections that run it. All keys of all calls must be in one cluster slot.
 
     Only one call may run at a time. The caller applies the timeouts, because redis-py sometimes swallows a cancellation
-    when it uses its own. After a failed or cancelled call, the caller must call :meth:`hang_up`.
+    when it uses its own. After a failed or cancelled call, the caller must call :meth:`disconnect`.
     """
 
     def __init__(self, url: str, source: str, clock: Callable[[], float]) -> None:
         """Create the script without connecting yet. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
         try:
-            given = parse_url(url)
+            parsed = parse_url(url)
         except ValueError:  # The original message may contain the password.
             raise RedisUrlUnusable(
                 "HOLDFAST_REDIS_URL must be a Redis URL: use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], the same with "
                 "rediss:// for TLS, or unix://PATH"
             ) from None
-        self._options: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "protocol": 2, "socket_timeout": None, **given}
-        path = given.get("path")
-        self._given: Member = (path, 0) if path else (given.get("host", "localhost"), given.get("port", 6379))
+        self._options: dict[str, Any] = {
+            "retry": Retry(NoBackoff(), 0),
+            "protocol": 2,
+            "socket_timeout": None,
+            **parsed,
+        }
+        path = parsed.get("path")
+        self._configured: Member = (path, 0) if path else (parsed.get("host", "localhost"), parsed.get("port", 6379))
         self._source = source
         self._sha = sha1(source.encode(), usedforsecurity=False).hexdigest()
         self._clock = clock
-        self._owner = self._given
+        self._owner = self._configured
         """The server that is believed to have the keys."""
-        self._members = [self._given]
+        self._members = [self._configured]
         """The servers to try after a failure, least recently failed first."""
-        self._members_due = 0.0
+        self._refresh_at = 0.0
         self._clients: dict[Member, Redis] = {}
 
     @property
@@ -72,8 +77,8 @@ class RedisScript:
         ``RedisError`` or an ``OSError`` for other failures.
         """
         member, is_asking = self._owner, False
-        if self._clock() >= self._members_due:
-            await self._learn_members()
+        if self._clock() >= self._refresh_at:
+            await self._refresh_members()
         for _ in range(REDIRECTS_MAX + 1):
             try:
                 return await self._run_at(member, keys, arguments, is_asking=is_asking)
@@ -97,31 +102,31 @@ class RedisScript:
         client = self._clients.get(member)
         if client is None:
             options = dict(self._options)
-            if member != self._given:
+            if member != self._configured:
                 if options.pop("path", None):
                     del options["connection_class"]
                 options["host"], options["port"] = member
             client = self._clients[member] = Redis(connection_pool=ConnectionPool(**options))
         return client
 
-    async def _learn_members(self) -> None:
+    async def _refresh_members(self) -> None:
         """Fetch the addresses of all members, so that the slot's next owner can be found when this one fails."""
         try:
-            listed = await _execute(self._client(self._owner), ("CLUSTER", "NODES"), is_asking=False)
+            output = await _execute(self._client(self._owner), ("CLUSTER", "NODES"), is_asking=False)
         except ResponseError:  # This server is not part of a cluster, or the user may not run the command.
-            self._members_due = float("inf")
+            self._refresh_at = float("inf")
             return
-        self._members_due = self._clock() + MEMBERS_EVERY_S
-        found = dict.fromkeys([self._given, *_members_of(listed)])
-        self._members = [member for member in dict.fromkeys([*self._members, *found]) if member in found]
+        self._refresh_at = self._clock() + MEMBERS_EVERY_S
+        members = dict.fromkeys([self._configured, *_parse_members(output)])
+        self._members = [member for member in dict.fromkeys([*self._members, *members]) if member in members]
 
-    async def hang_up(self) -> None:
+    async def disconnect(self) -> None:
         """Close the connections, so that a late response is not mistaken for the response to the next call.
 
         The next call goes to another member of the cluster, which redirects it to the slot's current owner.
         """
         self._members.sort(key=lambda member: member == self._owner)
-        self._owner, self._members_due = self._members[0], 0.0
+        self._owner, self._refresh_at = self._members[0], 0.0
         await asyncio.gather(*(client.connection_pool.disconnect() for client in self._clients.values()))
         self._clients.clear()
 
@@ -130,10 +135,10 @@ async def _execute(client: Redis, command: tuple[Any, ...], *, is_asking: bool) 
     """Execute a command. With ``is_asking``, a member that is still importing the slot accepts it."""
     if not is_asking:
         return await client.execute_command(*command)  # type: ignore[no-untyped-call]  # redis-py has no types for it
-    both = client.pipeline(transaction=False)
-    both.execute_command("ASKING")
-    both.execute_command(*command)
-    results = await both.execute(raise_on_error=False)
+    pipeline = client.pipeline(transaction=False)
+    pipeline.execute_command("ASKING")
+    pipeline.execute_command(*command)
+    results = await pipeline.execute(raise_on_error=False)
     for result in results:
         if isinstance(result, Exception):
             raise result
@@ -146,13 +151,13 @@ def _host_of(member: Member) -> str:
     return host if port else "localhost"
 
 
-def _members_of(listed: bytes | str) -> list[Member]:
+def _parse_members(output: bytes | str) -> list[Member]:
     """Parse the output of CLUSTER NODES, whose lines start with ``ID IP:PORT@BUS[,HOSTNAME]``."""
-    found = []
-    for line in (listed.decode(errors="replace") if isinstance(listed, bytes) else listed).splitlines():
-        address, _, more = line.partition(" ")[2].partition(" ")[0].partition(",")
+    members = []
+    for line in (output.decode(errors="replace") if isinstance(output, bytes) else output).splitlines():
+        address, _, rest = line.partition(" ")[2].partition(" ")[0].partition(",")
         ip, _, port = address.partition("@")[0].rpartition(":")
-        host = more.partition(",")[0] or ip
+        host = rest.partition(",")[0] or ip
         if host and port.isdecimal() and int(port):
-            found.append((host, int(port)))
-    return found
+            members.append((host, int(port)))
+    return members

@@ -79,51 +79,51 @@ class Sharing:
         local: LocalLimiter,
         peers: Peers,
         clock: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
     ) -> None:
         self._quotas = quotas
         self._local = local
         self._peers = peers
         self._clock = clock
-        self._later = later
-        self._claims = InFlightClaims(local, peers, clock, later)
-        self._counted = 1
-        self._listed: set[str] = set()
+        self._call_later = call_later
+        self._claims = InFlightClaims(local, peers, clock, call_later)
+        self._meta_router_count = 1
+        self._running_routers: set[str] = set()
         """The other routers that the nodes list as running."""
         self._partners: dict[str, float] = {}
         """The time until which each partner remains one."""
         self._without_redis: set[str] = set()
         self._balances: dict[int, Balance] = {}
         self._unreported: dict[int, float] = {}
-        self._entries = TokenBucket(ENTRIES_PER_S, ENTRIES_PER_S, clock())
+        self._entry_budget = TokenBucket(ENTRIES_PER_S, ENTRIES_PER_S, clock())
         self._gap_s = GAP_S
         self._sent_at = -inf
-        self._early: asyncio.TimerHandle | None = None
-        self._regular = later(REPORT_S, self._tick)
-        local.lenders = self
-        peers.listen(REPORT, self._receive)
+        self._early_timer: asyncio.TimerHandle | None = None
+        self._regular_timer = call_later(REPORT_S, self._tick)
+        local.sharing = self
+        peers.listen(REPORT, self._on_report)
         peers.listen(REQUEST, self._serve_older_router)
-        peers.on_change(self._recount)
+        peers.on_change(self._update_partners)
 
     def close(self) -> None:
-        self._local.lenders = None
+        self._local.sharing = None
         self._claims.close()
-        self._regular.cancel()
-        self._report()
+        self._regular_timer.cancel()
+        self._send_report()
 
     # Partners.
 
-    def follow(self, routers: int) -> None:
+    def set_routers(self, routers: int) -> None:
         """Set the number of routers that the meta group's leader counts."""
-        self._counted = routers
-        self._recount()
+        self._meta_router_count = routers
+        self._update_partners()
 
-    def _recount(self) -> None:
+    def _update_partners(self) -> None:
         now = self._clock()
         running = [each for each in self._peers.others() if each.state is RouterState.UP]
-        before, self._listed = self._listed, {each.identity for each in running}
+        before, self._running_routers = self._running_routers, {each.identity for each in running}
         self._partners = {router: until for router, until in self._partners.items() if now < until}
-        for router in self._listed - before:
+        for router in self._running_routers - before:
             # A new router's first report is still on its way.
             self._partners.setdefault(router, now + REPORT_S)
         receivers = sum(each.is_peer for each in running)
@@ -131,86 +131,94 @@ class Sharing:
             self.report_early(now)
         self._claims.receivers = receivers
         # Nodes of 0.4.0 list no routers, and the leader does not count a router that reaches only other nodes.
-        routers = max(self._counted, len(running) + 1)
-        partners = min(len(self._partners), routers - 1 - len(self._listed - self._partners.keys()))
-        self._local.follow(routers, partners)
+        routers = max(self._meta_router_count, len(running) + 1)
+        partners = min(len(self._partners), routers - 1 - len(self._running_routers - self._partners.keys()))
+        self._local.set_routers(routers, partners)
         self._gap_s = min(GAP_S * partners, GAP_S_MAX)
         entries = ENTRIES_PER_S / max(partners, 1)
-        self._entries.resize(entries, entries, now)
+        self._entry_budget.resize(entries, entries, now)
         self._without_redis &= self._partners.keys()
         self._local.bypass_redis(bool(self._without_redis))
 
     # Admission. ``own`` is the tenant's bucket in ``local``, which counts only the operations at this router.
 
-    def decide(self, tenant: int, quotas: Quotas, own: TokenBucket, operations: int, now: float) -> Decision:
-        balance = self._balance(tenant, own, now)
-        if own.take(0, now) and balance.take(operations, now):
-            own.take(operations, now)
-            self._count(tenant, own, operations, now)
+    def decide(self, tenant: int, quotas: Quotas, local_bucket: TokenBucket, operations: int, now: float) -> Decision:
+        balance = self._balance(tenant, local_bucket, now)
+        if local_bucket.take(0, now) and balance.take(operations, now):
+            local_bucket.take(operations, now)
+            self._add_unreported(tenant, local_bucket, operations, now)
             return None
         wait_s, rate = balance.forecast()
-        return Denied(RATE, quotas.rate, own.book(operations, now, wait_s, rate))
+        return Denied(RATE, quotas.rate, local_bucket.book(operations, now, wait_s, rate))
 
-    def charge(self, tenant: int, own: TokenBucket, operations: int, now: float) -> None:
-        self._count(tenant, own, self._balance(tenant, own, now).charge(operations, now), now)
+    def charge(self, tenant: int, local_bucket: TokenBucket, operations: int, now: float) -> None:
+        self._add_unreported(
+            tenant, local_bucket, self._balance(tenant, local_bucket, now).charge(operations, now), now
+        )
 
-    def tokens(self, tenant: int, own: TokenBucket, now: float) -> float:
+    def tokens(self, tenant: int, local_bucket: TokenBucket, now: float) -> float:
         """Return the tokens that the tenant has left according to the reports."""
-        return self._balance(tenant, own, now).total.tokens if tenant in self._balances else own.tokens
+        return (
+            self._balance(tenant, local_bucket, now).total.tokens if tenant in self._balances else local_bucket.tokens
+        )
 
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int:
         return self._claims.claim(tenant, quotas)
 
-    def _balance(self, tenant: int, own: TokenBucket, now: float) -> Balance:
+    def _balance(self, tenant: int, local_bucket: TokenBucket, now: float) -> Balance:
         balance = self._balances.get(tenant)
         if balance is None:
-            balance = self._balances[tenant] = Balance(own, now)
-        balance.update(own, self._local.partners + 1, UNREPORTED_S + self._gap_s + TRANSIT_S, now)
+            balance = self._balances[tenant] = Balance(local_bucket, now)
+        balance.update(local_bucket, self._local.partners + 1, UNREPORTED_S + self._gap_s + TRANSIT_S, now)
         return balance
 
     # Reports.
 
-    def _count(self, tenant: int, own: TokenBucket, operations: float, now: float) -> None:
+    def _add_unreported(self, tenant: int, local_bucket: TokenBucket, operations: float, now: float) -> None:
         unreported = self._unreported[tenant] = self._unreported.get(tenant, 0) + operations
-        if unreported * (self._local.partners + 1) >= own.rate * UNREPORTED_S:
+        if unreported * (self._local.partners + 1) >= local_bucket.rate * UNREPORTED_S:
             self.report_early(now)
 
     def report_early(self, now: float) -> None:
-        if self._early is None:
-            self._early = self._later(max(self._sent_at + self._gap_s - now, 0.0), self._report)
+        if self._early_timer is None:
+            self._early_timer = self._call_later(max(self._sent_at + self._gap_s - now, 0.0), self._send_report)
 
     def _tick(self) -> None:
-        self._regular = self._later(REPORT_S, self._tick)
-        self._recount()
-        self._report()
+        self._regular_timer = self._call_later(REPORT_S, self._tick)
+        self._update_partners()
+        self._send_report()
         now = self._clock()
         self._balances = {
             tenant: each for tenant, each in self._balances.items() if each.expire(now) or tenant in self._unreported
         }
 
-    def _report(self) -> None:
+    def _send_report(self) -> None:
         """Send a report. If not all tenants fit, prefer those that have used the largest part of their rates."""
-        if self._early is not None:
-            self._early.cancel()
-            self._early = None
+        if self._early_timer is not None:
+            self._early_timer.cancel()
+            self._early_timer = None
         now = self._sent_at = self._clock()
-        self._entries.refill(now)
+        self._entry_budget.refill(now)
         unreported, balances = self._unreported, self._balances
-        tenants = nlargest(int(self._entries.tokens), unreported, lambda at: unreported[at] / balances[at].total.rate)
-        self._entries.charge(len(tenants), now)
+        tenants = nlargest(
+            int(self._entry_budget.tokens), unreported, lambda tenant: unreported[tenant] / balances[tenant].total.rate
+        )
+        self._entry_budget.charge(len(tenants), now)
         used = {tenant: unreported.pop(tenant) for tenant in tenants}
         self._peers.publish(REPORT, _Report(used, self._local.has_redis))
 
-    def _receive(self, router: str, report: _Report) -> None:
+    def _on_report(self, router: str, report: _Report) -> None:
         now = self._clock()
         has_changed = router not in self._partners or report.has_redis == (router in self._without_redis)
         self._partners[router] = now + SILENCE_S
         if has_changed:
             (self._without_redis.discard if report.has_redis else self._without_redis.add)(router)
-            self._recount()
+            self._update_partners()
         for tenant, operations in report.used.items():
             if (quotas := self._quotas.get(tenant)) is not None:
-                self._balance(tenant, self._local.current(tenant, quotas, now), now).add_report(router, operations, now)
+                self._balance(tenant, self._local.cached_bucket(tenant, quotas, now), now).add_report(
+                    router, operations, now
+                )
 
     def _serve_older_router(self, router: str, request: Request) -> None:
         """Give spare tokens to a router of 0.5.0. They count as operations at this router."""
@@ -218,8 +226,8 @@ class Sharing:
         for tenant, wanted in request.tokens.items():
             if (quotas := self._quotas.get(tenant)) is not None and not local.has_redis:
                 status = local.rate_limit_status(tenant, quotas)
-                kept = min(status.burst // 2, ceil(status.limit * UNREPORTED_S))
-                spare = ceil(max(status.remaining - kept, 0) / (local.partners + 1))
+                reserve = min(status.burst // 2, ceil(status.limit * UNREPORTED_S))
+                spare = ceil(max(status.remaining - reserve, 0) / (local.partners + 1))
                 tokens = min(ceil(wanted), spare)
                 local.charge(tenant, quotas, tokens)
                 loans[tenant] = Loan(tokens, spare - tokens, quotas.rate / local.routers)

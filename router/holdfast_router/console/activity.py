@@ -15,18 +15,18 @@ from typing import Final
 
 from ..admission.limiter import ADMITTED, RateLimiter
 from ..meta.directory import Directory
-from ..status import Amounts, GroupFigures
-from .history import EVERY_S, History
+from ..status import Amounts, GroupStats
+from .history import SAMPLE_EVERY_S, History
 
 TENANTS_KEPT: Final = 512
 """The maximum number of tenants whose samples are kept. Beyond it, a tenant's samples are kept only while the tenant is
 being viewed in the console."""
-OTHERS_LOOKED_AT: Final = 500
+UNTRACKED_PER_SAMPLE: Final = 500
 """The number of tenants with no stored samples that are checked for new activity each time a sample is taken."""
-WATCHED: Final = 15
+WATCHED_SAMPLES: Final = 15
 """The number of samples for which a tenant counts as being viewed after a console request."""
 WATCHED_MAX: Final = 1000
-ALL_EVERY: Final = 5
+FULL_QUERY_EVERY: Final = 5
 """The interval, in samples, at which the nodes are queried for the quota usage of all tenants with stored samples."""
 
 Counts = dict[str, int]
@@ -40,160 +40,164 @@ class Activity:
     def __init__(
         self,
         counts: Mapping[int, Mapping[str, int]],
-        usage: Callable[[list[int]], Awaitable[dict[int, GroupFigures]]],
+        usage: Callable[[list[int]], Awaitable[dict[int, GroupStats]]],
         is_new: Callable[[int], bool],
     ) -> None:
         self._counts = counts
-        self._usage = usage
+        self._fetch_usage = usage
         self._is_new = is_new
         self._loop = asyncio.get_running_loop()
-        self.now = 0
+        self.sample_number = 0
         """The sequence number of the latest sample."""
         self.on_sample: Callable[[], None] = lambda: None
-        self._before: dict[int, Counts] = {}
-        self._others: Iterator[int] = iter(())
+        self._previous_counts: dict[int, Counts] = {}
+        self._unchecked: Iterator[int] = iter(())
         """The tenants that remain to be checked for activity. Some of them are checked each time a sample is taken."""
         self._samples: dict[int, History] = {}
         """The samples of each tenant, starting with the tenant that has been idle the longest."""
         self._dropped_at = 0
         """The latest sample at which the operations of some tenant were discarded for lack of room."""
-        self._watched: dict[int, int] = {}
+        self._watched_until: dict[int, int] = {}
         """The tenants that are being viewed in the console, each with the sample number at which it stops counting as
         viewed. The earliest comes first."""
-        self._used: dict[int, Amounts] = {}
+        self._quota_usage: dict[int, Amounts] = {}
         """The quota usage of the tenants that have samples or are being viewed."""
-        self._failures: dict[int, Counts] = {}
+        self._failure_totals: dict[int, Counts] = {}
         """The groups' totals of timeouts and refusals at the last query, for the same tenants."""
-        self._failed: dict[int, Counter[str]] = {}
+        self._new_failures: dict[int, Counter[str]] = {}
         """The increase of those totals since the last sample."""
-        self._asking: asyncio.Task[None] | None = None
+        self._usage_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(EVERY_S, self._sample_on)
+        self._timer = self._loop.call_later(SAMPLE_EVERY_S, self._on_timer)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._usage_task is not None:
+            self._usage_task.cancel()
 
     def watch(self, tenants: Iterable[int]) -> None:
         """Mark these tenants as being viewed."""
         for tenant in islice(tenants, WATCHED_MAX):
-            self._watched.pop(tenant, None)
-            self._watched[tenant] = self.now + WATCHED
-        while len(self._watched) > WATCHED_MAX:
-            del self._watched[next(iter(self._watched))]
+            self._watched_until.pop(tenant, None)
+            self._watched_until[tenant] = self.sample_number + WATCHED_SAMPLES
+        while len(self._watched_until) > WATCHED_MAX:
+            del self._watched_until[next(iter(self._watched_until))]
 
     async def watch_usage(self, tenants: list[int]) -> None:
         """Mark these tenants as being viewed, and fetch the quota usage of those for which it may not be current."""
-        new = [tenant for tenant in tenants[:WATCHED_MAX] if tenant not in self._watched or tenant not in self._used]
+        new = [
+            tenant
+            for tenant in tenants[:WATCHED_MAX]
+            if tenant not in self._watched_until or tenant not in self._quota_usage
+        ]
         self.watch(tenants)
         if new:
-            await self._ask(new)
+            await self._refresh_usage(new)
 
-    def of(self, tenant: int) -> History:
+    def history(self, tenant: int) -> History:
         return self._samples.get(tenant) or History(self._dropped_at)
 
     def used(self, tenant: int) -> Amounts | None:
-        return self._used.get(tenant)
+        return self._quota_usage.get(tenant)
 
-    def _sample_on(self) -> None:
-        self._timer = self._loop.call_later(EVERY_S, self._sample_on)
+    def _on_timer(self) -> None:
+        self._timer = self._loop.call_later(SAMPLE_EVERY_S, self._on_timer)
         self.sample()
 
     def sample(self) -> None:
-        self.now += 1
+        self.sample_number += 1
         self.on_sample()
-        for tenant in [tenant for tenant, until in self._watched.items() if until <= self.now]:
-            del self._watched[tenant]
+        for tenant in [tenant for tenant, until in self._watched_until.items() if until <= self.sample_number]:
+            del self._watched_until[tenant]
             if tenant not in self._samples:
                 self._forget_usage(tenant)
-        known = set(self._samples)
+        tracked = set(self._samples)
         for tenant, counts in self._changes().items():
-            self._note(tenant, counts)
-        self._failed.clear()
-        if self._asking is None or self._asking.done():
-            asked = self._watched.keys() | (
-                self._samples.keys() if self.now % ALL_EVERY == 0 else self._samples.keys() - known
+            self._record_sample(tenant, counts)
+        self._new_failures.clear()
+        if self._usage_task is None or self._usage_task.done():
+            tenants = self._watched_until.keys() | (
+                self._samples.keys() if self.sample_number % FULL_QUERY_EVERY == 0 else self._samples.keys() - tracked
             )
-            if asked:
-                self._asking = asyncio.create_task(self._ask(list(asked)), name="tenants' usage")
+            if tenants:
+                self._usage_task = asyncio.create_task(self._refresh_usage(list(tenants)), name="tenants' usage")
 
     def _changes(self) -> dict[int, Counts]:
         """Return the operation counts since the last sample, for each tenant whose counts or usage have changed."""
         active = set(self._counts)
         self._forget_deleted(active)
-        found: dict[int, Counts] = {}
-        for tenant in self._samples.keys() | self._watched.keys():
+        changes: dict[int, Counts] = {}
+        for tenant in self._samples.keys() | self._watched_until.keys():
             history = self._samples.get(tenant)
-            if history is None or history.used != self._used.get(tenant) or tenant in self._failed:
-                found[tenant] = {}
-            if asked := self._asked(tenant):
-                found[tenant] = asked
+            if history is None or history.used != self._quota_usage.get(tenant) or tenant in self._new_failures:
+                changes[tenant] = {}
+            if counts := self._take_counts(tenant):
+                changes[tenant] = counts
         # Checking 10,000 tenants at once would delay requests.
-        if len(active) <= OTHERS_LOOKED_AT:
-            found |= {tenant: asked for tenant in active if (asked := self._asked(tenant))}
+        if len(active) <= UNTRACKED_PER_SAMPLE:
+            changes |= {tenant: counts for tenant in active if (counts := self._take_counts(tenant))}
         else:
-            others = list(islice(self._others, OTHERS_LOOKED_AT))
+            others = list(islice(self._unchecked, UNTRACKED_PER_SAMPLE))
             if not others:
-                self._others = iter(active)
+                self._unchecked = iter(active)
             # It is unknown when these tenants sent their requests, so record no counts.
-            found |= {tenant: {} for tenant in others if self._asked(tenant)}
-        return found
+            changes |= {tenant: {} for tenant in others if self._take_counts(tenant)}
+        return changes
 
-    def _asked(self, tenant: int) -> Counts | None:
+    def _take_counts(self, tenant: int) -> Counts | None:
         """Return the tenant's operation counts since the previous call, or None if there were no operations."""
         counts = self._counts.get(tenant)
         if counts is None:
             return None
-        before = self._before.get(tenant, {})
+        before = self._previous_counts.get(tenant, {})
         if counts == before:
             return None
-        self._before[tenant] = dict(counts)
+        self._previous_counts[tenant] = dict(counts)
         return dict(Counter(counts) - Counter(before))
 
     def _forget_deleted(self, active: set[int]) -> None:
-        for deleted in self._before.keys() - active:
-            del self._before[deleted]
+        for deleted in self._previous_counts.keys() - active:
+            del self._previous_counts[deleted]
             self._samples.pop(deleted, None)
             self._forget_usage(deleted)
 
     def _forget_usage(self, tenant: int) -> None:
-        self._used.pop(tenant, None)
-        self._failures.pop(tenant, None)
+        self._quota_usage.pop(tenant, None)
+        self._failure_totals.pop(tenant, None)
 
-    def _note(self, tenant: int, counts: Counts) -> None:
+    def _record_sample(self, tenant: int, counts: Counts) -> None:
         history = self._samples.pop(tenant, None)
         if history is None:
             history = History(self._dropped_at)
             if len(self._samples) >= TENANTS_KEPT:
-                self._dropped_at = self.now
+                self._dropped_at = self.sample_number
                 idlest = next(iter(self._samples))
-                if self._samples[idlest].last >= self.now - 1 and tenant not in self._watched:
+                if self._samples[idlest].last >= self.sample_number - 1 and tenant not in self._watched_until:
                     return  # All tracked tenants are active, so evicting one would only cause churn.
                 del self._samples[idlest]
-                if idlest not in self._watched:
+                if idlest not in self._watched_until:
                     self._forget_usage(idlest)
-        history.add(self.now, counts, self._failed.get(tenant, {}), self._used.get(tenant))
+        history.add(self.sample_number, counts, self._new_failures.get(tenant, {}), self._quota_usage.get(tenant))
         self._samples[tenant] = history
 
-    async def _ask(self, tenants: list[int]) -> None:
-        found = await self._usage(tenants)
+    async def _refresh_usage(self, tenants: list[int]) -> None:
+        stats = await self._fetch_usage(tenants)
         for tenant in tenants:
-            if tenant in found:
-                self._used[tenant] = found[tenant].used
-                self._note_failures(tenant, Counter(found[tenant].failures))
+            if tenant in stats:
+                self._quota_usage[tenant] = stats[tenant].used
+                self._record_failures(tenant, Counter(stats[tenant].failures))
             else:
-                self._used.pop(tenant, None)
+                self._quota_usage.pop(tenant, None)
 
-    def _note_failures(self, tenant: int, totals: Counter[str]) -> None:
+    def _record_failures(self, tenant: int, totals: Counter[str]) -> None:
         # It is unknown when the failures before the first query occurred, unless the tenant is new.
-        before = Counter(self._failures.get(tenant, {} if self._is_new(tenant) else totals))
-        self._failures[tenant] = dict(before | totals)  # A lagging replica may report lower totals.
+        before = Counter(self._failure_totals.get(tenant, {} if self._is_new(tenant) else totals))
+        self._failure_totals[tenant] = dict(before | totals)  # A lagging replica may report lower totals.
         if added := totals - before:
-            self._failed.setdefault(tenant, Counter()).update(added)
+            self._new_failures.setdefault(tenant, Counter()).update(added)
             self.watch([tenant])
 
 

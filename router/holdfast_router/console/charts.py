@@ -13,10 +13,10 @@ from holdfast.protocol.relay import RouterState
 from ..peers import Query
 from ..status import Amounts
 from .activity import Activity
-from .history import EVERY_S, RANGES, Point, RangeName, highest, point_of
+from .history import RANGES, SAMPLE_EVERY_S, Point, RangeName, max_usage, point_number
 from .routers import Coverage, Routers
 
-RECENT: Final = 3
+RECENT_SAMPLES: Final = 3
 """The number of samples over which current rates are averaged, because a single sample is noisy."""
 
 
@@ -33,7 +33,7 @@ class Chart(Struct, frozen=True):
     """How long ago operations in this range were last lost from the record, or None if none were lost."""
 
 
-class Figures(Struct, frozen=True):
+class ActivityStats(Struct, frozen=True):
     recent: list[dict[str, float]]
     """The current operations per second by outcome, for each tenant."""
     chart: Chart | None
@@ -79,38 +79,40 @@ class ClusterActivity:
         self._routers = routers
         self._activity = activity
         self._others: set[str] = set()
-        self._left = 0
-        activity.on_sample = self._look_for_departures
-        routers.peers.serve(_ACTIVITY, self._own)
+        self._last_departure = 0
+        activity.on_sample = self._check_departures
+        routers.peers.serve(_ACTIVITY, self._on_query)
 
-    def _look_for_departures(self) -> None:
+    def _check_departures(self) -> None:
         """Note whether a router has stopped or failed since the previous sample."""
         running = {each.identity for each in self._routers.peers.others() if each.state is RouterState.UP}
         if self._others - running:
-            self._left = self._activity.now
+            self._last_departure = self._activity.sample_number
         self._others = running
 
-    async def figures(self, tenants: list[int], name: RangeName | None, *, operator: bool) -> Figures:
+    async def stats(self, tenants: list[int], range_name: RangeName | None, *, operator: bool) -> ActivityStats:
         await self._activity.watch_usage(tenants)
-        gathered = await self._routers.peers.gather(_ACTIVITY, _Request(tenants, name))
-        found = gathered.responses.values()
-        recent = [_combine_recent(rates) for rates in zip(*(each.recent for each in found), strict=True)]
-        chart = combine([each.series for each in found if each.series is not None], name) if name else None
-        return Figures(recent, chart, self._routers.coverage(gathered, operator))
+        gathered = await self._routers.peers.gather(_ACTIVITY, _Request(tenants, range_name))
+        responses = gathered.responses.values()
+        recent = [_combine_recent(rates) for rates in zip(*(each.recent for each in responses), strict=True)]
+        chart = (
+            combine([each.series for each in responses if each.series is not None], range_name) if range_name else None
+        )
+        return ActivityStats(recent, chart, self._routers.coverage(gathered, operator))
 
-    def _own(self, request: _Request) -> _Response:
+    def _on_query(self, request: _Request) -> _Response:
         activity, series = self._activity, None
         activity.watch(request.tenants)
         if request.range is not None:
-            history = activity.of(request.tenants[0])
+            history = activity.history(request.tenants[0])
             points = history.points(request.range, RANGES[request.range].points)
-            series = Series(activity.now, history.since, self._left, points)
-        return _Response([self._recent(tenant) for tenant in request.tenants], series)
+            series = Series(activity.sample_number, history.since, self._last_departure, points)
+        return _Response([self._recent_rates(tenant) for tenant in request.tenants], series)
 
-    def _recent(self, tenant: int) -> _Recent:
-        now, history = self._activity.now, self._activity.of(tenant)
-        points = [point for point in history.points("5m", RECENT) if point.at > now - RECENT]
-        samples = min(max(now - history.since, 1), RECENT)
+    def _recent_rates(self, tenant: int) -> _Recent:
+        now, history = self._activity.sample_number, self._activity.history(tenant)
+        points = [point for point in history.points("5m", RECENT_SAMPLES) if point.at > now - RECENT_SAMPLES]
+        samples = min(max(now - history.since, 1), RECENT_SAMPLES)
         counts, failures = _sum(each.counts for each in points), _sum(each.failures for each in points)
         return _Recent(_per_second(counts, samples), _per_second(failures, samples))
 
@@ -120,41 +122,41 @@ def _combine_recent(routers: Sequence[_Recent]) -> dict[str, float]:
     return _sum([failures, *(each.counts for each in routers)])
 
 
-def combine(routers: list[Series], name: RangeName) -> Chart:
+def combine(routers: list[Series], range_name: RangeName) -> Chart:
     """Sum the series of several routers, aligned at their latest points."""
-    step, length = RANGES[name]
+    step, length = RANGES[range_name]
     rates: list[dict[str, float] | None] = [None] * length
     used: list[Amounts | None] = [None] * length
     totals: Counter[str] = Counter()
-    filled = [list(_filled(series, name)) for series in routers]
+    filled = [list(_fill_gaps(series, range_name)) for series in routers]
     # Every router records the same failures of the groups, so take only the most complete record of them.
-    witness = max(filled, key=lambda points: sum(sum(point.failures.values()) for point, _ in points))
+    most_complete = max(filled, key=lambda points: sum(sum(point.failures.values()) for point, _ in points))
     for points in filled:
         for position, (point, samples) in enumerate(points):
             if samples > 0:
-                counts = Counter(point.counts) + Counter(point.failures if points is witness else {})
+                counts = Counter(point.counts) + Counter(point.failures if points is most_complete else {})
                 rates[position] = _sum([rates[position] or {}, _per_second(counts, samples)])
-                used[position] = highest(used[position], point.peak)
+                used[position] = max_usage(used[position], point.peak)
                 totals.update(counts)
     ages = [each.now - lost for each in routers if (lost := max(each.since, each.left))]
-    lost_ms = int(1000 * EVERY_S * min(ages)) if ages and min(ages) < step * length else None
-    return Chart(int(1000 * EVERY_S * step), rates, used, dict(totals), lost_ms)
+    lost_ms = int(1000 * SAMPLE_EVERY_S * min(ages)) if ages and min(ages) < step * length else None
+    return Chart(int(1000 * SAMPLE_EVERY_S * step), rates, used, dict(totals), lost_ms)
 
 
-def _filled(series: Series, name: RangeName) -> Iterator[tuple[Point, int]]:
+def _fill_gaps(series: Series, range_name: RangeName) -> Iterator[tuple[Point, int]]:
     """Yield every point of the range, including omitted ones, with the number of samples that it covers."""
-    step, length = RANGES[name]
-    last = point_of(series.now, name)
+    step, length = RANGES[range_name]
+    last = point_number(series.now, range_name)
     stored = {point.at: point for point in series.points}
     used = next((point.used for point in reversed(series.points) if point.at <= last - length), None)
-    for at in range(last - length + 1, last + 1):
-        point = stored.get(at) or Point(at, {}, {}, used, used)
+    for index in range(last - length + 1, last + 1):
+        point = stored.get(index) or Point(index, {}, {}, used, used)
         used = point.used
-        yield point, min(at * step, series.now) - max((at - 1) * step, series.since)
+        yield point, min(index * step, series.now) - max((index - 1) * step, series.since)
 
 
 def _per_second(counts: Mapping[str, float], samples: int) -> dict[str, float]:
-    return {outcome: count / (samples * EVERY_S) for outcome, count in counts.items()}
+    return {outcome: count / (samples * SAMPLE_EVERY_S) for outcome, count in counts.items()}
 
 
 def _sum(parts: Iterable[Mapping[str, float]]) -> dict[str, float]:

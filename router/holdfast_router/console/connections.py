@@ -14,13 +14,13 @@ from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
 
 from ..operations.recent_callers import RecentCallers
-from ..operations.requests import Asked
+from ..operations.requests import BaseRequest
 from ..peers import Query
 from ..sdk.connection import ClientConnection
 from .routers import Coverage, Routers, name_of
 
 
-class ConnectionQuery(Asked, frozen=True, kw_only=True):
+class ConnectionQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     text: Annotated[str, Meta(max_length=256)] = ""
@@ -64,14 +64,14 @@ class _Search(Struct, frozen=True):
     operator: bool
 
 
-class _Found(Struct, frozen=True):
+class _SearchResult(Struct, frozen=True):
     connections: list[ConnectionView]
     total: int
     looked_at: int
 
 
-_SEARCH: Final = Query("console.connections", _Search, _Found)
-_SEARCHED: Final = attrgetter("address", "key", "key_name", "protocol", "client", "router")
+_SEARCH: Final = Query("console.connections", _Search, _SearchResult)
+_SEARCH_FIELDS: Final = attrgetter("address", "key", "key_name", "protocol", "client", "router")
 
 
 class ClusterConnections:
@@ -86,56 +86,60 @@ class ClusterConnections:
     ) -> None:
         self._routers = routers
         self._callers = callers
-        self._recent = recent
+        self._recent_callers = recent
         self._tenants = tenants
-        routers.peers.serve(_SEARCH, self._own)
+        routers.peers.serve(_SEARCH, self._search_local)
 
-    async def search(self, query: ConnectionQuery, tenant: int | None, me: Principal) -> ConnectionList:
+    async def search(self, query: ConnectionQuery, tenant: int | None, viewer: Principal) -> ConnectionList:
         """Return the first matching connections of a tenant, or of all tenants if ``tenant`` is None.
 
         As with the usage of keys, only an administrator of the whole tenant sees the addresses of other keys.
         """
-        operator = me.tenant == OPERATOR
-        key = "" if operator or (me.role == KeyRole.ADMIN and not me.prefix) else me.key
+        operator = viewer.tenant == OPERATOR
+        key = "" if operator or (viewer.role == KeyRole.ADMIN and not viewer.prefix) else viewer.key
         gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, key, operator))
-        found = gathered.responses.values()
-        self._routers.looked(me.tenant, max(each.looked_at for each in found))
-        first = _first([view for each in found for view in each.connections], query)
-        return ConnectionList(first, sum(each.total for each in found), self._routers.coverage(gathered, operator))
+        results = gathered.responses.values()
+        self._routers.charge_rows(viewer.tenant, max(each.looked_at for each in results))
+        page = _sort_and_limit([view for each in results for view in each.connections], query)
+        return ConnectionList(page, sum(each.total for each in results), self._routers.coverage(gathered, operator))
 
-    def _own(self, search: _Search) -> _Found:
+    def _search_local(self, search: _Search) -> _SearchResult:
         text, views = search.query.text.casefold(), list(self._views(search))
-        found = [view for view in views if text in "\n".join(_SEARCHED(view)).casefold()]
-        return _Found(_first(found, search.query), len(found), len(views))
+        matches = [view for view in views if text in "\n".join(_SEARCH_FIELDS(view)).casefold()]
+        return _SearchResult(_sort_and_limit(matches, search.query), len(matches), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:
         tenants, router = self._tenants(), name_of(self._routers.peers.me, search.operator)
         key_names: dict[str, str] = {}
 
-        def owner(who: Principal | None) -> tuple[str, str, str] | None:
+        def owner(principal: Principal | None) -> tuple[str, str, str] | None:
             """Return the tenant id and the key's id and name, or None if the search does not cover this key."""
-            if who is None or search.tenant not in (None, who.tenant) or search.key not in ("", who.key):
+            if (
+                principal is None
+                or search.tenant not in (None, principal.tenant)
+                or search.key not in ("", principal.key)
+            ):
                 return None
-            if (tenant := tenants.get(who.tenant)) is None:
+            if (tenant := tenants.get(principal.tenant)) is None:
                 return None
-            if who.key not in key_names:
+            if principal.key not in key_names:
                 key_names.update({key.id: key.name for key in tenant.keys})
-            return tenant.id, who.key, key_names.setdefault(who.key, "")
+            return tenant.id, principal.key, key_names.setdefault(principal.key, "")
 
-        now_s, now_ms = monotonic(), self._recent.now_ms()
+        now_s, now_ms = monotonic(), self._recent_callers.now_ms()
         for sdk in self._callers():
             if names := owner(sdk.principal):
                 yield ConnectionView(
                     sdk.connection.peer, *names, "SDK", str(unpack_process(sdk.process) or sdk.agent), router,
                     int(1000 * (now_s - sdk.since_s)), sdk.connection.received, sdk.outstanding, sdk.paused,
                 )  # fmt: skip
-        for each in self._recent.listed(now_ms):
-            if names := owner(each.principal):
+        for caller in self._recent_callers.listed(now_ms):
+            if names := owner(caller.principal):
                 yield ConnectionView(
-                    each.address, *names, each.protocol, str(unpack_process(each.process) or ""), router,
-                    int(now_ms - each.since_ms), each.received, each.in_flight, paused=False,
+                    caller.address, *names, caller.protocol, str(unpack_process(caller.process) or ""), router,
+                    int(now_ms - caller.since_ms), caller.received, caller.in_flight, paused=False,
                 )  # fmt: skip
 
 
-def _first(views: list[ConnectionView], query: ConnectionQuery) -> list[ConnectionView]:
+def _sort_and_limit(views: list[ConnectionView], query: ConnectionQuery) -> list[ConnectionView]:
     return sorted(views, key=attrgetter(query.sort, "address"), reverse=query.descending)[: query.limit]

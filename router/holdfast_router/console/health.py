@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.status import ClusterStatus
-from holdfast.servers.health import CATCH_UP_S, Finding, find_behind, find_troubles, find_warnings
+from holdfast.servers.health import CATCH_UP_S, Finding, find_lagging, find_problems, find_warnings
 
 
 class Health:
@@ -16,13 +16,13 @@ class Health:
     status with a saved one that is at least ``CATCH_UP_S`` older."""
 
     def __init__(self) -> None:
-        self._earlier: ClusterStatus | None = None
-        self._next: ClusterStatus | None = None
-        self._next_at_s = -inf
+        self._baseline: ClusterStatus | None = None
+        self._next_baseline: ClusterStatus | None = None
+        self._saved_at_s = -inf
 
-    def judge(self, status: dict[str, Any], now_s: float) -> dict[str, list[Finding]]:
+    def check(self, status: dict[str, Any], now_s: float) -> dict[str, list[Finding]]:
         cluster = msgspec.convert(status, ClusterStatus)
-        if now_s - self._next_at_s >= CATCH_UP_S:
-            self._earlier, self._next, self._next_at_s = self._next, cluster, now_s
-        behind = find_behind(self._earlier, cluster) if self._earlier is not None else ()
-        return {"troubles": [*find_troubles(cluster), *behind], "warnings": list(find_warnings(cluster))}
+        if now_s - self._saved_at_s >= CATCH_UP_S:
+            self._baseline, self._next_baseline, self._saved_at_s = self._next_baseline, cluster, now_s
+        behind = find_lagging(self._baseline, cluster) if self._baseline is not None else ()
+        return {"troubles": [*find_problems(cluster), *behind], "warnings": list(find_warnings(cluster))}

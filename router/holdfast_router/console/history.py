@@ -12,7 +12,7 @@ from holdfast.protocol.frames import decoder, encode
 
 from ..status import Amounts
 
-EVERY_S: Final = 2.0
+SAMPLE_EVERY_S: Final = 2.0
 
 RangeName = Literal["5m", "1h", "24h"]
 
@@ -42,9 +42,9 @@ class Point(Struct, array_like=True):
 _decode_point: Final = decoder(Point)
 
 
-def point_of(sample: int, name: RangeName) -> int:
+def point_number(sample: int, range_name: RangeName) -> int:
     """Return the number of the point that includes a sample. Samples and points are numbered from 1."""
-    return -(-sample // RANGES[name].step)
+    return -(-sample // RANGES[range_name].step)
 
 
 class History:
@@ -54,30 +54,30 @@ class History:
         self.since = self.last = since
         self.used: Amounts | None = None
         # An encoded point takes a fraction of the memory of a decoded one.
-        self._closed = {name: deque[bytes](maxlen=each.points) for name, each in RANGES.items()}
-        self._open: dict[RangeName, Point] = {}
+        self._closed_points = {range_name: deque[bytes](maxlen=each.points) for range_name, each in RANGES.items()}
+        self._open_points: dict[RangeName, Point] = {}
 
     def add(self, sample: int, counts: Mapping[str, int], failures: Mapping[str, int], used: Amounts | None) -> None:
         self.last, self.used = sample, used
-        for name in RANGES:
-            at, point = point_of(sample, name), self._open.get(name)
-            if point is not None and point.at == at:
+        for range_name in RANGES:
+            number, point = point_number(sample, range_name), self._open_points.get(range_name)
+            if point is not None and point.at == number:
                 point.counts = dict(Counter(point.counts) + Counter(counts))
                 point.failures = dict(Counter(point.failures) + Counter(failures))
-                point.used, point.peak = used, highest(point.peak, used)
+                point.used, point.peak = used, max_usage(point.peak, used)
             else:
                 if point is not None:
-                    self._closed[name].append(encode(point))
-                self._open[name] = Point(at, dict(counts), dict(failures), used, used)
+                    self._closed_points[range_name].append(encode(point))
+                self._open_points[range_name] = Point(number, dict(counts), dict(failures), used, used)
 
-    def points(self, name: RangeName, count: int) -> list[Point]:
+    def points(self, range_name: RangeName, count: int) -> list[Point]:
         """Return the latest ``count`` stored points and the one before them, oldest first."""
-        if name not in self._open:
+        if range_name not in self._open_points:
             return []
-        return [*map(_decode_point, list(self._closed[name])[-count:]), self._open[name]]
+        return [*map(_decode_point, list(self._closed_points[range_name])[-count:]), self._open_points[range_name]]
 
 
-def highest(one: Amounts | None, other: Amounts | None) -> Amounts | None:
+def max_usage(one: Amounts | None, other: Amounts | None) -> Amounts | None:
     if one is None or other is None:
         return one or other
     return max(one[0], other[0]), max(one[1], other[1]), max(one[2], other[2])

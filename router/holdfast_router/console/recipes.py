@@ -27,25 +27,25 @@ def _has_mark(lock: LockDetail, kind: str) -> bool:
     return any(mark.kind == kind for mark in lock.marks)
 
 
-def _jobs(locks: Iterable[LockDetail]) -> list[LockDetail]:
+def _find_jobs(locks: Iterable[LockDetail]) -> list[LockDetail]:
     return [replace(lock, holders=lock.holders[:1]) for lock in locks if _has_mark(lock, "window")]
 
 
-def _queues(locks: Iterable[LockDetail]) -> list[Queue]:
-    found: dict[str, Queue] = {}
+def _find_queues(locks: Iterable[LockDetail]) -> list[Queue]:
+    queues: dict[str, Queue] = {}
     for lock in locks:
         if _has_mark(lock, "offer"):
             prefix = lock.name[: max(lock.name.rfind("/"), lock.name.rfind(":")) + 1]
-            queue = found.setdefault(prefix, Queue(prefix))
+            queue = queues.setdefault(prefix, Queue(prefix))
             if lock.holders:
                 queue.claimed += 1
                 queue.longest_ms = max(queue.longest_ms, lock.holders[0].held_ms)
             else:
                 queue.available += 1
-    return list(found.values())
+    return list(queues.values())
 
 
-def _elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
+def _find_elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
     """Return the locks that may be elections: plain exclusive locks whose holder has a value or has rivals."""
     return [
         lock
@@ -59,7 +59,7 @@ def _elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
 
 
 FINDERS: Final[dict[Recipe, Callable[[Iterable[LockDetail]], list[LockDetail] | list[Queue]]]] = {
-    "jobs": _jobs,
-    "queues": _queues,
-    "elections": _elections,
+    "jobs": _find_jobs,
+    "queues": _find_queues,
+    "elections": _find_elections,
 }

@@ -45,12 +45,12 @@ class Routers:
 
     def __init__(self, peers: Peers, live: Callable[[], int], clock: Callable[[], float]) -> None:
         self.peers = peers
-        self._live = live
+        self._live_count = live
         self._clock = clock
         self._buckets: dict[int, TokenBucket] = {}
 
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
-        missing = len(gathered.missing) + self.peers.unlisted(self._live())
+        missing = len(gathered.missing) + self.peers.unlisted(self._live_count())
         return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
 
     def charge(self, tenant: int) -> None:
@@ -60,13 +60,13 @@ class Routers:
         now = self._clock()
         if tenant not in self._buckets:
             if len(self._buckets) >= BUCKETS_KEPT:
-                self._buckets = {at: each for at, each in self._buckets.items() if each.full_after_s(now) > 0}
+                self._buckets = {other: each for other, each in self._buckets.items() if each.full_after_s(now) > 0}
             self._buckets[tenant] = TokenBucket(QUERIES_PER_S, QUERIES_BURST, now)
         if not self._buckets[tenant].take(1, now):
             text = f"the console accepts {QUERIES_PER_S} requests per second from a tenant: close some of its pages"
             raise Throttled(text, ceil(1000 / QUERIES_PER_S), "administration", QUERIES_PER_S)
 
-    def looked(self, tenant: int, rows: int) -> None:
+    def charge_rows(self, tenant: int, rows: int) -> None:
         """Charge a tenant for the rows that its query has scanned. The cost delays its next queries."""
         if tenant in self._buckets:
             self._buckets[tenant].charge(min(rows // ROWS_PER_QUERY, QUERIES_BURST // 2), self._clock())

@@ -19,23 +19,23 @@ from starlette.types import ASGIApp
 
 from holdfast.protocol.admin import requests as admin
 from holdfast.protocol.admin.cluster import ShowCluster
-from holdfast.protocol.admin.requests import TenantInfo, info_of
+from holdfast.protocol.admin.requests import TenantInfo, tenant_info
 from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.messages import META_GROUP
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, Principal
 
 from ..admission.limiter import RateLimiter
 from ..http.request import Request, read_body, read_query
-from ..http.responses import HEADERS, Answer, json_of
+from ..http.responses import HEADERS, HttpResponse, json_of
 from ..http.routing import RouteSpec
 from ..meta.directory import Directory
 from ..operations import Caller, Operations
-from ..operations.requests import Asked, Prefix
+from ..operations.requests import BaseRequest, Prefix
 from ..peers import Peers
 from ..sdk.connection import ClientConnection
-from ..status import Amounts, ClusterStatus, GroupFigures
+from ..status import Amounts, ClusterStatus, GroupStats
 from ..traces.tracer import Tracer
 from .activity import Activity, RouterCounts
 from .charts import Chart, ClusterActivity
@@ -47,18 +47,18 @@ from .routers import Coverage, Routers
 from .sign_in import PATH, SignIn
 from .traces import ClusterTraces, TraceQuery
 
-PAGES_LOOKED_AT: Final = 10
+SCAN_PAGES_MAX: Final = 10
 """The number of lock list pages that one request scans for waiters or recipes."""
 SCAN_S: Final = 8.0
 """The time after which such a scan starts no further page. The browser waits 20 s."""
 AWAITED_SHOWN: Final = 50
-NEW_S: Final = 60
+NEW_TENANT_S: Final = 60
 """The age up to which a tenant's charts include the failures from before this router first queried the groups."""
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 
-_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-_SECURITY: Final = {
+_MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+_SECURITY_HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     # Forbid all scripts, including ours, from turning strings into HTML.
@@ -70,32 +70,32 @@ _SECURITY: Final = {
 }
 
 
-class _ApiKey(Asked, frozen=True, kw_only=True):
+class _ApiKey(BaseRequest, frozen=True, kw_only=True):
     api_key: str
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key")
+        return redacted_repr(self, "api_key")
 
 
-class _OfTenant(Asked, frozen=True, kw_only=True):
+class _TenantQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id, or empty for the caller's own tenant."""
 
 
-class _OfRange(_OfTenant, frozen=True, kw_only=True):
+class _RangeQuery(_TenantQuery, frozen=True, kw_only=True):
     range: RangeName | None = None
 
 
-class _Awaited(_OfTenant, frozen=True, kw_only=True):
+class _PrefixQuery(_TenantQuery, frozen=True, kw_only=True):
     prefix: Prefix = ""
 
 
-class _OfRecipe(_Awaited, frozen=True, kw_only=True):
+class _RecipeQuery(_PrefixQuery, frozen=True, kw_only=True):
     kind: Recipe
     cursor: Annotated[str, Meta(max_length=4096)] = ""
 
 
-class _Page(Asked, frozen=True, kw_only=True):
+class _PageQuery(BaseRequest, frozen=True, kw_only=True):
     cursor: Annotated[str, Meta(max_length=100)] = ""
 
 
@@ -149,7 +149,7 @@ class Console:
         self._directory = directory
         self._status = status
         self._health = Health()
-        self.activity = Activity(RouterCounts(limiter, directory), self._usage, self._is_new)
+        self.activity = Activity(RouterCounts(limiter, directory), self._usage, self._is_new_tenant)
         self._routers = Routers(peers, lambda: directory.routers, monotonic)
         self._all_activity = ClusterActivity(self._routers, self.activity)
         self._all_traces = ClusterTraces(self._routers, tracer)
@@ -163,38 +163,38 @@ class Console:
 
     def handlers(self) -> Iterator[RouteSpec]:
         """Yield the method, path and handler of each console route."""
-        yield "GET", "/", _home
-        yield "GET", f"{PATH}/", _home
+        yield "GET", "/", _redirect_home
+        yield "GET", f"{PATH}/", _redirect_home
         for file in (resources.files(__package__) / "static").iterdir():
             path = PATH if file.name == "index.html" else f"{PATH}/{file.name}"
-            yield "GET", path, partial(_static, file.read_bytes(), _TYPES[file.name.rpartition(".")[2]])
-        yield "GET", f"{PATH}/session", self._who
-        yield "POST", f"{PATH}/session", self._begin
-        yield "DELETE", f"{PATH}/session", self._end
-        yield "GET", f"{PATH}/activity", self._activity
-        yield "GET", f"{PATH}/awaited", self._awaited
-        yield "GET", f"{PATH}/traces", self._traces
-        yield "GET", f"{PATH}/connections", self._connections
-        yield "GET", f"{PATH}/recipes", self._recipes
-        yield "GET", f"{PATH}/plans", self._plans
-        yield "GET", f"{PATH}/tenants", self._tenants
-        yield "GET", f"{PATH}/cluster", self._cluster
+            yield "GET", path, partial(_serve_static, file.read_bytes(), _MEDIA_TYPES[file.name.rpartition(".")[2]])
+        yield "GET", f"{PATH}/session", self._get_session
+        yield "POST", f"{PATH}/session", self._create_session
+        yield "DELETE", f"{PATH}/session", self._delete_session
+        yield "GET", f"{PATH}/activity", self._get_activity
+        yield "GET", f"{PATH}/awaited", self._get_awaited
+        yield "GET", f"{PATH}/traces", self._get_traces
+        yield "GET", f"{PATH}/connections", self._get_connections
+        yield "GET", f"{PATH}/recipes", self._get_recipes
+        yield "GET", f"{PATH}/plans", self._get_plans
+        yield "GET", f"{PATH}/tenants", self._get_tenants
+        yield "GET", f"{PATH}/cluster", self._get_cluster
 
     # Sign-in.
 
-    async def _begin(self, request: Request) -> ASGIApp:
-        given = await read_body(request, _ApiKey, SIGN_IN_BYTES_MAX)
-        principal, cookie = self._sign_in.begin(given.api_key, request)
-        return Answer(200, msgspec.json.encode(self._signed_in(principal)), fields=_set(cookie))
+    async def _create_session(self, request: Request) -> ASGIApp:
+        body = await read_body(request, _ApiKey, SIGN_IN_BYTES_MAX)
+        principal, cookie = self._sign_in.start(body.api_key, request)
+        return HttpResponse(200, msgspec.json.encode(self._session_info(principal)), fields=_set_cookie_header(cookie))
 
-    async def _end(self, request: Request) -> ASGIApp:
-        return Answer(200, b'{"ok":true}', fields=_set(self._sign_in.end(request)))
+    async def _delete_session(self, request: Request) -> ASGIApp:
+        return HttpResponse(200, b'{"ok":true}', fields=_set_cookie_header(self._sign_in.end(request)))
 
-    async def _who(self, request: Request) -> ASGIApp:
-        return json_of(self._signed_in(self.caller(request).principal))
+    async def _get_session(self, request: Request) -> ASGIApp:
+        return json_of(self._session_info(self.caller(request).principal))
 
-    def _signed_in(self, principal: Principal) -> SignedIn:
-        tenant, record = self._directory.visible(principal.tenant, ""), self._directory.record
+    def _session_info(self, principal: Principal) -> SignedIn:
+        tenant, record = self._directory.visible_tenant(principal.tenant, ""), self._directory.record
         return SignedIn(
             tenant.id,
             principal.tenant == OPERATOR,
@@ -206,38 +206,38 @@ class Console:
 
     # Data.
 
-    async def _activity(self, request: Request) -> ASGIApp:
-        caller, asked = self._charged(request), read_query(request, _OfRange)
-        tenant = self._directory.visible(caller.tenant, asked.tenant)
-        info = info_of(tenant, self._directory.expiries.of)
+    async def _get_activity(self, request: Request) -> ASGIApp:
+        caller, query = self._charge_caller(request), read_query(request, _RangeQuery)
+        tenant = self._directory.visible_tenant(caller.tenant, query.tenant)
+        info = tenant_info(tenant, self._directory.expiries.of)
         # The counts cover all of the tenant's locks, so an API key that is limited to a prefix may not see them.
         if caller.principal.prefix:
             return json_of(TenantActivity(info))
-        found = await self._all_activity.figures([tenant.number], asked.range, operator=caller.tenant == OPERATOR)
+        stats = await self._all_activity.stats([tenant.number], query.range, operator=caller.tenant == OPERATOR)
         used = self.activity.used(tenant.number)
-        return json_of(TenantActivity(info, used, found.recent[0], found.chart, found.coverage))
+        return json_of(TenantActivity(info, used, stats.recent[0], stats.chart, stats.coverage))
 
-    async def _awaited(self, request: Request) -> ASGIApp:
+    async def _get_awaited(self, request: Request) -> ASGIApp:
         """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for
         clusters that do not sample contention."""
-        caller, asked = self.caller(request), read_query(request, _Awaited)
-        locks, cursor = await self._scan(caller, asked, "")
-        found = nlargest(AWAITED_SHOWN, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters)
-        return json_of({"locks": found, "looked_at": len(locks), "whole": not cursor})
+        caller, query = self.caller(request), read_query(request, _PrefixQuery)
+        locks, cursor = await self._scan(caller, query, "")
+        top_locks = nlargest(AWAITED_SHOWN, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters)
+        return json_of({"locks": top_locks, "looked_at": len(locks), "whole": not cursor})
 
-    async def _recipes(self, request: Request) -> ASGIApp:
-        caller, asked = self.caller(request), read_query(request, _OfRecipe)
-        locks, cursor = await self._scan(caller, asked, asked.cursor)
-        return json_of({"found": FINDERS[asked.kind](locks), "looked_at": len(locks), "cursor": cursor})
+    async def _get_recipes(self, request: Request) -> ASGIApp:
+        caller, query = self.caller(request), read_query(request, _RecipeQuery)
+        locks, cursor = await self._scan(caller, query, query.cursor)
+        return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})
 
-    async def _scan(self, caller: Caller, asked: _Awaited, cursor: str) -> tuple[list[admin.LockDetail], str]:
+    async def _scan(self, caller: Caller, query: _PrefixQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
         """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
         locks: list[admin.LockDetail] = []
         deadline = monotonic() + SCAN_S
-        for pages in range(PAGES_LOOKED_AT):
-            listed = admin.ListLocks(asked.tenant, asked.prefix, cursor, LIST_PAGE_MAX)
+        for pages in range(SCAN_PAGES_MAX):
+            request = admin.ListLocks(query.tenant, query.prefix, cursor, LIST_PAGE_MAX)
             try:
-                page = await self._operations.administer(caller, listed)
+                page = await self._operations.administer(caller, request)
             except Throttled:
                 if pages:
                     break
@@ -249,81 +249,83 @@ class Console:
                 break
         return locks, cursor
 
-    async def _traces(self, request: Request) -> ASGIApp:
-        caller, asked = self._charged(request), read_query(request, TraceQuery)
-        tenant, prefix = self._searched(caller, asked.tenant), caller.principal.prefix
-        return json_of(await self._all_traces.search(asked, tenant, prefix, operator=caller.tenant == OPERATOR))
+    async def _get_traces(self, request: Request) -> ASGIApp:
+        caller, query = self._charge_caller(request), read_query(request, TraceQuery)
+        tenant, prefix = self._tenant_to_search(caller, query.tenant), caller.principal.prefix
+        return json_of(await self._all_traces.search(query, tenant, prefix, operator=caller.tenant == OPERATOR))
 
-    async def _connections(self, request: Request) -> ASGIApp:
-        caller, asked = self._charged(request), read_query(request, ConnectionQuery)
-        tenant = self._searched(caller, asked.tenant)
-        return json_of(await self._all_connections.search(asked, tenant, caller.principal))
+    async def _get_connections(self, request: Request) -> ASGIApp:
+        caller, query = self._charge_caller(request), read_query(request, ConnectionQuery)
+        tenant = self._tenant_to_search(caller, query.tenant)
+        return json_of(await self._all_connections.search(query, tenant, caller.principal))
 
-    def _searched(self, caller: Caller, tenant: str) -> int | None:
+    def _tenant_to_search(self, caller: Caller, tenant: str) -> int | None:
         """Return the number of the tenant that a search covers, or None if the operator searches all tenants."""
         if caller.tenant == OPERATOR and not tenant:
             return None
-        return self._directory.visible(caller.tenant, tenant).number
+        return self._directory.visible_tenant(caller.tenant, tenant).number
 
-    def _charged(self, request: Request) -> Caller:
+    def _charge_caller(self, request: Request) -> Caller:
         """Return the signed-in caller, after charging its tenant for a query to all routers."""
         caller = self.caller(request)
         with self._directory.meters.administration(caller.principal, caller.address):
             self._routers.charge(caller.tenant)
         return caller
 
-    async def _plans(self, request: Request) -> ASGIApp:
-        self._operator(request)
+    async def _get_plans(self, request: Request) -> ASGIApp:
+        self._require_operator(request)
         return json_of({"plans": list(PLANS), "default": DEFAULT_PLAN})
 
-    async def _tenants(self, request: Request) -> ASGIApp:
-        caller, asked = self._operator(request), read_query(request, _Page)
-        page = await self._operations.administer(caller, admin.ListTenants(asked.cursor))
+    async def _get_tenants(self, request: Request) -> ASGIApp:
+        caller, query = self._require_operator(request), read_query(request, _PageQuery)
+        page = await self._operations.administer(caller, admin.ListTenants(query.cursor))
         assert isinstance(page, admin.TenantPage)
-        found = await self._all_activity.figures([tenant.number for tenant in page.tenants], None, operator=True)
+        stats = await self._all_activity.stats([tenant.number for tenant in page.tenants], None, operator=True)
         rows = [
             TenantUse(tenant, self.activity.used(tenant.number), recent)
-            for tenant, recent in zip(page.tenants, found.recent, strict=True)
+            for tenant, recent in zip(page.tenants, stats.recent, strict=True)
         ]
-        return json_of(TenantsActivity(rows, page.cursor, found.coverage))
+        return json_of(TenantsActivity(rows, page.cursor, stats.coverage))
 
-    async def _cluster(self, request: Request) -> ASGIApp:
+    async def _get_cluster(self, request: Request) -> ASGIApp:
         """Return the cluster's status and its shape, because a node that is down cannot report its groups."""
-        caller = self._operator(request)
-        shape, status = await asyncio.gather(self._operations.administer(caller, ShowCluster()), self._status.whole())
-        return json_of({"shape": shape, **status, **self._health.judge(status, monotonic())})
+        caller = self._require_operator(request)
+        shape, status = await asyncio.gather(
+            self._operations.administer(caller, ShowCluster()), self._status.full_status()
+        )
+        return json_of({"shape": shape, **status, **self._health.check(status, monotonic())})
 
-    def _operator(self, request: Request) -> Caller:
+    def _require_operator(self, request: Request) -> Caller:
         caller = self.caller(request)
         if caller.tenant != OPERATOR:
             raise Forbidden("this page covers all tenants: sign in with an operator API key")
         return caller
 
-    def _is_new(self, number: int) -> bool:
+    def _is_new_tenant(self, number: int) -> bool:
         tenant = self._directory.tenants.get(number)
-        return tenant is not None and time() - tenant.created_ms / 1000 < NEW_S
+        return tenant is not None and time() - tenant.created_ms / 1000 < NEW_TENANT_S
 
-    async def _usage(self, tenants: list[int]) -> dict[int, GroupFigures]:
+    async def _usage(self, tenants: list[int]) -> dict[int, GroupStats]:
         record = self._directory.record
         groups = [group.group for group in record.groups if group.group != META_GROUP] if record is not None else []
         return await self._status.usage(tenants, groups)
 
 
-def _set(cookie: str) -> list[tuple[bytes, bytes]]:
+def _set_cookie_header(cookie: str) -> list[tuple[bytes, bytes]]:
     return [(b"set-cookie", cookie.encode())]
 
 
-async def _home(request: Request) -> ASGIApp:
+async def _redirect_home(request: Request) -> ASGIApp:
     """Redirect browsers to the console. Other clients get a 404 that points to the API documentation."""
-    if "text/html" not in request.field(b"accept"):
+    if "text/html" not in request.header(b"accept"):
         raise HTTPException(404, "there is no such path: see /docs")
     return RedirectResponse(PATH, headers=HEADERS)
 
 
-async def _static(body: bytes, media: str, request: Request) -> ASGIApp:
+async def _serve_static(body: bytes, media: str, request: Request) -> ASGIApp:
     tag = f'"{blake2b(body, digest_size=12).hexdigest()}"'
     # Browsers must revalidate on every load, so that all files of a page come from the same release.
-    headers = {**HEADERS, **_SECURITY, "cache-control": "no-cache", "etag": tag}
-    if tag in request.field(b"if-none-match"):
+    headers = {**HEADERS, **_SECURITY_HEADERS, "cache-control": "no-cache", "etag": tag}
+    if tag in request.header(b"if-none-match"):
         return Response(status_code=304, headers=headers)
     return Response(body, media_type=media, headers=headers)

@@ -14,8 +14,8 @@ from typing import Final
 from msgspec import Struct
 
 from holdfast.protocol.errors import Forbidden, Unauthenticated
-from holdfast.protocol.frames import UNREADABLE, decoder, encode
-from holdfast.protocol.security.signing import signed, verified
+from holdfast.protocol.frames import DECODE_ERRORS, decoder, encode
+from holdfast.protocol.security.signing import sign, verify_signed
 from holdfast.protocol.tenants import Principal
 
 from ..http.request import Request
@@ -57,15 +57,15 @@ class SignIn:
         self._principal = principal
         self._clock = clock
         # Browsers share cookies across the ports of a host, so each cluster needs its own cookie name.
-        self._name = f"holdfast_{signed(self._key, b'cookie', b'')[:8]}"
+        self._cookie_name = f"holdfast_{sign(self._key, b'cookie', b'')[:8]}"
 
-    def begin(self, api_key: str, request: Request) -> tuple[Principal, str]:
+    def start(self, api_key: str, request: Request) -> tuple[Principal, str]:
         """Authenticate an API key, and return its principal and the cookie to set. Errors from ``authenticate``
         propagate."""
         check_same_origin(request)
         principal = self._authenticate(api_key.strip(), request.address)
         content = _CookieContent(principal.key, int(self._clock()) + SIGNED_IN_S)
-        return principal, self._cookie(request, signed(self._key, _PURPOSE, encode(content)), SIGNED_IN_S)
+        return principal, self._cookie(request, sign(self._key, _PURPOSE, encode(content)), SIGNED_IN_S)
 
     def end(self, request: Request) -> str:
         """Return the ``Set-Cookie`` value that deletes the sign-in cookie."""
@@ -79,18 +79,18 @@ class SignIn:
         """
         if request.scope["method"] not in ("GET", "HEAD"):
             check_same_origin(request)
-        cookies = dict(part.strip().partition("=")[::2] for part in request.field(b"cookie").split(";"))
+        cookies = dict(part.strip().partition("=")[::2] for part in request.header(b"cookie").split(";"))
         try:
-            content = _decode(verified(self._key, _PURPOSE, cookies.get(self._name, "")))
-        except (ValueError, *UNREADABLE):
+            content = _decode(verify_signed(self._key, _PURPOSE, cookies.get(self._cookie_name, "")))
+        except (ValueError, *DECODE_ERRORS):
             raise Unauthenticated("sign in with an API key") from None
         if content.until_s <= self._clock():
             raise Unauthenticated("this sign-in has expired: sign in again")
         return self._principal(content.key)
 
-    def _cookie(self, request: Request, value: str, lasts_s: int) -> str:
+    def _cookie(self, request: Request, value: str, max_age_s: int) -> str:
         secure = "; Secure" if request.scheme == "https" else ""
-        return f"{self._name}={value}; Path={PATH}; Max-Age={lasts_s}; HttpOnly; SameSite=Strict{secure}"
+        return f"{self._cookie_name}={value}; Path={PATH}; Max-Age={max_age_s}; HttpOnly; SameSite=Strict{secure}"
 
 
 def check_same_origin(request: Request) -> None:
@@ -98,8 +98,8 @@ def check_same_origin(request: Request) -> None:
 
     SameSite cookies are not enough, because they do not distinguish between the ports or subdomains of a host.
     """
-    site = request.field(b"sec-fetch-site")
+    site = request.header(b"sec-fetch-site")
     # Browsers send Sec-Fetch-Site only over TLS or to localhost, so fall back to Origin.
-    own = site == "same-origin" if site else request.field(b"origin").partition("://")[2] == request.field(b"host")
-    if not own:
+    is_own = site == "same-origin" if site else request.header(b"origin").partition("://")[2] == request.header(b"host")
+    if not is_own:
         raise Forbidden("only the console's own pages may send this request: programs must use /v1 with an API key")

@@ -11,13 +11,13 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from holdfast.protocol.admin.requests import Whole
+from holdfast.protocol.admin.requests import NonNegativeInt
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import NAME_BYTES_MAX
 from holdfast.protocol.relay import PAYLOAD_BYTES_MAX
 from holdfast.servers.telemetry.tracing import Attributes
 
-from ..operations.requests import Asked
+from ..operations.requests import BaseRequest
 from ..peers import Query
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer
@@ -31,7 +31,7 @@ _LOG_INDEX: Final = "holdfast.raft.index"
 activity."""
 
 
-class TraceQuery(Asked, frozen=True, kw_only=True):
+class TraceQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     id: Annotated[str, Meta(max_length=ID_CHARS_MAX)] = ""
@@ -43,8 +43,8 @@ class TraceQuery(Asked, frozen=True, kw_only=True):
     min_ms: Annotated[float, Meta(ge=0)] = 0
     max_ms: Annotated[float, Meta(ge=0)] | None = None
     """The bounds of the duration, both inclusive."""
-    since_ms: Whole = 0
-    until_ms: Whole | None = None
+    since_ms: NonNegativeInt = 0
+    until_ms: NonNegativeInt | None = None
     """The Unix times at or after which, and before which, the request started."""
     order: Literal["newest", "oldest", "longest", "shortest"] = "newest"
 
@@ -96,12 +96,12 @@ class _Search(Struct, frozen=True):
     operator: bool
 
 
-class _Found(Struct, frozen=True):
+class _SearchResult(Struct, frozen=True):
     traces: list[TraceView]
     more: bool
 
 
-_SEARCH: Final = Query("console.traces", _Search, _Found)
+_SEARCH: Final = Query("console.traces", _Search, _SearchResult)
 
 
 class ClusterTraces:
@@ -110,24 +110,26 @@ class ClusterTraces:
     def __init__(self, routers: Routers, tracer: Tracer) -> None:
         self._routers = routers
         self._tracer = tracer
-        routers.peers.serve(_SEARCH, self._own)
+        routers.peers.serve(_SEARCH, self._search_local)
 
     async def search(self, query: TraceQuery, tenant: int | None, prefix: str, *, operator: bool) -> TraceList:
         """Return the first matches among the traces of a tenant, or of all tenants if ``tenant`` is None."""
         gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, prefix, operator))
-        found = [
+        matches = [
             replace(trace, router=name_of(router, operator))
             for router, each in gathered.responses.items()
             for trace in each.traces
         ]
-        found.sort(key=lambda trace: _rank(query, trace.at_ms, trace.took_ms))
-        more = len(found) > TRACES_SHOWN_MAX or any(each.more for each in gathered.responses.values())
-        return TraceList(found[:TRACES_SHOWN_MAX], more, self._tracer.ratio, self._routers.coverage(gathered, operator))
+        matches.sort(key=lambda trace: _sort_key(query, trace.at_ms, trace.took_ms))
+        more = len(matches) > TRACES_SHOWN_MAX or any(each.more for each in gathered.responses.values())
+        return TraceList(
+            matches[:TRACES_SHOWN_MAX], more, self._tracer.ratio, self._routers.coverage(gathered, operator)
+        )
 
-    def _own(self, search: _Search) -> _Found:
+    def _search_local(self, search: _Search) -> _SearchResult:
         recent, query = self._tracer.recent, search.query
         traces = recent.find(search.tenant, query.id) if query.id else recent.latest(search.tenant)
-        return _Found(*select(traces, query, search.prefix, operator=search.operator))
+        return _SearchResult(*select(traces, query, search.prefix, operator=search.operator))
 
 
 def select(
@@ -136,29 +138,29 @@ def select(
     """Return the first matching traces that the caller may see, given its API key's lock name prefix. Also return
     whether more traces match."""
     now_ns = time_ns()
-    timed = ((_times(trace, now_ns), trace) for trace in traces if _matches(trace, query, prefix))
-    found = [(times, trace) for times, trace in timed if _is_in_bounds(query, *times)]
-    found.sort(key=lambda each: _rank(query, *each[0]))
-    views = [_view(trace, prefix, operator, now_ns) for _, trace in found[:TRACES_SHOWN_MAX]]
-    fitting = sum(size <= PAYLOAD_BYTES_MAX // 2 for size in accumulate(len(encode(view)) for view in views))
-    return views[:fitting], len(found) > fitting
+    timed = ((_start_and_duration(trace, now_ns), trace) for trace in traces if _matches(trace, query, prefix))
+    matches = [(times, trace) for times, trace in timed if _is_in_bounds(query, *times)]
+    matches.sort(key=lambda each: _sort_key(query, *each[0]))
+    views = [_view(trace, prefix, operator, now_ns) for _, trace in matches[:TRACES_SHOWN_MAX]]
+    count = sum(size <= PAYLOAD_BYTES_MAX // 2 for size in accumulate(len(encode(view)) for view in views))
+    return views[:count], len(matches) > count
 
 
-def _times(trace: Trace, now_ns: int) -> tuple[int, float]:
+def _start_and_duration(trace: Trace, now_ns: int) -> tuple[int, float]:
     """Return the Unix time at which the request started and its duration so far, both in milliseconds."""
     start_ns = min(span.start_ns for span in trace.spans)
     end_ns = max(max(span.end_ns or now_ns, span.start_ns) for span in trace.spans)
     return start_ns // 1_000_000, (end_ns - start_ns) / 1e6
 
 
-def _is_in_bounds(query: TraceQuery, at_ms: int, took_ms: float) -> bool:
-    if at_ms < query.since_ms or (query.until_ms is not None and at_ms >= query.until_ms):
+def _is_in_bounds(query: TraceQuery, start_ms: int, took_ms: float) -> bool:
+    if start_ms < query.since_ms or (query.until_ms is not None and start_ms >= query.until_ms):
         return False
     return took_ms >= query.min_ms and (query.max_ms is None or took_ms <= query.max_ms)
 
 
-def _rank(query: TraceQuery, at_ms: int, took_ms: float) -> float:
-    return {"newest": -at_ms, "oldest": at_ms, "longest": -took_ms, "shortest": took_ms}[query.order]
+def _sort_key(query: TraceQuery, start_ms: int, took_ms: float) -> float:
+    return {"newest": -start_ms, "oldest": start_ms, "longest": -took_ms, "shortest": took_ms}[query.order]
 
 
 def _matches(trace: Trace, query: TraceQuery, prefix: str) -> bool:
@@ -176,7 +178,7 @@ def _has_failed(trace: Trace) -> bool:
 
 
 def _view(trace: Trace, prefix: str, operator: bool, now_ns: int) -> TraceView:
-    start_ns, (at_ms, took_ms) = min(span.start_ns for span in trace.spans), _times(trace, now_ns)
+    start_ns, (start_ms, took_ms) = min(span.start_ns for span in trace.spans), _start_and_duration(trace, now_ns)
     # Callers choose their own span ids, so accept only an earlier span as a parent. This prevents cycles.
     positions: dict[int, int] = {}
     spans: list[SpanView] = []
@@ -208,7 +210,7 @@ def _view(trace: Trace, prefix: str, operator: bool, now_ns: int) -> TraceView:
         outcome=trace.outcome,
         contended=trace.contended,
         failed=_has_failed(trace),
-        at_ms=at_ms,
+        at_ms=start_ms,
         took_ms=took_ms,
         spans=spans,
     )

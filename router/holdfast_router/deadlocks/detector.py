@@ -22,7 +22,7 @@ from holdfast.protocol.deadlocks import (
     decode_wait_report,
 )
 from holdfast.protocol.errors import BadMessage, HoldfastError, TooLarge
-from holdfast.protocol.frames import UNREADABLE, Kind, LockView, Mode, WaiterView, encode
+from holdfast.protocol.frames import DECODE_ERRORS, Kind, LockView, Mode, WaiterView, encode
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.messages import GroupRole, Msg, refusal_of
 from holdfast.protocol.process_info import unpack_process
@@ -32,9 +32,9 @@ from holdfast.protocol.tenants import KeyRole
 from ..meta.client import InternalClient, detail_of, read_lock
 from ..meta.directory import Directory
 from ..peers import Notice, Peers, Query
-from .graph import Cycle, LockState, deadlocks, suspects
-from .records import DEADLOCKS_MAX, HOLDS_SHOWN_MAX, WAITERS_SHOWN_MAX, Confirmed, TenantRecords, visible
-from .reports import Caller, Report, TenantReports
+from .graph import Cycle, LockState, find_deadlocks, suspected_cycles
+from .records import DEADLOCKS_MAX, HOLDS_SHOWN_MAX, WAITERS_SHOWN_MAX, Confirmed, TenantRecords, restrict_to_prefix
+from .reports import Report, ReportingClient, TenantReports
 
 ROUND_S: Final = 1.0
 READ_S: Final = 2.0
@@ -53,7 +53,7 @@ log = logging.getLogger("holdfast.router")
 
 _Suspicions = dict[int, tuple[int, Wait]]
 """The waits that were in a cycle in the previous round, by id, each with the number of its first report in a cycle."""
-_Claims = dict[int, set[tuple[str, int]]]
+_HoldsByWait = dict[int, set[tuple[str, int]]]
 """The name and token of each lock that a wait keeps held, by the wait's id."""
 
 
@@ -85,13 +85,13 @@ class Deadlocks:
         self._clock = asyncio.get_running_loop().time
         self._reports: dict[int, TenantReports] = {}
         self._records: defaultdict[int, TenantRecords] = defaultdict(TenantRecords)
-        self._settled: dict[int, tuple[_Claims, dict[str, LockState]]] = {}
+        self._confirmed_rounds: dict[int, tuple[_HoldsByWait, dict[str, LockState]]] = {}
         """The waits and locks of each tenant's previous round, if that round confirmed all the waits."""
         self._tasks: set[asyncio.Task[None]] = set()
-        peers.serve(REPORTS, lambda tenant: list(self._local(tenant).values()))
+        peers.serve(REPORTS, lambda tenant: list(self._local_reports(tenant).values()))
         peers.listen(CONFIRMED, lambda _, notice: self._announce(*notice))
 
-    def on_report(self, caller: Caller, request: int, body: bytes) -> None:
+    def on_report(self, caller: ReportingClient, request_id: int, body: bytes) -> None:
         """Handle a WAITS message. There is a response only if the message is rejected."""
         principal = caller.principal
         assert principal is not None, "requests are accepted only after the handshake"
@@ -104,15 +104,15 @@ class Deadlocks:
                 raise TooLarge(f"a report of waits must be at most {REPORT_BYTES_MAX} bytes, got {len(body)}")
             try:
                 report = decode_wait_report(body)
-            except UNREADABLE as error:
+            except DECODE_ERRORS as error:
                 raise BadMessage(f"cannot decode this report of waits: {error}") from None
             self._reports_of(tenant).store(caller, principal.prefix, report, len(body), self._clock())
         except HoldfastError as error:
-            caller.connection.send(Msg.REFUSED, 0, request, encode(refusal_of(error)))
+            caller.connection.send(Msg.REFUSED, 0, request_id, encode(refusal_of(error)))
 
-    def listed(self, tenant: int, prefix: str) -> list[DeadlockInfo]:
+    def recent(self, tenant: int, prefix: str) -> list[DeadlockInfo]:
         """Return the tenant's current and recent deadlocks, without anything outside ``prefix``."""
-        return self._records[tenant].listed(prefix, self._clock()) if tenant in self._records else []
+        return self._records[tenant].recent(prefix, self._clock()) if tenant in self._records else []
 
     def detected(self, tenant: int) -> int:
         """Return the number of the tenant's deadlocks that this router has counted. Any thread may call this."""
@@ -141,7 +141,7 @@ class Deadlocks:
             task.add_done_callback(self._tasks.discard)
         return self._reports[tenant]
 
-    def _local(self, tenant: int) -> dict[Caller, Report]:
+    def _local_reports(self, tenant: int) -> dict[ReportingClient, Report]:
         return self._reports[tenant].current(self._clock()) if tenant in self._reports else {}
 
     async def _watch(self, tenant: int) -> None:
@@ -152,14 +152,14 @@ class Deadlocks:
                 # A slow round shortens the pause, or a deadlock would count as ended between two confirmations.
                 await asyncio.sleep(max(started_at + ROUND_S - self._clock(), ROUND_S / 2))
                 started_at = self._clock()
-                if not self._local(tenant):
+                if not self._local_reports(tenant):
                     return
-                suspicions = await self._round(tenant, suspicions)
+                suspicions = await self._run_round(tenant, suspicions)
         finally:
             del self._reports[tenant]
-            self._settled.pop(tenant, None)
+            self._confirmed_rounds.pop(tenant, None)
 
-    async def _round(self, tenant: int, before: _Suspicions) -> _Suspicions:
+    async def _run_round(self, tenant: int, previous: _Suspicions) -> _Suspicions:
         """Look for cycles that include a client of this router, and return the waits that are in one.
 
         A cycle is confirmed if it was there in the previous round, each of its clients has reported the same wait and
@@ -167,74 +167,74 @@ class Deadlocks:
         empty log entry, so the locks of confirmed cycles are not read again until the reports change.
         """
         gathered = await self._peers.gather(REPORTS, tenant)
-        reports = {wait.id: each for found in gathered.responses.values() for each in found for wait in each.waits}
-        waits = {wait.id: wait for found in gathered.responses.values() for each in found for wait in each.waits}
-        local = {wait.id for each in self._local(tenant).values() for wait in each.waits}
+        reports = {wait.id: each for part in gathered.responses.values() for each in part for wait in each.waits}
+        waits = {wait.id: wait for part in gathered.responses.values() for each in part for wait in each.waits}
+        local_waits = {wait.id for each in self._local_reports(tenant).values() for wait in each.waits}
         chosen: list[Wait] = []
         names: set[str] = set()
-        for members, involved in sorted(suspects(waits), key=lambda each: len(each[1])):
-            if not local.isdisjoint(members) and len(names | involved) <= NAMES_MAX:
+        for members, involved in sorted(suspected_cycles(waits), key=lambda each: len(each[1])):
+            if not local_waits.isdisjoint(members) and len(names | involved) <= NAMES_MAX:
                 chosen += [waits[member] for member in members]
                 names |= involved
-        claims = {wait.id: set(wait.holds) for wait in chosen}
-        settled, locks = self._settled.pop(tenant, ({}, {}))
-        if claims != settled:
-            locks = await self._read(tenant, names, {wait.name for wait in chosen if wait.mode != Mode.EXCLUSIVE})
-        seen = [wait for cycle in deadlocks(chosen, locks) for wait, _ in cycle]
-        cycles = deadlocks(_repeated(seen, reports, before), locks)
+        holds = {wait.id: set(wait.holds) for wait in chosen}
+        confirmed_holds, locks = self._confirmed_rounds.pop(tenant, ({}, {}))
+        if holds != confirmed_holds:
+            locks = await self._read_locks(tenant, names, {wait.name for wait in chosen if wait.mode != Mode.EXCLUSIVE})
+        in_cycle = [wait for cycle in find_deadlocks(chosen, locks) for wait, _ in cycle]
+        cycles = find_deadlocks(_repeated_waits(in_cycle, reports, previous), locks)
         if sum(map(len, cycles)) == len(chosen):
-            self._settled[tenant] = claims, locks
+            self._confirmed_rounds[tenant] = holds, locks
         for cycle in cycles[:DEADLOCKS_MAX]:
-            confirmed = _confirmed(cycle, reports)
+            confirmed = _describe_deadlock(cycle, reports)
             self._peers.publish(CONFIRMED, (tenant, confirmed))
             self._announce(tenant, confirmed)
-        return {wait.id: (before.get(wait.id, (reports[wait.id].number,))[0], wait) for wait in seen}
+        return {wait.id: (previous.get(wait.id, (reports[wait.id].number,))[0], wait) for wait in in_cycle}
 
-    async def _read(self, tenant: int, names: set[str], queued: set[str]) -> dict[str, LockState]:
+    async def _read_locks(self, tenant: int, names: set[str], queued: set[str]) -> dict[str, LockState]:
         """Read the locks, and the head of the queue for those in ``queued``. Omit locks that cannot be read."""
-        found: dict[str, LockState] = {}
-        lists_waiters = {role.group for role in self._roles() if role.level >= COORDINATING}
-        ask = partial(read_lock, self._internal, self._directory.place, tenant, wait_s=READ_S, charged=True)
+        locks: dict[str, LockState] = {}
+        upgraded_groups = {role.group for role in self._roles() if role.level >= COORDINATING}
+        query = partial(read_lock, self._internal, self._directory.locate, tenant, wait_s=READ_S, charged=True)
 
         async def read(name: str) -> None:
             try:
-                view, queue = detail_of(await ask(name, Kind.GET), LockView), []
-                if name in queued and self._directory.place(tenant, name)[0] in lists_waiters:
-                    queue = detail_of(await ask(name, Kind.WAITERS), list[WaiterView])
+                view, queue = detail_of(await query(name, Kind.GET), LockView), []
+                if name in queued and self._directory.locate(tenant, name)[0] in upgraded_groups:
+                    queue = detail_of(await query(name, Kind.WAITERS), list[WaiterView])
             except HoldfastError:
                 return
-            found[name] = LockState(view, queue[0] if queue else None)
+            locks[name] = LockState(view, queue[0] if queue else None)
 
         await asyncio.gather(*map(read, sorted(names)))
-        return found
+        return locks
 
     def _announce(self, tenant: int, confirmed: Confirmed) -> None:
         """Record a deadlock, and notify its clients that are connected to this router."""
         owner = self._directory.tenants.get(tenant)
         if owner is None:
             return
-        members, local = set(confirmed.waits), set()
-        for caller, report in self._local(tenant).items():
-            own = members.intersection(wait.id for wait in report.waits)
-            local |= own
-            if own and caller.principal is not None and not caller.connection.paused:
-                victim = confirmed.victim if confirmed.victim in own else 0
-                notice = DeadlockNotice(visible(confirmed.info, caller.principal.prefix), victim)
+        members, local_waits = set(confirmed.waits), set()
+        for caller, report in self._local_reports(tenant).items():
+            caller_waits = members.intersection(wait.id for wait in report.waits)
+            local_waits |= caller_waits
+            if caller_waits and caller.principal is not None and not caller.connection.paused:
+                victim = confirmed.victim if confirmed.victim in caller_waits else 0
+                notice = DeadlockNotice(restrict_to_prefix(confirmed.info, caller.principal.prefix), victim)
                 caller.connection.send(Msg.DEADLOCK, 0, 0, encode(notice))
-        if self._records[tenant].add(confirmed.info, self._clock(), counts=min(members) in local):
+        if self._records[tenant].add(confirmed.info, self._clock(), is_counted=min(members) in local_waits):
             log.warning("deadlock", extra={"tenant": owner.id, "id": confirmed.info.id, "waiters": len(members)})
 
 
-def _repeated(waits: list[Wait], reports: dict[int, Report], before: _Suspicions) -> list[Wait]:
+def _repeated_waits(waits: list[Wait], reports: dict[int, Report], previous: _Suspicions) -> list[Wait]:
     """Return the waits that were reported again after they were first seen in a cycle, with their unchanged holds."""
     return [
-        replace(wait, holds=sorted(set(wait.holds).intersection(before[wait.id][1].holds)))
+        replace(wait, holds=sorted(set(wait.holds).intersection(previous[wait.id][1].holds)))
         for wait in waits
-        if wait.id in before and before[wait.id][0] != reports[wait.id].number
+        if wait.id in previous and previous[wait.id][0] != reports[wait.id].number
     ]
 
 
-def _confirmed(cycle: Cycle, reports: dict[int, Report]) -> Confirmed:
+def _describe_deadlock(cycle: Cycle, reports: dict[int, Report]) -> Confirmed:
     """Describe a deadlock. Every router derives the same id and chooses the same victim."""
     members = [wait.id for wait, _ in cycle]
     victim = max((wait.id for wait, _ in cycle if wait.may_fail), default=0)
@@ -245,6 +245,6 @@ def _confirmed(cycle: Cycle, reports: dict[int, Report]) -> Confirmed:
         )
         for wait, holds in cycle[:WAITERS_SHOWN_MAX]
     ]  # fmt: skip
-    name = blake2b(encode(sorted(members)), digest_size=6).hexdigest()
-    info = DeadlockInfo(name, int(time.time() * 1000), False, waiters, len(members) - len(waiters))
+    deadlock_id = blake2b(encode(sorted(members)), digest_size=6).hexdigest()
+    info = DeadlockInfo(deadlock_id, int(time.time() * 1000), False, waiters, len(members) - len(waiters))
     return Confirmed(info, members, victim)

@@ -45,7 +45,7 @@ def cycles_in(edges: Mapping[Node, Iterable[Node]]) -> list[list[Node]]:
     order: dict[Node, int] = {}
     low: dict[Node, int] = {}
     stack: list[Node] = []
-    found = []
+    cycles = []
     for root in edges:
         if root in order:
             continue
@@ -71,11 +71,11 @@ def cycles_in(edges: Mapping[Node, Iterable[Node]]) -> list[list[Node]]:
                 for member in component:
                     del low[member]
                 if len(component) > 1 or node in edges.get(node, ()):
-                    found.append(component)
-    return found
+                    cycles.append(component)
+    return cycles
 
 
-class _Relatives:
+class _RelatedNames:
     """Finds the held names that can block a wait: its own name and, for a tree lock, those above and below it."""
 
     def __init__(self, held: Iterable[str]) -> None:
@@ -85,7 +85,7 @@ class _Relatives:
             for folder in _folders(name):
                 self._below[folder].append(name)
 
-    def of(self, request: _Request) -> list[str]:
+    def for_request(self, request: _Request) -> list[str]:
         names = [request.name]
         if request.mode in _TREE_MODES:
             names += [*_folders(request.name), *self._below.get(request.name, ())]
@@ -96,35 +96,35 @@ def _folders(name: str) -> list[str]:
     return folders_of(name) if "}" in name.partition("{")[2] else []
 
 
-def suspects(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str]]]:
+def suspected_cycles(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str]]]:
     """Return each set of waits that forms a cycle according to the reports alone, with the names that it involves."""
     edges: defaultdict[int | str | _Request, list[int | str | _Request]] = defaultdict(list)
     for wait in waits.values():
         for name, _ in wait.holds:
             edges[name].append(wait.id)
-    relatives = _Relatives(name for name in edges if isinstance(name, str))
+    relatives = _RelatedNames(name for name in edges if isinstance(name, str))
     for wait in waits.values():
         request = _Request(wait.name, wait.mode)
         edges[wait.id].append(request)
         if request not in edges:
-            edges[request] += relatives.of(request)
-    found = []
+            edges[request] += relatives.for_request(request)
+    cycles = []
     for component in cycles_in(edges):
         members = [node for node in component if isinstance(node, int)]
         names = {node for node in component if isinstance(node, str)}
-        found.append((members, names | {waits[member].name for member in members}))
-    return found
+        cycles.append((members, names | {waits[member].name for member in members}))
+    return cycles
 
 
-def deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cycle]:
+def find_deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cycle]:
     """Return the cycles among the waits that cannot end even if all other holders release their locks."""
     stuck = {wait.id: wait for wait in waits if wait.name in locks and locks[wait.name].view.waiters}
-    requests = {number: _Request(wait.name, wait.mode, wait.permits) for number, wait in stuck.items()}
+    requests = {wait_id: _Request(wait.name, wait.mode, wait.permits) for wait_id, wait in stuck.items()}
     blockers = _lasting_blockers(stuck, requests, locks)
-    stuck = {number: wait for number, wait in stuck.items() if requests[number] in blockers}
-    edges: dict[int | _Request, Sequence[int | _Request]] = {number: [requests[number]] for number in sorted(stuck)}
-    for request, found in blockers.items():
-        edges[request] = sorted({other for _, other in found})
+    stuck = {wait_id: wait for wait_id, wait in stuck.items() if requests[wait_id] in blockers}
+    edges: dict[int | _Request, Sequence[int | _Request]] = {wait_id: [requests[wait_id]] for wait_id in sorted(stuck)}
+    for request, holds in blockers.items():
+        edges[request] = sorted({other for _, other in holds})
     cycles = []
     for component in cycles_in(edges):
         members = [node for node in component if isinstance(node, int)]
@@ -143,24 +143,24 @@ def _lasting_blockers(
 
     A wait that ends frees its holds, so only the requests that those holds could block are checked again.
     """
-    relatives, pinned = _Relatives(locks), _pinned(waits.values(), locks)
-    waits_of: defaultdict[_Request, list[int]] = defaultdict(list)
-    for number, request in requests.items():
-        waits_of[request].append(number)
+    relatives, pinned = _RelatedNames(locks), _pinned_holds(waits.values(), locks)
+    waits_by_request: defaultdict[_Request, list[int]] = defaultdict(list)
+    for wait_id, request in requests.items():
+        waits_by_request[request].append(wait_id)
     affected: defaultdict[str, list[_Request]] = defaultdict(list)
-    for request in waits_of:
-        for name in relatives.of(request):
+    for request in waits_by_request:
+        for name in relatives.for_request(request):
             affected[name].append(request)
     blockers: dict[_Request, list[tuple[str, int]]] = {}
-    unchecked = set(waits_of)
+    unchecked = set(waits_by_request)
     while unchecked:
         ended: set[int] = set()
         for request in unchecked:
-            blockers[request] = _blockers(request, relatives.of(request), locks, pinned)
+            blockers[request] = _blockers(request, relatives.for_request(request), locks, pinned)
             if not blockers[request]:
                 del blockers[request]
-                ended.update(waits_of[request])
-        freed = {name for number in ended for name, _ in waits[number].holds if name in locks}
+                ended.update(waits_by_request[request])
+        freed = {name for wait_id in ended for name, _ in waits[wait_id].holds if name in locks}
         for name in freed:
             holds = ((holder, [other for other in others if other not in ended]) for holder, others in pinned[name])
             pinned[name] = [(holder, others) for holder, others in holds if others]
@@ -172,16 +172,16 @@ _Pinned = dict[str, list[tuple[HolderView, list[int]]]]
 """The holds that cannot be released, by lock name, each with the ids of the waits that prevent its release."""
 
 
-def _pinned(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pinned:
-    claims: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
+def _pinned_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pinned:
+    waits_by_hold: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for wait in waits:
         for hold in wait.holds:
-            claims[hold].append(wait.id)
+            waits_by_hold[hold].append(wait.id)
     return {
         name: [
-            (holder, claims[name, holder.token])
+            (holder, waits_by_hold[name, holder.token])
             for holder in state.view.holders
-            if not holder.leaving and (name, holder.token) in claims
+            if not holder.leaving and (name, holder.token) in waits_by_hold
         ]
         for name, state in locks.items()
     }
@@ -192,19 +192,19 @@ def _blockers(
 ) -> list[tuple[str, int]]:
     """Return the lock name and the wait's id for each pinned hold that keeps ``request`` from being granted."""
     state, mode = locks[request.name], _TREE_MODES.get(request.mode, request.mode)
-    found = []
+    blockers = []
     for name in names:
         holds = [(holder, waits) for holder, waits in pinned[name] if name == request.name or holder.tree]
         holders = [holder for holder, _ in holds]
-        is_blocked = not _fits(mode, request.permits, holders, state.view.capacity)
+        is_blocked = not _is_grantable(mode, request.permits, holders, state.view.capacity)
         if name == request.name and state.first is not None:
-            is_blocked |= not _fits(state.first.mode, state.first.permits, holders, state.view.capacity)
+            is_blocked |= not _is_grantable(state.first.mode, state.first.permits, holders, state.view.capacity)
         if is_blocked:
-            found += [(name, other) for _, waits in holds for other in waits]
-    return found
+            blockers += [(name, other) for _, waits in holds for other in waits]
+    return blockers
 
 
-def _fits(mode: int, permits: int, holders: list[HolderView], capacity: int) -> bool:
+def _is_grantable(mode: int, permits: int, holders: list[HolderView], capacity: int) -> bool:
     """Return whether a request could be granted beside these holders."""
     if not holders:
         return True

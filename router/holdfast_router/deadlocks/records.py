@@ -29,7 +29,7 @@ class Confirmed(Struct, array_like=True, frozen=True):
     """The id of the wait that must fail, or 0."""
 
 
-def visible(info: DeadlockInfo, prefix: str) -> DeadlockInfo:
+def restrict_to_prefix(info: DeadlockInfo, prefix: str) -> DeadlockInfo:
     """Remove the names that do not start with ``prefix``, and the waiters for them."""
     waiters = [
         replace(each, holds=[name for name in each.holds if name.startswith(prefix)])
@@ -54,26 +54,26 @@ class TenantRecords:
         """The deadlocks by id, least recently confirmed first."""
         self.detected = 0
 
-    def add(self, info: DeadlockInfo, now: float, *, counts: bool) -> bool:
+    def add(self, info: DeadlockInfo, now: float, *, is_counted: bool) -> bool:
         """Record a confirmation, and return whether this router has counted the deadlock as a new one."""
-        known = self._records.pop(info.id, None)
-        if known is not None:
-            info = replace(info, detected_ms=min(info.detected_ms, known.info.detected_ms))
-        self._records[info.id] = _Record(info, now, counts)
+        previous = self._records.pop(info.id, None)
+        if previous is not None:
+            info = replace(info, detected_ms=min(info.detected_ms, previous.info.detected_ms))
+        self._records[info.id] = _Record(info, now, is_counted)
         if len(self._records) > DEADLOCKS_MAX:
             del self._records[next(iter(self._records))]
-        self.detected += known is None and counts
-        return known is None and counts
+        self.detected += previous is None and is_counted
+        return previous is None and is_counted
 
     def current(self, now: float) -> int:
         """Return the number of deadlocks that exist and that this router counts. Any thread may call this."""
         return sum(each.is_counted and now < each.confirmed_at + CURRENT_S for each in self._records.copy().values())
 
-    def listed(self, prefix: str, now: float) -> list[DeadlockInfo]:
+    def recent(self, prefix: str, now: float) -> list[DeadlockInfo]:
         """Return the deadlocks with a waiter under ``prefix``: current ones first, and otherwise newest first."""
-        found = [
-            replace(visible(each.info, prefix), ended=now >= each.confirmed_at + CURRENT_S)
+        infos = [
+            replace(restrict_to_prefix(each.info, prefix), ended=now >= each.confirmed_at + CURRENT_S)
             for each in self._records.values()
             if now < each.confirmed_at + ENDED_KEPT_S
         ]
-        return sorted((info for info in found if info.waiters), key=lambda info: (info.ended, -info.detected_ms))
+        return sorted((info for info in infos if info.waiters), key=lambda info: (info.ended, -info.detected_ms))

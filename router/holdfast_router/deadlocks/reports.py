@@ -14,14 +14,14 @@ from holdfast.protocol.names import check_name
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
-KEPT_S: Final = 3.5
+REPORT_TTL_S: Final = 3.5
 """The time after which a report is discarded if the client has not repeated it."""
 TENANT_BYTES_MAX: Final = 512 * 1024
 TENANT_WAITS_MAX: Final = 2000
 """The limits on a tenant's reports at one router. A report that would exceed either is ignored."""
 
 
-class Caller(Protocol):
+class ReportingClient(Protocol):
     """The part of ``sdk.connection.ClientConnection`` that deadlock detection uses."""
 
     connection: Connection
@@ -40,21 +40,21 @@ class Report(Struct, array_like=True, frozen=True):
 
 
 @dataclass
-class _Stored:
+class _StoredReport:
     report: Report
     size: int
-    until: float
+    expires_at: float
 
 
 class TenantReports:
     """The reports of one tenant's connections to this router."""
 
     def __init__(self) -> None:
-        self._stored: dict[Caller, _Stored] = {}
+        self._stored: dict[ReportingClient, _StoredReport] = {}
         self._numbers = count()
         self._bytes = self._waits = 0
 
-    def store(self, caller: Caller, prefix: str, report: WaitReport, size: int, now: float) -> None:
+    def store(self, caller: ReportingClient, prefix: str, report: WaitReport, size: int, now: float) -> None:
         """Replace the caller's report. Names outside its API key's ``prefix`` are dropped.
 
         Raise :class:`InvalidName` if the report contains an invalid name.
@@ -71,19 +71,19 @@ class TenantReports:
                 waited_ms = min(max(wait.waited_ms, 0), 1 << 40)
                 waits.append(replace(wait, holds=holds, task=wait.task[:TASK_CHARS_MAX], waited_ms=waited_ms))
         if waits:
-            kept = Report(next(self._numbers), report.process, caller.host, waits)
-            self._stored[caller] = _Stored(kept, size, now + KEPT_S)
+            filtered = Report(next(self._numbers), report.process, caller.host, waits)
+            self._stored[caller] = _StoredReport(filtered, size, now + REPORT_TTL_S)
             self._bytes += size
             self._waits += len(waits)
 
-    def current(self, now: float) -> dict[Caller, Report]:
+    def current(self, now: float) -> dict[ReportingClient, Report]:
         """Return the reports of the clients that are still connected and reporting."""
         for caller, stored in list(self._stored.items()):
-            if stored.until <= now or caller.connection.closed:
+            if stored.expires_at <= now or caller.connection.closed:
                 self._drop(caller)
         return {caller: stored.report for caller, stored in self._stored.items()}
 
-    def _drop(self, caller: Caller) -> None:
+    def _drop(self, caller: ReportingClient) -> None:
         stored = self._stored.pop(caller, None)
         if stored is not None:
             self._bytes -= stored.size

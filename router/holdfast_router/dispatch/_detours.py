@@ -22,21 +22,21 @@ class Liveness:
     """
 
     def __init__(self) -> None:
-        self._checks = 0
+        self._silent_checks = 0
         self._received_bytes = 0
 
     @property
     def is_responsive(self) -> bool:
-        return self._checks <= OVERDUE_CHECKS
+        return self._silent_checks <= OVERDUE_CHECKS
 
     def progress(self, received_bytes: int) -> None:
         """Record a PONG. ``received_bytes`` is the link's total."""
-        self._checks, self._received_bytes = 0, received_bytes
+        self._silent_checks, self._received_bytes = 0, received_bytes
 
     def check(self, received_bytes: int) -> None:
         if received_bytes - self._received_bytes >= PROGRESS_BYTES:
             self.progress(received_bytes)
-        self._checks += 1
+        self._silent_checks += 1
 
 
 def choose_detours(
@@ -53,6 +53,6 @@ def choose_detours(
     detours: set[tuple[int, int]] = set()
     for group, nodes in members.items():
         if leaders.get(group) not in responsive:
-            middles = [node for node in nodes if node in forwarders] or sorted(forwarders)[:OUTSIDERS_MAX]
-            detours.update((node, via) for node in nodes if node not in responsive for via in middles)
+            relays = [node for node in nodes if node in forwarders] or sorted(forwarders)[:OUTSIDERS_MAX]
+            detours.update((node, via) for node in nodes if node not in responsive for via in relays)
     return detours

@@ -30,32 +30,32 @@ class Isolation:
         self._loop = asyncio.get_running_loop()
         self._had_others = False
         """Whether there has been another router since this one last reached all groups."""
-        self._shared_until = self._loop.time()
-        peers.serve(REACHED_GROUPS, lambda _: self._reached())
+        self._shared_outage_until = self._loop.time()
+        peers.serve(REACHED_GROUPS, lambda _: self._reached_groups())
         self._task = asyncio.create_task(self._compare(), name="compare routers")
 
     def has_alternative(self) -> bool:
         """Return whether another router may serve a holder that this one cannot. A silent router may."""
-        is_shared = self._loop.time() < self._shared_until and not self.is_cut_off
+        is_shared = self._loop.time() < self._shared_outage_until and not self.is_cut_off
         return (self._had_others or bool(self._peers.others())) and not is_shared
 
-    def _reached(self) -> list[int]:
+    def _reached_groups(self) -> list[int]:
         return [group for group, leader in self._leaders().items() if leader]
 
     async def _compare(self) -> None:
         while True:
             others: list[list[int]] = []
-            is_whole = all(self._leaders().values())
-            self._had_others = bool(self._peers.others()) or (self._had_others and not is_whole)
-            if not is_whole:
+            reaches_all = all(self._leaders().values())
+            self._had_others = bool(self._peers.others()) or (self._had_others and not reaches_all)
+            if not reaches_all:
                 gathered = await self._peers.gather(REACHED_GROUPS, True)
                 others = [groups for router, groups in gathered.responses.items() if router != self._peers.me]
-                if others and not gathered.missing and all(map(set(self._reached()).issuperset, others)):
-                    self._shared_until = self._loop.time() + SHARED_S
-            before = self._reached()
+                if others and not gathered.missing and all(map(set(self._reached_groups()).issuperset, others)):
+                    self._shared_outage_until = self._loop.time() + SHARED_S
+            before = self._reached_groups()
             # The pause precedes the comparison, because the others may merely have learned of a new leader sooner.
             await asyncio.sleep(COMPARE_S)
-            reached = {*before, *self._reached()}
+            reached = {*before, *self._reached_groups()}
             was_cut_off, self.is_cut_off = self.is_cut_off, any(reached < set(groups) for groups in others)
             if self.is_cut_off and not was_cut_off:
                 log.warning("other routers reach groups that this router cannot reach")

@@ -14,32 +14,32 @@ from math import ceil, exp, inf
 from typing import Final
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import DROPPED, UNREADABLE, Status, decode_raw_list, encode
+from holdfast.protocol.frames import DECODE_ERRORS, DROPPED, Status, decode_raw_list, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
 
-from ..operation_kinds import LOOKING_AT_MANY
+from ..operation_kinds import SCANNING_KINDS
 from .decoders import decode_tokens
 from .queues import SendQueue
 from .records import GroupRequest, InFlight, Outcome, PendingBatch
 
 RETRY_S = 0.02
 """The delay before retrying a node that denied being the leader without naming another leader."""
-_PAUSE_MS = 100
+_RETRY_AFTER_MS = 100
 """The Retry-After for batches that exceed the resend budget. It gives the budget of a busy group time to grow again."""
 
 _OPS: Final = int(Msg.OPS)
 _READ: Final = int(Msg.READ)
-_PAIR: Final = b"\x92"
+_PAIR_HEADER: Final = b"\x92"
 """The msgpack header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is built from encoded parts."""
-_TRIPLE: Final = b"\x93"
+_TRIPLE_HEADER: Final = b"\x93"
 """The msgpack header of a group request body that also has a trace context."""
 
-PUT_OFF_ROWS: Final = 32
+POSTPONED_READ_ROWS: Final = 32
 """The cost, in scanned rows, that is charged for a read that the group postponed. The client has to resend such a
 read."""
 
-_AGAIN = "send the same operations again with the same sequence numbers"
-_ELSEWHERE = (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN, Code.NO_SUCH_GROUP)
+_RESEND_ADVICE = "send the same operations again with the same sequence numbers"
+_REDIRECT_CODES = (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN, Code.NO_SUCH_GROUP)
 """The error codes after which the request may succeed on another node."""
 
 
@@ -58,11 +58,11 @@ class GroupDispatch:
         self.send_queues = {_OPS: self._writes, _READ: self._reads}
         self.pacer = self._writes.pacer
         self.is_delaying = False
-        """Whether the last :meth:`turn` delayed writes. They need another turn at ``pacer.send_by``."""
+        """Whether the last :meth:`send_queued` delayed writes. They need another turn at ``pacer.send_by``."""
         self.breaker = Breaker()
-        self._budget = ResendBudget()
+        self._resend_budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
-        self._too_often = f"group {group} keeps losing its leader"
+        self._unstable_message = f"group {group} keeps losing its leader"
         self._next_request = 1
         self._retry_at = 0.0
         self._probing = False
@@ -74,7 +74,7 @@ class GroupDispatch:
         """A lower bound on the deadlines of all batches that have no outcome yet."""
         self.group_requests: list[GroupRequest] = []
         self.outcomes: list[Outcome] = []
-        self.looked: Counter[int] = Counter()
+        self.rows_scanned: Counter[int] = Counter()
         """The number of rows that each tenant's reads have scanned. The tenant is charged for them even if the caller
         has disconnected."""
         self.refusals: Counter[int] = Counter()
@@ -106,100 +106,100 @@ class GroupDispatch:
         if not (self.unanswered or self._in_flight):
             self.breaker.start_waiting(batch.arrived)
         queue.push(batch)
-        mine = self.unanswered.get(batch.caller)
-        if mine is None:
+        pending = self.unanswered.get(batch.caller)
+        if pending is None:
             self.unanswered[batch.caller] = {batch: None}
         else:
-            mine[batch] = None
+            pending[batch] = None
         if batch.deadline < self._first_deadline:
             self._first_deadline = batch.deadline
 
     def _breaker_refusal(self, batch: PendingBatch) -> Refusal | None:
         if batch.priority:
             return None
-        again_s = self.breaker.admits_in_s(batch.arrived)
-        return _not_responding(self.group, again_s) if again_s else None
+        retry_s = self.breaker.admits_in_s(batch.arrived)
+        return _not_responding(self.group, retry_s) if retry_s else None
 
-    def turn_away(self, operations: int) -> Refusal:
+    def refuse_stalled(self, operations: int) -> Refusal:
         """Count and return the rejection of operations for which there is no room to wait for this stalled group."""
         self.refusals[Code.UNAVAILABLE] += operations
         return _not_responding(self.group, PROBE_S_MAX if self.breaker.open else STALLED_S)
 
-    def role(self, sender: int, role: GroupRole) -> None:
+    def on_role(self, sender: int, role: GroupRole) -> None:
         """Handle a node's report of the group's leader. Only the leader's own report counts, and a higher term wins."""
         if role.ready and role.node == sender and role.term >= self.term:
             if role.term > self.term or self.leader != sender:
-                self._recall(lambda in_flight: in_flight.node != sender or in_flight.term < role.term)
+                self._requeue_matching(lambda in_flight: in_flight.node != sender or in_flight.term < role.term)
                 self._probing = False
                 self.breaker.leader_found()
             self.leader, self.term, self.level = sender, role.term, role.level
         elif self.leader == sender and not role.ready:
             self.leader = 0
-            self._recall(lambda in_flight: in_flight.node == sender)
+            self._requeue_matching(lambda in_flight: in_flight.node == sender)
 
-    def disconnected(self, node: int) -> None:
+    def on_disconnect(self, node: int) -> None:
         if self.leader == node:
             self.leader = 0
-        self._recall(lambda in_flight: in_flight.node == node)
+        self._requeue_matching(lambda in_flight: in_flight.node == node)
 
-    def unsent(self, group_request: GroupRequest) -> None:
+    def on_send_failed(self, group_request: GroupRequest) -> None:
         """Requeue the batches of a group request that could not be sent because there was no connection."""
-        in_flight = self._failed(group_request.request)
+        in_flight = self._pop_failed(group_request.request)
         if in_flight is not None:
             for batch in in_flight.batches:
                 batch.copies -= 1
             self._put_back([batch for batch in in_flight.batches if not batch.done])
-        self.disconnected(group_request.node)
+        self.on_disconnect(group_request.node)
 
-    def timed(self, request: int, body: bytes) -> None:
+    def on_times(self, request_id: int, body: bytes) -> None:
         """Pass the leader's timings of a traced group request to the traced batches in it."""
-        in_flight = self._in_flight.get(request)
+        in_flight = self._in_flight.get(request_id)
         if in_flight is not None:
             for batch in in_flight.batches:
                 if batch.trace is not None:
-                    batch.trace.timed(body)
+                    batch.trace.on_times(body)
 
-    def answered(self, request: int, body: bytes, now: float) -> None:
+    def on_response(self, request_id: int, body: bytes, now: float) -> None:
         self._now = now
-        in_flight = self._in_flight.pop(request, None)
+        in_flight = self._in_flight.pop(request_id, None)
         if in_flight is None:
             return
-        self.send_queues[in_flight.kind].ended(in_flight.sample, now)
-        self.breaker.answered(now)
+        self.send_queues[in_flight.kind].finish_request(in_flight.sample, now)
+        self.breaker.on_response(now)
         self._probing = False
         try:
             answers = decode_raw_list(body)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             answers = []
         if len(answers) != len(in_flight.batches):
             self._reject(
                 in_flight, Refusal(Code.BAD_MESSAGE, "the node could not decode a batch in this group request")
             )
             return
-        for at, batch in enumerate(in_flight.batches):
-            answer = bytes(answers[at])
+        for index, batch in enumerate(in_flight.batches):
+            answer = bytes(answers[index])
             if answer == DROPPED:
-                self._reject_one(batch, self.send_queues[in_flight.kind].overdue(batch))
+                self._reject_one(batch, self.send_queues[in_flight.kind].overdue_refusal(batch))
                 continue
-            if batch.looks:
-                self.looked[batch.tenant] += looked_at(batch.looks, answer)
+            if batch.scan_kinds:
+                self.rows_scanned[batch.tenant] += rows_scanned(batch.scan_kinds, answer)
             self._finish(batch, answer)
 
-    def refused(self, request: int, refusal: Refusal, now: float) -> None:
+    def on_refusal(self, request_id: int, refusal: Refusal, now: float) -> None:
         self._now = now
-        in_flight = self._failed(request)
+        in_flight = self._pop_failed(request_id)
         if in_flight is None:
             return
         if refusal.code in (Code.NOT_LEADER, Code.NO_SUCH_GROUP, Code.OVERLOADED):
             for batch in in_flight.batches:
                 batch.copies -= 1
-        if refusal.code in _ELSEWHERE:
+        if refusal.code in _REDIRECT_CODES:
             self._follow_redirect(in_flight.node, refusal.leader, now)
             self._requeue(in_flight)
             return
-        self.breaker.answered(now)
+        self.breaker.on_response(now)
         if refusal.code == Code.OVERLOADED:
-            self.send_queues[in_flight.kind].limit.overloaded(now)
+            self.send_queues[in_flight.kind].limit.on_overload(now)
             self._retry_at = now + refusal.retry_after_ms / 1000
             self._requeue(in_flight)
         else:
@@ -233,7 +233,7 @@ class GroupDispatch:
 
     # Sending and expiry.
 
-    def turn(self, now: float) -> None:
+    def send_queued(self, now: float) -> None:
         """Create as many group requests as the limits allow."""
         self._now = now
         self.is_delaying = False
@@ -245,46 +245,46 @@ class GroupDispatch:
         # Only writes wait for each other, because reads need no log entry.
         while not self._writes.is_collecting(now):
             self.is_delaying = self._writes.is_delaying(now)
-            if self.is_delaying or not (batches := self._writes.gather(now=now)):
+            if self.is_delaying or not (batches := self._writes.take_batches(now=now)):
                 break
             self._send(_OPS, batches, now)
-        while batches := self._reads.gather(now=now):
+        while batches := self._reads.take_batches(now=now):
             self._send(_READ, batches, now)
 
     def _probe(self, now: float) -> None:
         """Send a single batch to find out whether the node has become the leader again. The other batches wait."""
         for kind, queue in self.send_queues.items():
-            if not self._in_flight and (batches := queue.gather(batches_max=1, now=now)):
+            if not self._in_flight and (batches := queue.take_batches(batches_max=1, now=now)):
                 self._send(kind, batches, now)
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
-        request = self._next_request
-        self._next_request = request % 0xFFFFFFFF + 1
+        request_id = self._next_request
+        self._next_request = request_id % 0xFFFFFFFF + 1
         operations = 0
-        first_time = 0
+        first_sends = 0
         traceparent = ""
         time_left_ms: list[int] = []
         parts = [_array_header(len(batches))]
         for batch in batches:
             parts.append(batch.body)
-            first_time += not batch.sends
+            first_sends += not batch.sends
             batch.sends += 1
             batch.copies += 1
             operations += batch.operations
             if batch.trace is not None:
-                batch.trace.sent(self.leader)
+                batch.trace.on_sent(self.leader)
                 traceparent = batch.trace.traceparent
             # Priority batches get no deadline, because releases and keepalives are useful however late they arrive.
             time_left_ms.append(0 if batch.priority else max(int(1000 * (batch.deadline - now)), 1))
-        self._budget.sent(first_time, now)
+        self._resend_budget.count_sent(first_sends, now)
         queue = self.send_queues[kind]
         queue.requests_in_flight += 1
-        sample = queue.latest = queue.limit.sent(operations, now)
-        self._in_flight[request] = InFlight(self.leader, self.term, kind, sample, batches)
+        sample = queue.latest = queue.limit.on_sent(operations, now)
+        self._in_flight[request_id] = InFlight(self.leader, self.term, kind, sample, batches)
         if traceparent:
             parts.append(encode(traceparent))
-        body = (_TRIPLE if traceparent else _PAIR) + encode(time_left_ms) + b"".join(parts)
-        self.group_requests.append(GroupRequest(self.leader, kind, request, body))
+        body = (_TRIPLE_HEADER if traceparent else _PAIR_HEADER) + encode(time_left_ms) + b"".join(parts)
+        self.group_requests.append(GroupRequest(self.leader, kind, request_id, body))
 
     def expire(self, now: float) -> None:
         """Fail the batches that are past their deadline.
@@ -294,10 +294,10 @@ class GroupDispatch:
         """
         self._now = now
         if self.busy:
-            self.breaker.look(now)
+            self.breaker.update(now)
         if now < self._first_deadline:
             return
-        batches = [batch for mine in self.unanswered.values() for batch in mine]
+        batches = [batch for pending in self.unanswered.values() for batch in pending]
         for batch in batches:
             self._expire(batch, now)
         for batch in batches:
@@ -309,10 +309,10 @@ class GroupDispatch:
         if batch.deadline > now:
             return
         if batch.copies:
-            text = f"group {self.group} did not respond in time; {_AGAIN}"
+            text = f"group {self.group} did not respond in time; {_RESEND_ADVICE}"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
         elif self.leader:
-            self._finish(batch, None, self.send_queues[batch.kind].overdue(batch))
+            self._finish(batch, None, self.send_queues[batch.kind].overdue_refusal(batch))
         else:
             text = f"could not reach a leader of group {self.group} in time"
             self._finish(batch, None, Refusal(Code.UNAVAILABLE, text, int(1000 * RETRY_S)))
@@ -328,34 +328,34 @@ class GroupDispatch:
         """Whether any batch is queued or in flight, including batches of callers that have disconnected."""
         return bool(self._in_flight or self.unanswered)
 
-    def _failed(self, request: int) -> InFlight | None:
+    def _pop_failed(self, request_id: int) -> InFlight | None:
         """Remove a failed group request from the requests in flight, and return it if it was still there."""
-        in_flight = self._in_flight.pop(request, None)
+        in_flight = self._in_flight.pop(request_id, None)
         if in_flight is not None:
-            self.send_queues[in_flight.kind].ended(in_flight.sample, None)
+            self.send_queues[in_flight.kind].finish_request(in_flight.sample, None)
         return in_flight
 
-    def _recall(self, which: Callable[[InFlight], bool]) -> None:
-        for request in [request for request, in_flight in self._in_flight.items() if which(in_flight)][::-1]:
-            in_flight = self._failed(request)
+    def _requeue_matching(self, matches: Callable[[InFlight], bool]) -> None:
+        for request_id in [request_id for request_id, in_flight in self._in_flight.items() if matches(in_flight)][::-1]:
+            in_flight = self._pop_failed(request_id)
             assert in_flight is not None
             self._requeue(in_flight)
 
     def _requeue(self, in_flight: InFlight) -> None:
         """Put the batches of a failed request at the front of the queue, in order, as far as the resend budget
         allows."""
-        again: list[PendingBatch] = []
+        to_resend: list[PendingBatch] = []
         for batch in in_flight.batches:
             if batch.done:
                 continue
-            if self._budget.take(self._now):
-                again.append(batch)
+            if self._resend_budget.take(self._now):
+                to_resend.append(batch)
             elif batch.copies:
-                text = f"{self._too_often}; {_AGAIN}"
-                self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text, _PAUSE_MS))
+                text = f"{self._unstable_message}; {_RESEND_ADVICE}"
+                self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text, _RETRY_AFTER_MS))
             else:
-                self._finish(batch, None, Refusal(Code.UNAVAILABLE, self._too_often, _PAUSE_MS))
-        self._put_back(again)
+                self._finish(batch, None, Refusal(Code.UNAVAILABLE, self._unstable_message, _RETRY_AFTER_MS))
+        self._put_back(to_resend)
 
     def _put_back(self, batches: list[PendingBatch]) -> None:
         for batch in reversed(batches):
@@ -366,16 +366,16 @@ class GroupDispatch:
             batch.done = True
             if refusal is not None:
                 self.refusals[refusal.code] += batch.operations
-            mine = self.unanswered.get(batch.caller)
-            if mine is not None and batch in mine:
-                del mine[batch]
-                if not mine:
+            pending = self.unanswered.get(batch.caller)
+            if pending is not None and batch in pending:
+                del pending[batch]
+                if not pending:
                     del self.unanswered[batch.caller]
             self.outcomes.append(Outcome(batch, answers, refusal))
 
 
-def _not_responding(group: int, again_s: float) -> Refusal:
-    return Refusal(Code.UNAVAILABLE, f"group {group} does not respond: try again later", ceil(1000 * again_s))
+def _not_responding(group: int, retry_s: float) -> Refusal:
+    return Refusal(Code.UNAVAILABLE, f"group {group} does not respond: try again later", ceil(1000 * retry_s))
 
 
 def _array_header(count: int) -> bytes:
@@ -385,11 +385,11 @@ def _array_header(count: int) -> bytes:
     return b"\xdc" + count.to_bytes(2, "big")
 
 
-def looked_at(kinds: bytes, answers: bytes) -> int:
+def rows_scanned(kinds: bytes, answers: bytes) -> int:
     """Return the number of rows and slots that the reads of a batch scanned, or 0 if the node did not report it."""
-    found = decode_tokens(answers)
-    rows = sum(token for kind, token in zip(kinds, found.tokens, strict=False) if kind in LOOKING_AT_MANY)
-    return rows + found.statuses.count(Status.AGAIN) * PUT_OFF_ROWS
+    decoded = decode_tokens(answers)
+    rows = sum(token for kind, token in zip(kinds, decoded.tokens, strict=False) if kind in SCANNING_KINDS)
+    return rows + decoded.statuses.count(Status.AGAIN) * POSTPONED_READ_ROWS
 
 
 STALLED_S: Final = 0.25
@@ -433,12 +433,12 @@ class Breaker:
         """Start counting silence. Call this when a batch arrives and no response was outstanding before."""
         self._counted_until = now
 
-    def answered(self, now: float) -> None:
+    def on_response(self, now: float) -> None:
         self.open = False
         self.silent_s = 0.0
         self._counted_until = now
 
-    def look(self, now: float) -> None:
+    def update(self, now: float) -> None:
         """Add up the time without a response so far, and open the breaker if it is too long. Call this regularly while
         a response is outstanding."""
         self.silent_s += max(now - self._counted_until, 0.0)
@@ -453,8 +453,8 @@ class Breaker:
         self._probe_at = 0.0
 
 
-RATIO: Final = 0.1
-FLOOR: Final = 1_024
+RESEND_RATIO: Final = 0.1
+RESENDS_MIN: Final = 1_024
 """The number of batches that may always be resent within ``MEMORY_S``. This is enough to resend everything that a
 lightly loaded group has in flight."""
 MEMORY_S: Final = 10.0
@@ -471,10 +471,10 @@ class ResendBudget:
 
     def __init__(self) -> None:
         self._sent = 0.0
-        self._again = 0.0
-        self._at = 0.0
+        self._resent = 0.0
+        self._decayed_at = 0.0
 
-    def sent(self, batches: int, now: float) -> None:
+    def count_sent(self, batches: int, now: float) -> None:
         """Count batches that were sent for the first time."""
         self._decay(now)
         self._sent += batches
@@ -482,14 +482,14 @@ class ResendBudget:
     def take(self, now: float) -> bool:
         """Take the budget for resending one batch, and return whether there was enough."""
         self._decay(now)
-        if self._again + 1 > FLOOR + RATIO * self._sent:
+        if self._resent + 1 > RESENDS_MIN + RESEND_RATIO * self._sent:
             return False
-        self._again += 1
+        self._resent += 1
         return True
 
     def _decay(self, now: float) -> None:
-        if now > self._at:
-            kept = exp((self._at - now) / MEMORY_S)
-            self._sent *= kept
-            self._again *= kept
-            self._at = now
+        if now > self._decayed_at:
+            factor = exp((self._decayed_at - now) / MEMORY_S)
+            self._sent *= factor
+            self._resent *= factor
+            self._decayed_at = now

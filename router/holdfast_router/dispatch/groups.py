@@ -30,14 +30,14 @@ def no_such_group(group: int) -> Refusal:
 class Groups:
     """Drives the :class:`GroupDispatch` of every group from the event loop. Call :meth:`start` before use.
 
-    ``looked(tenant, rows)`` charges a tenant for the rows that its reads have scanned.
+    ``charge_rows(tenant, rows)`` charges a tenant for the rows that its reads have scanned.
     """
 
     _nodes: Mapping[int, Connection]
     _deliver: Deliver
 
-    def __init__(self, looked: Callable[[int, int], None]) -> None:
-        self._looked = looked
+    def __init__(self, charge_rows: Callable[[int, int], None]) -> None:
+        self._charge_rows = charge_rows
         self._loop = asyncio.get_running_loop()
         self._dispatches: dict[int, GroupDispatch] = {}
         self.of_locks: dict[int, GroupDispatch] = {}
@@ -48,14 +48,14 @@ class Groups:
         """The role that each connected node last reported, by node and group."""
         self._announcements = 0
         self._turn_end = turn_end()
-        self._due: dict[GroupDispatch, None] = {}
+        self._scheduled: dict[GroupDispatch, None] = {}
         """The groups to process after all messages of the current event loop iteration have been read."""
-        self._expiry: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._busy: dict[GroupDispatch, None] = {}
         """The groups that may have a batch without an outcome. The expiry timer visits only these."""
         self._delaying: dict[GroupDispatch, None] = {}
         """The groups that delay writes. All delays end with the earliest, so that a node wakes once for them."""
-        self._delay: asyncio.TimerHandle | None = None
+        self._delay_timer: asyncio.TimerHandle | None = None
         self._delay_ends = inf
         self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
@@ -69,7 +69,7 @@ class Groups:
     # Queries.
 
     @property
-    def led(self) -> bool:
+    def have_leaders(self) -> bool:
         """Whether at least one group is known and every group has a leader."""
         dispatches = self._dispatches.values()
         return bool(dispatches) and all(dispatch.leader for dispatch in dispatches)
@@ -96,21 +96,21 @@ class Groups:
         """Return the leader of each group, to be sent to a new caller."""
         return list(self._roles.values())
 
-    def roles_again(self, groups: Iterable[int]) -> list[GroupRole]:
+    def reannounce_roles(self, groups: Iterable[int]) -> list[GroupRole]:
         """Return a new announcement of the leaders of ``groups``, for callers that may have missed events.
 
         The announcement makes callers ask for the state of their waiting acquires. Groups without a leader are omitted.
         """
         self._announcements += 1
-        led = [group for group in groups if self._dispatches[group].leader]
-        for group in led:
+        with_leader = [group for group in groups if self._dispatches[group].leader]
+        for group in with_leader:
             dispatch = self._dispatches[group]
             # SDK 0.1.0 queries its tickets only when the term or the node has changed, so the term is raised
             # artificially.
             self._roles[group] = GroupRole(
                 group, dispatch.term + self._announcements, dispatch.leader, True, dispatch.level
             )
-        return [self._roles[group] for group in led]
+        return [self._roles[group] for group in with_leader]
 
     # From callers.
 
@@ -122,8 +122,8 @@ class Groups:
             return
         dispatch.submit(batch, looked=looked)
         self._busy[dispatch] = None
-        if self._expiry is None:
-            self._expiry = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
+        if self._expiry_timer is None:
+            self._expiry_timer = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
         self._wake(dispatch)
 
     def drop_caller(self, caller: object) -> None:
@@ -134,18 +134,18 @@ class Groups:
 
     def add(self, groups: Iterable[int]) -> None:
         for group in groups:
-            self._dispatch(group)
+            self._ensure_dispatch(group)
 
-    def _dispatch(self, group: int) -> GroupDispatch:
-        found = self._dispatches.get(group)
-        if found is None:
-            found = self._dispatches[group] = GroupDispatch(group)
+    def _ensure_dispatch(self, group: int) -> GroupDispatch:
+        dispatch = self._dispatches.get(group)
+        if dispatch is None:
+            dispatch = self._dispatches[group] = GroupDispatch(group)
             if group != META_GROUP:
-                self.of_locks[group] = found
-                self._note_stall(found)
-        return found
+                self.of_locks[group] = dispatch
+                self._update_stalled(dispatch)
+        return dispatch
 
-    def heard(self, node: int, roles: list[GroupRole]) -> list[int]:
+    def on_roles(self, node: int, roles: list[GroupRole]) -> list[int]:
         """Handle a node's report of its roles, and return the groups whose leader, term or level has changed.
 
         Call :meth:`wake` afterwards.
@@ -154,14 +154,14 @@ class Groups:
         reported = self._reported_roles.setdefault(node, {})
         for role in roles:
             reported[role.group] = role
-            dispatch = self._dispatch(role.group)
+            dispatch = self._ensure_dispatch(role.group)
             before = (dispatch.leader, dispatch.term, dispatch.level)
-            dispatch.role(node, role)
+            dispatch.on_role(node, role)
             if dispatch.leader and (dispatch.leader, dispatch.term, dispatch.level) != before:
                 changed.append(role.group)
         return changed
 
-    def repeated(self, node: int, roles: list[GroupRole]) -> list[int]:
+    def groups_with_lost_events(self, node: int, roles: list[GroupRole]) -> list[int]:
         """Return the groups that the node leads if this report repeats its previous one, or else an empty list.
 
         A node repeats its roles to signal that it had events for this router that it could not send.
@@ -171,32 +171,32 @@ class Groups:
             return []
         return [role.group for role in roles if role.ready and self._dispatches[role.group].leader == node]
 
-    def disconnected(self, node: int) -> None:
+    def on_disconnect(self, node: int) -> None:
         """Requeue the batches that were in flight to a disconnected node. Call :meth:`wake` afterwards."""
         self._reported_roles.pop(node, None)
         for dispatch in self._dispatches.values():
-            dispatch.disconnected(node)
+            dispatch.on_disconnect(node)
 
-    def timed(self, group: int, request: int, body: bytes) -> None:
-        self._dispatches[group].timed(request, body)
+    def on_times(self, group: int, request_id: int, body: bytes) -> None:
+        self._dispatches[group].on_times(request_id, body)
 
-    def answered(self, group: int, request: int, body: bytes) -> None:
+    def on_response(self, group: int, request_id: int, body: bytes) -> None:
         dispatch = self._dispatches[group]
-        dispatch.answered(request, body, self._loop.time())
-        while dispatch.looked:
-            self._looked(*dispatch.looked.popitem())
+        dispatch.on_response(request_id, body, self._loop.time())
+        while dispatch.rows_scanned:
+            self._charge_rows(*dispatch.rows_scanned.popitem())
         self._wake(dispatch)
 
-    def contended(self, group: int) -> None:
+    def on_contention(self, group: int) -> None:
         """Record that a group has sent events, such as grants to waiting clients."""
         dispatch = self._dispatches.get(group)
         if dispatch is not None:
-            dispatch.pacer.contended(self._loop.time())
+            dispatch.pacer.on_contention(self._loop.time())
 
-    def refused(self, group: int, request: int, refusal: Refusal) -> None:
+    def on_refusal(self, group: int, request_id: int, refusal: Refusal) -> None:
         dispatch = self._dispatches.get(group)
         if dispatch is not None:
-            dispatch.refused(request, refusal, self._loop.time())
+            dispatch.on_refusal(request_id, refusal, self._loop.time())
             self._wake(dispatch)
 
     # Scheduling.
@@ -205,9 +205,9 @@ class Groups:
         """Schedule every group for processing at the end of the current event loop iteration."""
         for dispatch in self._dispatches.values():
             self._wake(dispatch)
-            self._note_stall(dispatch)
+            self._update_stalled(dispatch)
 
-    def _note_stall(self, dispatch: GroupDispatch) -> None:
+    def _update_stalled(self, dispatch: GroupDispatch) -> None:
         if dispatch.is_stalled and dispatch.group != META_GROUP:
             self._stalled.add(dispatch)
         else:
@@ -215,16 +215,16 @@ class Groups:
         self.has_stalled = bool(self._stalled)
 
     def _wake(self, dispatch: GroupDispatch) -> None:
-        if not self._due:
-            self._turn_end.put_off(self._turn)
-        self._due[dispatch] = None
+        if not self._scheduled:
+            self._turn_end.defer(self._process_scheduled)
+        self._scheduled[dispatch] = None
 
-    def _turn(self) -> None:
+    def _process_scheduled(self) -> None:
         now = self._loop.time()
-        due, self._due = self._due, {}
-        for dispatch in due:
+        scheduled, self._scheduled = self._scheduled, {}
+        for dispatch in scheduled:
             if dispatch.unanswered:
-                dispatch.turn(now)
+                dispatch.send_queued(now)
                 if dispatch.is_delaying:
                     self._resume_later(dispatch, now)
             while dispatch.group_requests:
@@ -232,7 +232,7 @@ class Groups:
                 for group_request in group_requests:
                     node = self._nodes.get(group_request.node)
                     if node is None:
-                        dispatch.unsent(group_request)
+                        dispatch.on_send_failed(group_request)
                     else:
                         node.send(group_request.kind, dispatch.group, group_request.request, group_request.body)
             if dispatch.outcomes:
@@ -241,33 +241,33 @@ class Groups:
     def _resume_later(self, dispatch: GroupDispatch, now: float) -> None:
         self._delaying[dispatch] = None
         if dispatch.pacer.send_by < self._delay_ends:
-            if self._delay is not None:
-                self._delay.cancel()
+            if self._delay_timer is not None:
+                self._delay_timer.cancel()
             self._delay_ends = dispatch.pacer.send_by
-            self._delay = self._loop.call_later(self._delay_ends - now, self._resume)
+            self._delay_timer = self._loop.call_later(self._delay_ends - now, self._resume)
 
     def _resume(self) -> None:
-        self._delay, self._delay_ends = None, inf
+        self._delay_timer, self._delay_ends = None, inf
         delaying, self._delaying = self._delaying, {}
         for dispatch in delaying:
-            dispatch.pacer.hurry()
+            dispatch.pacer.end_delay()
             self._wake(dispatch)
 
     def _expire(self) -> None:
         """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""
-        self._expiry = None
+        self._expiry_timer = None
         now = self._loop.time()
         for dispatch in list(self._busy):
             if dispatch.busy:
-                if self._expiry is None:
-                    self._expiry = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
+                if self._expiry_timer is None:
+                    self._expiry_timer = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
                 dispatch.expire(now)
                 self._wake(dispatch)
             else:
                 del self._busy[dispatch]
-            self._note_stall(dispatch)
+            self._update_stalled(dispatch)
 
-    def settle(self, group: int) -> None:
+    def deliver_now(self, group: int) -> None:
         """Deliver a group's outcomes now instead of at the end of the event loop iteration."""
         if group in self._dispatches:
             self._deliver_all(self._dispatches[group])
@@ -278,7 +278,7 @@ class Groups:
             self._deliver(dispatch.group, outcome)
 
     def close(self) -> None:
-        if self._expiry is not None:
-            self._expiry.cancel()
-        if self._delay is not None:
-            self._delay.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()

@@ -16,7 +16,7 @@ import msgspec
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.levels import DISTRIBUTED, HARDENED, KNOWN
+from holdfast.protocol.levels import DISTRIBUTED, HARDENED, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
     Beat,
@@ -48,7 +48,7 @@ log = logging.getLogger("holdfast.router")
 
 
 @dataclass(slots=True)
-class _Link:
+class _NodeLink:
     """The state of the connection that the router uses for a node."""
 
     via: int
@@ -59,7 +59,7 @@ class _Link:
 
 
 class NodeConnections:
-    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`keep` to connect.
+    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`set_addresses` to connect.
 
     ``leaders`` returns the leader of each group, as far as the router knows it.
     """
@@ -84,8 +84,8 @@ class NodeConnections:
     ) -> None:
         self.cluster = formation.cluster
         self._secret = formation.secret
-        self._formed = {record.node for record in formation.nodes}
-        self._formed_members = {record.group: record.members for record in formation.groups}
+        self._initial_nodes = {record.node for record in formation.nodes}
+        self._initial_members = {record.group: record.members for record in formation.groups}
         self._leaders = leaders
         self._meta_version = -1
         self._peers = peers
@@ -100,37 +100,37 @@ class NodeConnections:
         self._on_refused = on_refused
         self._on_events = on_events
         self._on_watched = on_watched
-        self._book = AddressBook(self._redial)
+        self._address_book = AddressBook(self._redial)
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self._detours: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The tasks that open or keep a tunnel, by node and node in the middle."""
-        self._links: dict[int, _Link] = {}
+        self._links: dict[int, _NodeLink] = {}
         self.live: dict[int, Connection] = {}
         """The open connections, by node."""
         self.levels: dict[int, int] = {}
         """The newest level that each node supported when it last connected."""
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
         self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
 
-    def keep(self, addresses: dict[int, str], version: int = 0) -> None:
+    def set_addresses(self, addresses: dict[int, str], version: int = 0) -> None:
         """Maintain a connection to exactly the given nodes, and reconnect to a node whose address has changed.
 
         ``version`` is that of the meta record with these addresses, or 0 if they come from the formation. An address
         that a node reports for itself takes precedence.
         """
         self._meta_version = version or -1
-        self._book.follow(addresses, version)
+        self._address_book.merge_logged(addresses, version)
 
-    def met(self, address: str, welcome: Welcome) -> None:
+    def merge_welcome(self, address: str, welcome: Welcome) -> None:
         """Learn about the nodes from the WELCOME that one of them has sent on another connection."""
-        self._book.met(address, welcome, partial(self._book.merge_from, welcome.node))
+        self._address_book.merge_welcome(address, welcome, partial(self._address_book.merge_from, welcome.node))
 
     def _redial(self, nodes: list[int]) -> None:
         if self._is_closed:
             return
-        for node in sorted(self._dialers.keys() - self._book.current.keys()):
+        for node in sorted(self._dialers.keys() - self._address_book.current.keys()):
             log.info("a node has left the cluster", extra={"node": node})
             self._dialers.pop(node).cancel()
         for node in nodes:
@@ -140,19 +140,19 @@ class NodeConnections:
             self._dialers[node] = asyncio.create_task(self._dial(node), name=f"dial node {node}")
 
     async def _dial(self, node: int, via: int = 0) -> None:
-        await self._dialer(node, via).run()
+        await self._new_dialer(node, via).run()
 
     def _check_links(self) -> None:
         """Start the tunnels that may lead to a missing leader, and stop the attempts that are no longer needed."""
         self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
         for node, link in self._links.items():
             link.liveness.check(self.live[node].received_bytes)
-        known, responsive = self.addresses, self.responsive
+        addresses, responsive = self.addresses, self.responsive
         wanted = {(node, link.via) for node, link in self._links.items() if link.via}
-        if not responsive.issuperset(known):
+        if not responsive.issuperset(addresses):
             forwarders = {node for node in responsive if self.levels[node] >= DISTRIBUTED}
             wanted |= choose_detours(self._members(), self._leaders(), responsive, forwarders)
-        wanted = {(node, via) for node, via in wanted if node in known}
+        wanted = {(node, via) for node, via in wanted if node in addresses}
         for detour in sorted(self._detours.keys() - wanted):
             self._detours.pop(detour).cancel()
         for node, via in sorted(wanted - self._detours.keys()):
@@ -161,7 +161,7 @@ class NodeConnections:
     def _members(self) -> dict[int, tuple[int, ...]]:
         """Return the nodes that may lead each group."""
         if self.layout is None:
-            return self._formed_members
+            return self._initial_members
         return {each.group: (*each.voters, *each.newcomers, *each.withdrawing) for each in self.layout.groups}
 
     @property
@@ -170,18 +170,18 @@ class NodeConnections:
         return {node for node, link in self._links.items() if link.liveness.is_responsive}
 
     @property
-    def alone(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether the router has no connection to any node."""
         return not self.live
 
     @property
     def addresses(self) -> dict[int, str]:
-        return self._book.current
+        return self._address_book.current
 
     @property
     def layout(self) -> Layout | None:
         """The newest layout that a node has passed on, or None if the cluster is as it was formed."""
-        return self._book.layout
+        return self._address_book.layout
 
     def up(self) -> dict[int, bool]:
         """Return whether each node is connected directly."""
@@ -204,51 +204,53 @@ class NodeConnections:
         if connection is None:
             raise TimeoutError
         self._next_request += 1
-        request = self._next_request
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._asked[request] = answer
-        connection.send(kind, group, request, body)
+        request_id = self._next_request
+        response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._pending[request_id] = response
+        connection.send(kind, group, request_id, body)
         try:
             async with asyncio.timeout(timeout_s):
-                return await answer
+                return await response
         finally:
-            del self._asked[request]
+            del self._pending[request_id]
 
-    def _dialer(self, node: int, via: int) -> Dialer:
+    def _new_dialer(self, node: int, via: int) -> Dialer:
         """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
 
         def hello() -> Hello:
             return Hello(
-                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity, levels=KNOWN,
+                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity, levels=SUPPORTED_LEVELS,
                 to=node, meta_version=self._meta_version,
             )  # fmt: skip
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             if via:
-                self.met(dialer.address, welcome)
+                self.merge_welcome(dialer.address, welcome)
                 is_wanted = self._detours.get((node, via)) is task and node not in self.responsive
             else:
-                self._book.welcomed(node, dialer.address, welcome, partial(self._book.merge_from, welcome.node))
+                self._address_book.on_welcome(
+                    node, dialer.address, welcome, partial(self._address_book.merge_from, welcome.node)
+                )
                 is_wanted = self._dialers.get(node) is task  # unless it has been removed, or has another address
             if is_wanted:
-                self._use(node, via, connection, welcome.levels[1])
+                self._switch_connection(node, via, connection, welcome.levels[1])
             else:
                 connection.abort()
 
-        def on_trouble(why: str) -> None:
+        def on_error(reason: str) -> None:
             if not via:
-                log.warning("cannot connect to a node", extra={"node": node, "why": why})
+                log.warning("cannot connect to a node", extra={"node": node, "why": reason})
 
-        tls, joined, task = self._tls, node not in self._formed, asyncio.current_task()
+        tls, joined, task = self._tls, node not in self._initial_nodes, asyncio.current_task()
         dialer: Dialer = Dialer(
-            lambda: f"node {node} via {via}" if via else self._book.next_attempt(node, list(self.live)),
+            lambda: f"node {node} via {via}" if via else self._address_book.next_attempt(node, list(self.live)),
             hello,
-            tls=lambda: tls.toward_node(node, self.cluster, joined=joined) if tls is not None else None,
+            tls=lambda: tls.for_node(node, self.cluster, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
-            on_message=partial(self._received, node),
-            on_closed=partial(self._closed, node),
-            on_trouble=on_trouble,
-            on_wrong_server=lambda: self._book.displaced(node),
+            on_message=partial(self._on_message, node),
+            on_closed=partial(self._on_closed, node),
+            on_error=on_error,
+            on_wrong_server=lambda: self._address_book.record_wrong_server(node),
             tunnel=partial(self._open_tunnel, node, via) if via else None,
         )
         return dialer
@@ -258,7 +260,7 @@ class NodeConnections:
             raise ConnectionError(f"node {via} is not connected")
         self._links[via].tunnels.open(node, connection)
 
-    def _use(self, node: int, via: int, connection: Connection, level: int) -> None:
+    def _switch_connection(self, node: int, via: int, connection: Connection, level: int) -> None:
         """Switch to a new connection to a node. The requests in flight on the old one are sent again."""
         if node in self.live:
             self.live[node].abort()
@@ -267,23 +269,25 @@ class NodeConnections:
         connection.receivers[Msg.ANSWERS] = self._on_answers
         connection.receivers[Msg.TIMES] = self._on_times
         self.live[node], self.levels[node] = connection, level
-        self._links[node] = _Link(via, Tunnels(connection))
+        self._links[node] = _NodeLink(via, Tunnels(connection))
         if level >= HARDENED:
             self._peers.node_up(node, connection)
         self._on_up()
 
-    def _closed(self, node: int, connection: Connection) -> None:
+    def _on_closed(self, node: int, connection: Connection) -> None:
         if self.live.get(node) is connection:
             del self.live[node]
             self._links.pop(node).tunnels.close()
             self._peers.node_down(node)
             self._on_down(node)
 
-    def _received(self, node: int, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
+    def _on_message(
+        self, node: int, connection: Connection, kind: int, group: int, request_id: int, body: bytes
+    ) -> None:
         if kind == Msg.EVENTS:
             self._on_events(group, body)
         elif kind == Msg.WATCHED:
-            self._on_watched(node, request, body)
+            self._on_watched(node, request_id, body)
         elif kind == Msg.PONG:
             self._links[node].liveness.progress(connection.received_bytes)
         elif kind == Msg.ROLES:
@@ -293,21 +297,21 @@ class NodeConnections:
         elif kind == Msg.TENANTS:
             self._on_meta(decode_delta(body))
         elif kind == Msg.MEMBERS:
-            self._book.merge_from(node, decode_addresses(body))
+            self._address_book.merge_from(node, decode_addresses(body))
         elif kind == Msg.BEAT:
             self._on_beat(decode_beat(body))
         elif kind in (Msg.ROUTERS, Msg.RELAY):
-            self._peers.received(node, kind, body)
+            self._peers.on_message(node, kind, body)
         elif kind == Msg.REFUSED:
             refusal = decode_refusal(body)
-            if request == 0:
+            if request_id == 0:
                 connection.abort(refusal.error())
             else:
-                self._on_refused(group, request, refusal)
+                self._on_refused(group, request_id, refusal)
         elif kind in (Msg.STATUS, Msg.REQUIRE, Msg.RISE, Msg.BACKUP):
-            waiting = self._asked.get(request)
-            if waiting is not None and not waiting.done():
-                waiting.set_result(body)
+            response = self._pending.get(request_id)
+            if response is not None and not response.done():
+                response.set_result(body)
 
     async def close(self) -> None:
         self._is_closed = True

@@ -43,22 +43,22 @@ class Pacer:
         self._arrivals = Arrivals(_INTERVAL_S_MAX)
         self._contended_until = -inf
 
-    def queued(self, now: float, interval_s: float, round_trip_s: float, *, is_first: bool) -> None:
+    def on_queued(self, now: float, interval_s: float, round_trip_s: float, *, is_first: bool) -> None:
         """Record a new write of a connection that writes every ``interval_s``.
 
         ``is_first`` is true if no other write is queued.
         """
         self._arrivals.add(now)
-        is_patient = interval_s >= ROUND_TRIPS_MIN * round_trip_s
-        patience_s = min(interval_s * DELAY_PART, DELAY_S_MAX) if is_patient else 0.0
-        if is_first or now + patience_s < self.send_by:
-            self.send_by = now + patience_s
+        may_delay = interval_s >= ROUND_TRIPS_MIN * round_trip_s
+        delay_s = min(interval_s * DELAY_PART, DELAY_S_MAX) if may_delay else 0.0
+        if is_first or now + delay_s < self.send_by:
+            self.send_by = now + delay_s
 
-    def hurry(self) -> None:
+    def end_delay(self) -> None:
         """End the delay of the writes that are queued now."""
         self.send_by = -inf
 
-    def contended(self, now: float) -> None:
+    def on_contention(self, now: float) -> None:
         """Record that clients wait for locks in this group. A delay would slow down every hand-off."""
         self._contended_until = now + CONTENDED_S
 

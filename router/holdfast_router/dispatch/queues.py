@@ -10,7 +10,7 @@ from heapq import heappop, heappush, heapreplace
 from math import ceil, inf
 from typing import Final
 
-from holdfast.protocol._distance import FAR_S, SPREAD_MAX, Distance
+from holdfast.protocol._distance import DISTANT_ROUND_TRIP_S, SPREAD_MAX, Distance
 from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
@@ -32,7 +32,7 @@ Queues exist to absorb bursts. Under sustained overload any queue fills up, and 
 MARGIN: Final = 2.0
 """The safety factor for wait estimates. A batch that completes after its deadline still costs the group work."""
 RETRY_MS_MIN: Final = 10
-SMALL: Final = 128
+SMALL_REQUEST_OPERATIONS: Final = 128
 """With fewer operations than this queued and in flight, a further log entry costs more than all of its operations."""
 NEAR_S: Final = 0.0025
 """The longest unloaded round trip for which small requests wait for each other. The clock counts milliseconds."""
@@ -46,9 +46,9 @@ class SendQueue:
 
     def __init__(self, group: int) -> None:
         self._group = group
-        self._too_busy = f"group {group} is too busy to respond in time"
+        self._busy_message = f"group {group} is too busy to respond in time"
         self._priority = FairQueue()
-        self._others = FairQueue()
+        self._ordinary = FairQueue()
         self._priority_lead = 0
         """The number of operations that priority batches have sent beyond their share, counted since both queues became
         non-empty."""
@@ -61,7 +61,7 @@ class SendQueue:
     @property
     def operations(self) -> int:
         """The number of waiting operations."""
-        return self._priority.operations + self._others.operations
+        return self._priority.operations + self._ordinary.operations
 
     # Enqueueing.
 
@@ -70,41 +70,41 @@ class SendQueue:
 
         A batch is rejected if the queue is full, or if it has no priority and would complete too late.
         """
-        if not (self._others.waiting or self._priority.waiting):
+        if not (self._ordinary.waiting or self._priority.waiting):
             return None
         if not self._queue_for(batch).has_room(batch):
-            return self._overloaded(f"the queue for group {self._group} is full", self._wait_s(batch) / 2)
+            return self._overload_refusal(f"the queue for group {self._group} is full", self._wait_s(batch) / 2)
         # Never reject a batch that would not wait, because only a new request can show that the group is fast again.
         if batch.priority or not (wait_s := self._wait_s(batch)):
             return None
         late_s = self._late_s(batch, wait_s)
         # Other clients retry too, so ask this client to wait until half of the queue has drained.
-        return self._overloaded(self._too_busy, max(late_s, wait_s / 2)) if late_s > 0 else None
+        return self._overload_refusal(self._busy_message, max(late_s, wait_s / 2)) if late_s > 0 else None
 
     def push(self, batch: PendingBatch) -> None:
         """Queue a batch. Call :meth:`refusal` first, because this method enforces no limit."""
         interval_s = min(batch.interval_s, batch.deadline - batch.arrived)  # A short deadline also limits the delay.
-        self.pacer.queued(batch.arrived, interval_s, self.limit.round_trip_s, is_first=not self.operations)
+        self.pacer.on_queued(batch.arrived, interval_s, self.limit.round_trip_s, is_first=not self.operations)
         self._queue_for(batch).push(batch)
 
     def put_back(self, batch: PendingBatch) -> None:
         """Return a sent batch to the front of its queue. See :meth:`FairQueue.put_back` for the order of calls."""
-        self.pacer.hurry()
+        self.pacer.end_delay()
         self._queue_for(batch).put_back(batch)
 
     def _queue_for(self, batch: PendingBatch) -> FairQueue:
-        return self._priority if batch.priority else self._others
+        return self._priority if batch.priority else self._ordinary
 
-    def overdue(self, batch: PendingBatch) -> Refusal:
+    def overdue_refusal(self, batch: PendingBatch) -> Refusal:
         """Return the rejection for a batch that waited in the queue until its deadline."""
-        return self._overloaded(self._too_busy, self._wait_s(batch))
+        return self._overload_refusal(self._busy_message, self._wait_s(batch))
 
-    def _overloaded(self, text: str, again_s: float) -> Refusal:
-        return Refusal(Code.OVERLOADED, text, max(ceil(1000 * again_s), RETRY_MS_MIN))
+    def _overload_refusal(self, text: str, retry_s: float) -> Refusal:
+        return Refusal(Code.OVERLOADED, text, max(ceil(1000 * retry_s), RETRY_MS_MIN))
 
     def _wait_s(self, batch: PendingBatch) -> float:
         """Return the estimated time until ``batch`` would be sent."""
-        ahead = self._queue_for(batch).ahead(batch.tenant, batch.weight)
+        ahead = self._queue_for(batch).operations_ahead(batch.tenant, batch.weight)
         return (ahead + (0 if batch.priority else self._priority.operations)) / self.limit.rate
 
     def _late_s(self, batch: PendingBatch, wait_s: float) -> float:
@@ -119,9 +119,9 @@ class SendQueue:
         limit, latest = self.limit, self.latest
         return (
             latest is not None
-            and limit.in_flight + self.operations < SMALL
+            and limit.in_flight + self.operations < SMALL_REQUEST_OPERATIONS
             and limit.unloaded_s <= NEAR_S
-            and now - latest.at < COLLECT_S_MAX
+            and now - latest.sent_at < COLLECT_S_MAX
             and not limit.distance.round_trip_s
         )
 
@@ -130,7 +130,7 @@ class SendQueue:
         limit = self.limit
         return (
             self.pacer.is_delaying(now, limit.round_trip_s - limit.unloaded_s)
-            and 0 < self.operations < SMALL - limit.in_flight
+            and 0 < self.operations < SMALL_REQUEST_OPERATIONS - limit.in_flight
         )
 
     def _may_pipeline(self, now: float) -> bool:
@@ -142,13 +142,13 @@ class SendQueue:
         return (
             gap_s > 0
             and self.requests_in_flight < PIPELINED_REQUESTS_MAX
-            and (self.latest is None or now - self.latest.at >= gap_s)
+            and (self.latest is None or now - self.latest.sent_at >= gap_s)
         )
 
-    def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX, now: float = 0.0) -> list[PendingBatch]:
+    def take_batches(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX, now: float = 0.0) -> list[PendingBatch]:
         """Remove and return the batches for the next group request. The list is empty if nothing can be sent now."""
         batches: list[PendingBatch] = []
-        waiting = self._others.waiting + self._priority.waiting
+        waiting = self._ordinary.waiting + self._priority.waiting
         if not waiting or (self.requests_in_flight >= REQUESTS_IN_FLIGHT_MAX and not self._may_pipeline(now)):
             return batches
         room = min(self.limit.room(self.operations), OPERATIONS_PER_GROUP_REQUEST_MAX)
@@ -156,9 +156,9 @@ class SendQueue:
             return batches
         if waiting == 1:  # A single batch needs no scheduling.
             self._priority_lead = 0
-            return [(self._others if self._others.waiting else self._priority).pop()]
+            return [(self._ordinary if self._ordinary.waiting else self._priority).pop()]
         size = operations = 0
-        while len(batches) < batches_max and (queue := self._next()) is not None:
+        while len(batches) < batches_max and (queue := self._next_queue()) is not None:
             batch = queue.head()
             assert batch is not None
             operations += batch.operations
@@ -169,46 +169,46 @@ class SendQueue:
             batches.append(batch)
         return batches
 
-    def _next(self) -> FairQueue | None:
-        if not self._others.waiting:
+    def _next_queue(self) -> FairQueue | None:
+        if not self._ordinary.waiting:
             return self._priority if self._priority.waiting else None
-        return self._priority if self._priority.waiting and self._priority_lead <= 0 else self._others
+        return self._priority if self._priority.waiting and self._priority_lead <= 0 else self._ordinary
 
     def _pop(self, queue: FairQueue) -> None:
         batch = queue.pop()
-        if not self._priority.waiting or not self._others.waiting:
+        if not self._priority.waiting or not self._ordinary.waiting:
             self._priority_lead = 0
         elif batch.priority:
             self._priority_lead += batch.operations
         else:
             self._priority_lead -= batch.operations * PRIORITY_SHARE
 
-    def ended(self, sample: Sample, answered_at: float | None) -> None:
+    def finish_request(self, sample: Sample, answered_at: float | None) -> None:
         """Record that a group request has ended. ``answered_at`` is the time of the response, or None if it failed."""
         self.requests_in_flight -= 1
         if sample is self.latest:
             self.latest = None
         if answered_at is None:
-            self.limit.failed(sample)
+            self.limit.on_failure(sample)
         else:
-            backlog = self._others.waiting or self._priority.waiting
-            self.limit.answered(sample, answered_at, backlog=bool(backlog))
+            backlog = self._ordinary.waiting or self._priority.waiting
+            self.limit.on_response(sample, answered_at, backlog=bool(backlog))
         if not self.requests_in_flight:
-            self._settle()
+            self._reset_if_empty()
 
     def remove(self, batch: PendingBatch) -> None:
         """Remove the batch if it is in the queue."""
         self._queue_for(batch).remove(batch)
         if not self.requests_in_flight:
-            self._settle()
+            self._reset_if_empty()
 
-    def _settle(self) -> None:
+    def _reset_if_empty(self) -> None:
         """Reset the scheduling state of the empty queues. Call this only when no request is in flight."""
-        if not (self._others.waiting or self._priority.waiting):
+        if not (self._ordinary.waiting or self._priority.waiting):
             self.limit.reset_rate()
-        for queue in (self._others, self._priority):
-            if not queue.rested and not queue.waiting:
-                queue.rest()
+        for queue in (self._ordinary, self._priority):
+            if not queue.is_reset and not queue.waiting:
+                queue.reset()
 
 
 QUEUE_BYTES_MAX: Final = 64 << 20
@@ -246,13 +246,13 @@ class FairQueue:
 
     def __init__(self) -> None:
         self._flows: dict[int, _Flow] = {}
-        """The flow of each tenant that has used the queue since the last call of :meth:`rest`."""
+        """The flow of each tenant that has used the queue since the last call of :meth:`reset`."""
         self._heap: list[tuple[float, int, int]] = []
         """A heap with one entry (start tag, order, tenant) for each tenant that has waiting batches.
 
         An entry may be stale after :meth:`remove`.
         """
-        self._returned: OrderedDict[PendingBatch, None] = OrderedDict()
+        self._requeued: OrderedDict[PendingBatch, None] = OrderedDict()
         """The batches that were sent and have to be resent. They have already had their turn, so they go first."""
         self._virtual_time = 0.0
         self._order = 0
@@ -261,8 +261,8 @@ class FairQueue:
         self.waiting = 0
         self.bytes = 0
         self.operations = 0
-        self.rested = True
-        """Whether no batch has been pushed since the last call of :meth:`rest`."""
+        self.is_reset = True
+        """Whether no batch has been pushed since the last call of :meth:`reset`."""
 
     def __len__(self) -> int:
         return self.waiting
@@ -279,7 +279,7 @@ class FairQueue:
             waiting + 1 <= QUEUE_BATCHES_MAX - self.waiting and size + len(batch.body) <= QUEUE_BYTES_MAX - self.bytes
         )
 
-    def ahead(self, tenant: int, weight: int) -> float:
+    def operations_ahead(self, tenant: int, weight: int) -> float:
         """Estimate how many operations would be sent before a batch of this tenant that arrives now."""
         flow = self._flows.get(tenant)
         if flow is None or not flow.batches:
@@ -287,7 +287,7 @@ class FairQueue:
         return min(self.operations, flow.operations * self._weight / weight)
 
     def push(self, batch: PendingBatch) -> None:
-        self.rested = False
+        self.is_reset = False
         flow = self._flows.get(batch.tenant)
         if flow is None:
             flow = self._flows[batch.tenant] = _Flow(self._virtual_time)
@@ -312,31 +312,31 @@ class FairQueue:
     def put_back(self, batch: PendingBatch) -> None:
         """Put a batch at the very front of the queue. Put several batches back in the reverse of their original
         order."""
-        self._returned[batch] = None
-        self._returned.move_to_end(batch, last=False)
-        self._count(batch, 1)
+        self._requeued[batch] = None
+        self._requeued.move_to_end(batch, last=False)
+        self._adjust_totals(batch, 1)
 
     def head(self) -> PendingBatch | None:
         """Return the next batch without removing it, or None if the queue is empty."""
-        if self._returned:
-            return next(iter(self._returned))
-        flow = self._first()
+        if self._requeued:
+            return next(iter(self._requeued))
+        flow = self._next_flow()
         return next(iter(flow.batches)) if flow is not None else None
 
     def pop(self) -> PendingBatch:
         """Remove and return the next batch. The queue must not be empty."""
-        if self._returned:
-            batch, _ = self._returned.popitem(last=False)
-            self._count(batch, -1)
+        if self._requeued:
+            batch, _ = self._requeued.popitem(last=False)
+            self._adjust_totals(batch, -1)
             return batch
-        flow = self._first()
+        flow = self._next_flow()
         assert flow is not None, "the queue is empty"
         batch = next(iter(flow.batches))
         self._virtual_time = flow.tag
         flow.tag += batch.operations / batch.weight
         self._order += 1
         flow.order = self._order
-        self._take(flow, batch)
+        self._remove_from_flow(flow, batch)
         if flow.batches:
             heapreplace(self._heap, (flow.tag, flow.order, batch.tenant))
         else:
@@ -344,7 +344,7 @@ class FairQueue:
             flow.in_heap = False
         return batch
 
-    def _first(self) -> _Flow | None:
+    def _next_flow(self) -> _Flow | None:
         """Return the flow of the tenant whose turn it is, and repair stale heap entries along the way."""
         while self._heap:
             tag, order, tenant = self._heap[0]
@@ -360,15 +360,15 @@ class FairQueue:
 
     def remove(self, batch: PendingBatch) -> None:
         """Remove the batch if it is in the queue. The batch does not count against its tenant's share."""
-        if batch in self._returned:
-            del self._returned[batch]
-            self._count(batch, -1)
+        if batch in self._requeued:
+            del self._requeued[batch]
+            self._adjust_totals(batch, -1)
             return
         flow = self._flows.get(batch.tenant)
         if flow is not None and batch in flow.batches:
-            self._take(flow, batch)
+            self._remove_from_flow(flow, batch)
 
-    def _take(self, flow: _Flow, batch: PendingBatch) -> None:
+    def _remove_from_flow(self, flow: _Flow, batch: PendingBatch) -> None:
         del flow.batches[batch]
         size, operations = len(batch.body), batch.operations
         flow.bytes -= size
@@ -379,15 +379,15 @@ class FairQueue:
         self.bytes -= size
         self.operations -= operations
 
-    def rest(self) -> None:
+    def reset(self) -> None:
         """Forget how much each tenant was served. Call this only when no batch is waiting or in flight."""
         assert not self.waiting
         self._flows.clear()
         self._heap.clear()
         self._virtual_time = 0.0
-        self.rested = True
+        self.is_reset = True
 
-    def _count(self, batch: PendingBatch, sign: int) -> None:
+    def _adjust_totals(self, batch: PendingBatch, sign: int) -> None:
         self.waiting += sign
         self.bytes += sign * len(batch.body)
         self.operations += sign * batch.operations
@@ -401,19 +401,19 @@ LIMIT_MIN: Final = 512
 """The lowest concurrency limit. With smaller requests, a group would spend too much CPU time per operation."""
 LIMIT_START: Final = 2_048
 LIMIT_MAX: Final = REQUESTS_IN_FLIGHT_MAX * OPERATIONS_PER_GROUP_REQUEST_MAX
-LITTLE: Final = 64
+UNLOADED_IN_FLIGHT: Final = 64
 """A round trip counts as a measurement of the unloaded latency if at most this many operations are in flight."""
-MANY: Final = LIMIT_MIN // 2
+LOADED_IN_FLIGHT: Final = LIMIT_MIN // 2
 """A round trip is used to measure the group's throughput if at least this many operations are in flight."""
 INCREASE: Final = 128
 """The number of operations by which the concurrency limit grows each time that as many operations as the limit have
 completed. For a distant group it is larger, so that the limit grows as much per second."""
 DECREASE: Final = 0.8
-LOWEST_CUT: Final = 0.5
+DECREASE_FACTOR_MIN: Final = 0.5
 """The bound on a single decrease: the concurrency limit is never multiplied by a smaller factor than this."""
 TARGET_S_MIN: Final = 0.025
 """The lowest target for the round trip time. Faster group requests are too small to be efficient."""
-TARGET_BASES: Final = 3.0
+TARGET_FACTOR: Final = 3.0
 BASE_WINDOW_S: Final = 10.0
 SMOOTHING: Final = 1 / 8
 
@@ -448,9 +448,9 @@ class ConcurrencyLimit:
         self._remeasure_at = -inf
         """The earliest time at which a longer distance may cause another probe."""
         self._base_s = inf
-        """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
+        """The shortest unloaded round trip time in the current window. ``_previous_base_s`` holds the last such
         measurement from an earlier window."""
-        self._base_before_s = inf
+        self._previous_base_s = inf
         self._window_ends = -inf
         self._probing_since = inf
         self._lowered_at = -inf
@@ -458,7 +458,7 @@ class ConcurrencyLimit:
     @property
     def far_s(self) -> float:
         """The unloaded round trip time if the group is distant, and otherwise 0. Load does not change it."""
-        return self.unloaded_s if FAR_S <= self.unloaded_s < inf else 0.0
+        return self.unloaded_s if DISTANT_ROUND_TRIP_S <= self.unloaded_s < inf else 0.0
 
     def room(self, waiting: int) -> int:
         """Return how many of the ``waiting`` operations the next group request may contain.
@@ -467,73 +467,73 @@ class ConcurrencyLimit:
         request is in transit while the group processes another. A small result is rounded down to 0, because small
         requests would only ever make room for more small requests (silly window syndrome, RFC 813).
         """
-        allowed = LITTLE if self._probing_since < inf else int(self.limit)
+        allowed = UNLOADED_IN_FLIGHT if self._probing_since < inf else int(self.limit)
         room = allowed - self.in_flight
         if self.in_flight and room < min(waiting, allowed // REQUESTS_IN_FLIGHT_MAX):
             return 0
         return max(min(room, allowed // 2), 0)
 
-    def sent(self, operations: int, now: float) -> Sample:
+    def on_sent(self, operations: int, now: float) -> Sample:
         self.in_flight += operations
         return Sample(now, operations, self.in_flight)
 
-    def failed(self, sample: Sample) -> None:
+    def on_failure(self, sample: Sample) -> None:
         """Record a request that got no response, and therefore provides no round trip time."""
         self.in_flight -= sample.operations
 
-    def answered(self, sample: Sample, now: float, *, backlog: bool) -> None:
+    def on_response(self, sample: Sample, now: float, *, backlog: bool) -> None:
         """Adjust the limit after a response. ``backlog`` is true if more operations were waiting than could be sent."""
         self.in_flight -= sample.operations
-        took_s = max(now - sample.at, 0.0)
+        took_s = max(now - sample.sent_at, 0.0)
         self.round_trip_s += (took_s - self.round_trip_s) * SMOOTHING
-        if backlog and took_s and sample.in_flight >= MANY:
+        if backlog and took_s and sample.in_flight >= LOADED_IN_FLIGHT:
             rate = sample.in_flight / took_s
             self.rate = rate if self.rate == inf else self.rate + (rate - self.rate) * SMOOTHING
-        self._measure(sample, took_s, now)
+        self._update_baseline(sample, took_s, now)
         target_s = self.target_s
         if took_s <= target_s:
             if sample.in_flight * 2 >= self.limit:
                 increase = INCREASE * max(self.far_s / TARGET_S_MIN, 1.0)
-                self._set(self.limit + increase * sample.operations / self.limit)
-        elif sample.at >= self._lowered_at:
+                self._set_limit(self.limit + increase * sample.operations / self.limit)
+        elif sample.sent_at >= self._lowered_at:
             self._lower(1 - DECREASE * (took_s - target_s) / took_s, now)
 
-    def overloaded(self, now: float) -> None:
+    def on_overload(self, now: float) -> None:
         """Lower the limit because the group has rejected a request as overloaded."""
-        self._lower(LOWEST_CUT, now)
+        self._lower(DECREASE_FACTOR_MIN, now)
 
     def reset_rate(self) -> None:
         """Forget the measured throughput. An idle group may have become faster since it was last saturated."""
         self.rate = inf
 
-    def _measure(self, sample: Sample, took_s: float, now: float) -> None:
+    def _update_baseline(self, sample: Sample, took_s: float, now: float) -> None:
         if now >= self._window_ends:
             if self._base_s < inf:
-                self._base_before_s, self._base_s = self._base_s, inf
+                self._previous_base_s, self._base_s = self._base_s, inf
             elif self._window_ends > -inf:
                 self._probing_since = min(self._probing_since, now)
             self._window_ends = now + BASE_WINDOW_S
         self.distance.add(now, took_s, sample.in_flight)
         if took_s > self.target_s and self.distance.round_trip_s > self.target_s and now >= self._remeasure_at:
             # The leader has moved or a link has slowed down. If steady load is the cause, the probe will show it.
-            self._base_before_s, self._base_s = self.distance.round_trip_s, inf
+            self._previous_base_s, self._base_s = self.distance.round_trip_s, inf
             self._probing_since = min(self._probing_since, now)
             self._window_ends = now + BASE_WINDOW_S
-            if sample.in_flight > LITTLE:
+            if sample.in_flight > UNLOADED_IN_FLIGHT:
                 self._remeasure_at = self._window_ends
-        elif took_s < SPREAD_MAX * self.far_s and self._probing_since == inf and sample.in_flight > LITTLE:
+        elif took_s < SPREAD_MAX * self.far_s and self._probing_since == inf and sample.in_flight > UNLOADED_IN_FLIGHT:
             # A distant group has many operations in flight even if none of them waits. It needs no probe then.
             self._base_s = min(self.unloaded_s, took_s)
-        alone = sample.in_flight == sample.operations and sample.at >= self._probing_since
-        if sample.in_flight <= LITTLE or alone:
+        is_lone_probe = sample.in_flight == sample.operations and sample.sent_at >= self._probing_since
+        if sample.in_flight <= UNLOADED_IN_FLIGHT or is_lone_probe:
             self._base_s = min(self._base_s, took_s)
             self._probing_since = inf
-        base_s = self.unloaded_s = min(self._base_s, self._base_before_s)
-        self.target_s = TARGET_S_MIN if base_s == inf else max(TARGET_S_MIN, TARGET_BASES * base_s)
+        base_s = self.unloaded_s = min(self._base_s, self._previous_base_s)
+        self.target_s = TARGET_S_MIN if base_s == inf else max(TARGET_S_MIN, TARGET_FACTOR * base_s)
 
     def _lower(self, factor: float, now: float) -> None:
-        self._set(self.limit * max(factor, LOWEST_CUT))
+        self._set_limit(self.limit * max(factor, DECREASE_FACTOR_MIN))
         self._lowered_at = now
 
-    def _set(self, limit: float) -> None:
+    def _set_limit(self, limit: float) -> None:
         self.limit = min(max(limit, float(LIMIT_MIN)), float(LIMIT_MAX))

@@ -15,25 +15,25 @@ class BatchObserver(Protocol):
 
     traceparent: str
 
-    def sent(self, node: int) -> None:
+    def on_sent(self, node: int) -> None:
         """Record that a copy of the batch was sent to ``node``."""
 
-    def timed(self, body: bytes) -> None:
+    def on_times(self, body: bytes) -> None:
         """Record the leader's TIMES message for the batch."""
 
 
 class PendingBatch:
     """A batch that the router has received and not yet completed.
 
-    ``caller`` and ``request`` identify the recipient of the response. Times are on the event loop's clock.
+    ``caller`` and ``request_id`` identify the recipient of the response. Times are on the event loop's clock.
     """
 
     def __init__(
-        self, caller: object, request: int, kind: int, body: bytes, deadline: float, client: int = 0,
+        self, caller: object, request_id: int, kind: int, body: bytes, deadline: float, client: int = 0,
         operations: int = 1, tenant: int = 0, weight: int = 1, priority: bool = False, arrived: float = 0.0,
     ) -> None:  # fmt: skip
         self.caller = caller
-        self.request = request
+        self.request = request_id
         self.kind = kind
         self.body = body
         self.deadline = deadline
@@ -56,10 +56,10 @@ class PendingBatch:
         """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
         effect."""
         self.done = False
-        self.looks = b""
+        self.scan_kinds = b""
         """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the
         operations scan."""
-        self.began_s = 0.0
+        self.started_s = 0.0
         """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
         self.trace: BatchObserver | None = None
         self.is_unpaid = False
@@ -72,17 +72,22 @@ class PendingBatch:
             caller, self.request, self.kind, self.body, deadline, self.client, self.operations, self.tenant,
             self.weight, self.priority, arrived,
         )  # fmt: skip
-        copy.looks, copy.began_s, copy.trace, copy.is_unpaid = self.looks, self.began_s, self.trace, self.is_unpaid
+        copy.scan_kinds, copy.started_s, copy.trace, copy.is_unpaid = (
+            self.scan_kinds,
+            self.started_s,
+            self.trace,
+            self.is_unpaid,
+        )
         return copy
 
 
 class GroupRequest:
     """An encoded group request that is ready to be sent to ``node``."""
 
-    def __init__(self, node: int, kind: int, request: int, body: bytes) -> None:
+    def __init__(self, node: int, kind: int, request_id: int, body: bytes) -> None:
         self.node = node
         self.kind = kind
-        self.request = request
+        self.request = request_id
         self.body = body
 
 
@@ -98,8 +103,8 @@ class Outcome:
 class Sample:
     """The values that the concurrency limit records when a group request is sent."""
 
-    def __init__(self, at: float, operations: int, in_flight: int) -> None:
-        self.at = at
+    def __init__(self, sent_at: float, operations: int, in_flight: int) -> None:
+        self.sent_at = sent_at
         self.operations = operations
         self.in_flight = in_flight
         """The total number of operations in flight at that time, including those of this request."""

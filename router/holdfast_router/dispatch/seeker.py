@@ -13,13 +13,13 @@ from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import FAILURES, visit
+from holdfast.servers.visits import CONNECTION_ERRORS, connect_to_node
 
 from .nodes import NodeConnections
 
 CHECK_S: Final = 0.5
 """The pause between two searches while the router has no connection to any node."""
-PATIENCE_S: Final = 5.0
+CONNECTED_PAUSE_S: Final = 5.0
 """The pause while it has one. The meta group may then merely lack a leader, and a visit costs the node some work."""
 
 log = logging.getLogger("holdfast.router")
@@ -44,32 +44,32 @@ class Seeker:
         self._node_connections = node_connections
         self._is_lost = is_lost
         self._log_throttle = LogThrottle()
-        self._tasks = [asyncio.create_task(self._seek(each), name=f"seek nodes at {each}") for each in addresses]
+        self._tasks = [asyncio.create_task(self._search_loop(each), name=f"seek nodes at {each}") for each in addresses]
 
-    async def _seek(self, address: str) -> None:
+    async def _search_loop(self, address: str) -> None:
         loop, next_at = asyncio.get_running_loop(), 0.0
         while True:
-            if self._node_connections.alone or (self._is_lost() and loop.time() >= next_at):
+            if self._node_connections.is_isolated or (self._is_lost() and loop.time() >= next_at):
                 await self._search(address)
-                next_at = loop.time() + PATIENCE_S
+                next_at = loop.time() + CONNECTED_PAUSE_S
             await asyncio.sleep(CHECK_S)
 
     async def _search(self, name: str) -> None:
         addresses, errors = await resolve_all([name], LINK_DIAL_S_MAX)
         if name in errors:
-            self._complain(name, errors[name])
-        await asyncio.gather(*map(self._ask, addresses))
+            self._log_failure(name, errors[name])
+        await asyncio.gather(*map(self._query_node, addresses))
 
-    async def _ask(self, address: str) -> None:
+    async def _query_node(self, address: str) -> None:
         try:
             async with asyncio.timeout(LINK_DIAL_S_MAX):
-                with closing(await visit(self._formation, address, self._tls)) as node:
-                    self._node_connections.met(address, node.welcome)
-        except FAILURES as error:
-            self._complain(address, error)
+                with closing(await connect_to_node(self._formation, address, self._tls)) as node:
+                    self._node_connections.merge_welcome(address, node.welcome)
+        except CONNECTION_ERRORS as error:
+            self._log_failure(address, error)
 
-    def _complain(self, address: str, error: Exception) -> None:
-        if self._log_throttle.due((address, type(error))):
+    def _log_failure(self, address: str, error: Exception) -> None:
+        if self._log_throttle.allow((address, type(error))):
             log.warning("found no node at a --join address", extra={"address": address, "why": str(error) or "timeout"})
 
     async def close(self) -> None:

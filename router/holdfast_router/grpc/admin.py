@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from holdfast.protocol.admin import requests as asked
+from holdfast.protocol.admin import requests as admin
 from holdfast.protocol.admin.cluster import CreateJoinToken, SetCluster, ShowCluster
 from holdfast.protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
 from holdfast.v1 import admin_pb2 as pb
 
 from ..operations import Caller, Operations
 from . import admin_translation as translation
-from .calls import request_of
+from .calls import derive_request_id
 from .translation import milliseconds
 
 
@@ -57,151 +57,153 @@ class AdminService:
             "RevokeJoinToken": self.revoke_join_token,
         }
 
-    async def _ask(self, caller: Caller, request: asked.AdminRequest) -> Any:
+    async def _query(self, caller: Caller, request: admin.AdminRequest) -> Any:
         """Run an administration request. Each request type documents which result it returns."""
         return await self._operations.administer(caller, request)
 
-    async def _change(self, caller: Caller, request_id: str, request: asked.AdminRequest) -> Any:
-        named = msgspec.structs.replace(caller, request=request_of(caller, request_id))
-        return await self._operations.administer(named, request)
+    async def _apply_change(self, caller: Caller, request_id: str, request: admin.AdminRequest) -> Any:
+        caller_with_id = msgspec.structs.replace(caller, request=derive_request_id(caller, request_id))
+        return await self._operations.administer(caller_with_id, request)
 
     # Tenants.
 
     async def create_tenant(self, caller: Caller, message: pb.CreateTenantRequest) -> pb.CreateTenantResponse:
-        made = await self._change(caller, message.request_id, translation.create_tenant(message))
-        return pb.CreateTenantResponse(tenant=translation.tenant_of(made.tenant), api_key=made.api_key)
+        created = await self._apply_change(caller, message.request_id, translation.create_tenant(message))
+        return pb.CreateTenantResponse(tenant=translation.tenant_of(created.tenant), api_key=created.api_key)
 
     async def list_tenants(self, caller: Caller, message: pb.ListTenantsRequest) -> pb.ListTenantsResponse:
-        page = await self._ask(caller, translation.list_tenants(message))
+        page = await self._query(caller, translation.list_tenants(message))
         tenants = [translation.tenant_of(tenant) for tenant in page.tenants]
         return pb.ListTenantsResponse(tenants=tenants, next_page_token=page.cursor)
 
     async def get_tenant(self, caller: Caller, message: pb.GetTenantRequest) -> pb.GetTenantResponse:
-        found = await self._ask(caller, asked.ShowTenant(message.tenant))
-        return pb.GetTenantResponse(tenant=translation.tenant_of(found))
+        result = await self._query(caller, admin.ShowTenant(message.tenant))
+        return pb.GetTenantResponse(tenant=translation.tenant_of(result))
 
     async def update_tenant(self, caller: Caller, message: pb.UpdateTenantRequest) -> pb.UpdateTenantResponse:
-        changed = await self._change(caller, message.request_id, translation.set_tenant(message))
+        changed = await self._apply_change(caller, message.request_id, translation.set_tenant(message))
         return pb.UpdateTenantResponse(tenant=translation.tenant_of(changed))
 
     async def suspend_tenant(self, caller: Caller, message: pb.SuspendTenantRequest) -> pb.SuspendTenantResponse:
-        changed = await self._change(caller, message.request_id, SuspendTenant(message.tenant))
+        changed = await self._apply_change(caller, message.request_id, SuspendTenant(message.tenant))
         return pb.SuspendTenantResponse(tenant=translation.tenant_of(changed))
 
     async def resume_tenant(self, caller: Caller, message: pb.ResumeTenantRequest) -> pb.ResumeTenantResponse:
-        changed = await self._change(caller, message.request_id, ResumeTenant(message.tenant))
+        changed = await self._apply_change(caller, message.request_id, ResumeTenant(message.tenant))
         return pb.ResumeTenantResponse(tenant=translation.tenant_of(changed))
 
     async def delete_tenant(self, caller: Caller, message: pb.DeleteTenantRequest) -> pb.DeleteTenantResponse:
-        await self._change(caller, message.request_id, DeleteTenant(message.tenant))
+        await self._apply_change(caller, message.request_id, DeleteTenant(message.tenant))
         return pb.DeleteTenantResponse()
 
     # Keys.
 
     async def create_key(self, caller: Caller, message: pb.CreateKeyRequest) -> pb.CreateKeyResponse:
-        made = await self._change(caller, message.request_id, translation.create_key(message))
-        return pb.CreateKeyResponse(key=translation.key_of(made.key), api_key=made.api_key)
+        created = await self._apply_change(caller, message.request_id, translation.create_key(message))
+        return pb.CreateKeyResponse(key=translation.key_of(created.key), api_key=created.api_key)
 
     async def rotate_key(self, caller: Caller, message: pb.RotateKeyRequest) -> pb.RotateKeyResponse:
-        made = await self._change(caller, message.request_id, translation.rotate_key(message))
-        return pb.RotateKeyResponse(key=translation.key_of(made.key), api_key=made.api_key)
+        created = await self._apply_change(caller, message.request_id, translation.rotate_key(message))
+        return pb.RotateKeyResponse(key=translation.key_of(created.key), api_key=created.api_key)
 
     async def revoke_key(self, caller: Caller, message: pb.RevokeKeyRequest) -> pb.RevokeKeyResponse:
-        await self._change(caller, message.request_id, RevokeKey(message.key))
+        await self._apply_change(caller, message.request_id, RevokeKey(message.key))
         return pb.RevokeKeyResponse()
 
     # Locks and sessions.
 
     async def list_locks(self, caller: Caller, message: pb.ListTenantLocksRequest) -> pb.ListTenantLocksResponse:
-        page = await self._ask(caller, translation.list_locks(message))
-        locks = await self._operations.converted(caller, translation.lock_of, page.locks)
+        page = await self._query(caller, translation.list_locks(message))
+        locks = await self._operations.convert_results(caller, translation.lock_of, page.locks)
         return pb.ListTenantLocksResponse(
             locks=locks, next_page_token=page.cursor, incomplete_groups=page.incomplete_groups
         )
 
     async def get_lock(self, caller: Caller, message: pb.GetTenantLockRequest) -> pb.GetTenantLockResponse:
-        found = await self._ask(caller, asked.ShowLock(message.name, message.tenant))
-        return pb.GetTenantLockResponse(lock=translation.lock_of(found))
+        result = await self._query(caller, admin.ShowLock(message.name, message.tenant))
+        return pb.GetTenantLockResponse(lock=translation.lock_of(result))
 
     async def break_lock(self, caller: Caller, message: pb.BreakTenantLockRequest) -> pb.BreakTenantLockResponse:
-        await self._change(caller, message.request_id, translation.break_lock(message))
+        await self._apply_change(caller, message.request_id, translation.break_lock(message))
         return pb.BreakTenantLockResponse()
 
     async def get_history(self, caller: Caller, message: pb.GetLockHistoryRequest) -> pb.GetLockHistoryResponse:
-        return translation.history_of(await self._ask(caller, translation.show_history(message)))
+        return translation.history_of(await self._query(caller, translation.show_history(message)))
 
     async def list_contended(
         self, caller: Caller, message: pb.ListContendedLocksRequest
     ) -> pb.ListContendedLocksResponse:
-        found = await self._ask(caller, translation.list_contended(message))
-        locks = await self._operations.converted(caller, translation.contended_of, found.locks)
-        return pb.ListContendedLocksResponse(locks=locks, missing_groups=found.missing_groups)
+        result = await self._query(caller, translation.list_contended(message))
+        locks = await self._operations.convert_results(caller, translation.contended_of, result.locks)
+        return pb.ListContendedLocksResponse(locks=locks, missing_groups=result.missing_groups)
 
     async def list_deadlocks(self, caller: Caller, message: pb.ListDeadlocksRequest) -> pb.ListDeadlocksResponse:
-        found = await self._ask(caller, asked.ListDeadlocks(message.tenant))
-        return pb.ListDeadlocksResponse(deadlocks=map(translation.deadlock_of, found.deadlocks))
+        result = await self._query(caller, admin.ListDeadlocks(message.tenant))
+        return pb.ListDeadlocksResponse(deadlocks=map(translation.deadlock_of, result.deadlocks))
 
     async def unmark(self, caller: Caller, message: pb.UnmarkLockRequest) -> pb.UnmarkLockResponse:
-        await self._change(caller, message.request_id, asked.UnmarkLock(message.name, message.tenant, message.reason))
+        await self._apply_change(
+            caller, message.request_id, admin.UnmarkLock(message.name, message.tenant, message.reason)
+        )
         return pb.UnmarkLockResponse()
 
     async def list_sessions(
         self, caller: Caller, message: pb.ListTenantSessionsRequest
     ) -> pb.ListTenantSessionsResponse:
-        page = await self._ask(caller, translation.list_sessions(message))
+        page = await self._query(caller, translation.list_sessions(message))
         parts = [translation.part_of(part) for part in page.sessions]
         return pb.ListTenantSessionsResponse(
             parts=parts, next_page_token=page.cursor, incomplete_groups=page.incomplete_groups
         )
 
     async def end_session(self, caller: Caller, message: pb.EndTenantSessionRequest) -> pb.EndTenantSessionResponse:
-        end = asked.EndSession(message.session_id, message.tenant, message.reason)
-        await self._change(caller, message.request_id, end)
+        request = admin.EndSession(message.session_id, message.tenant, message.reason)
+        await self._apply_change(caller, message.request_id, request)
         return pb.EndTenantSessionResponse()
 
     # The shape of the cluster.
 
     async def get_cluster(self, caller: Caller, message: pb.GetClusterRequest) -> pb.GetClusterResponse:
-        return pb.GetClusterResponse(cluster=msgspec.to_builtins(await self._ask(caller, ShowCluster())))
+        return pb.GetClusterResponse(cluster=msgspec.to_builtins(await self._query(caller, ShowCluster())))
 
     async def update_cluster(self, caller: Caller, message: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
         request = SetCluster(
             **{name: getattr(message, name) for name in SetCluster.__struct_fields__ if message.HasField(name)}
         )
-        changed = await self._change(caller, message.request_id, request)
+        changed = await self._apply_change(caller, message.request_id, request)
         return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))
 
     async def remove_node(self, caller: Caller, message: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
-        changed = await self._change(caller, message.request_id, RemoveNode(message.node, message.cancel))
+        changed = await self._apply_change(caller, message.request_id, RemoveNode(message.node, message.cancel))
         return pb.RemoveNodeResponse(cluster=msgspec.to_builtins(changed))
 
     async def create_join_token(self, caller: Caller, message: pb.CreateJoinTokenRequest) -> pb.CreateJoinTokenResponse:
         ttl_ms = milliseconds(message.ttl, given=message.HasField("ttl"))
         request = CreateJoinToken() if ttl_ms is None and not message.never_expires else CreateJoinToken(ttl_ms)
-        made = await self._change(caller, message.request_id, request)
-        return pb.CreateJoinTokenResponse(**msgspec.to_builtins(made))
+        created = await self._apply_change(caller, message.request_id, request)
+        return pb.CreateJoinTokenResponse(**msgspec.to_builtins(created))
 
     async def revoke_join_token(self, caller: Caller, message: pb.RevokeJoinTokenRequest) -> pb.RevokeJoinTokenResponse:
-        await self._change(caller, message.request_id, RevokeJoinToken(message.id))
+        await self._apply_change(caller, message.request_id, RevokeJoinToken(message.id))
         return pb.RevokeJoinTokenResponse()
 
     # Status, usage and the audit log.
 
     async def get_status(self, caller: Caller, message: pb.GetClusterStatusRequest) -> pb.GetClusterStatusResponse:
-        return pb.GetClusterStatusResponse(**msgspec.to_builtins(await self._ask(caller, asked.ShowStatus())))
+        return pb.GetClusterStatusResponse(**msgspec.to_builtins(await self._query(caller, admin.ShowStatus())))
 
     async def list_usage(self, caller: Caller, message: pb.ListUsageRequest) -> pb.ListUsageResponse:
-        page = await self._ask(caller, translation.list_usage(message))
+        page = await self._query(caller, translation.list_usage(message))
         tenants = [translation.usage_of(each) for each in page.tenants]
         return pb.ListUsageResponse(tenants=tenants, next_page_token=page.cursor)
 
     async def list_key_usage(self, caller: Caller, message: pb.ListKeyUsageRequest) -> pb.ListKeyUsageResponse:
-        found = await self._ask(caller, asked.ListKeyUsage(message.tenant))
-        return pb.ListKeyUsageResponse(keys=[translation.key_usage_of(each) for each in found.keys])
+        result = await self._query(caller, admin.ListKeyUsage(message.tenant))
+        return pb.ListKeyUsageResponse(keys=[translation.key_usage_of(each) for each in result.keys])
 
     async def list_audit_records(
         self, caller: Caller, message: pb.ListAuditRecordsRequest
     ) -> pb.ListAuditRecordsResponse:
-        page = await self._ask(caller, translation.list_audit(message))
+        page = await self._query(caller, translation.list_audit(message))
         records = [translation.record_of(record) for record in page.records]
         return pb.ListAuditRecordsResponse(records=records, next_page_token=str(page.cursor or ""))

@@ -9,7 +9,7 @@ from google.protobuf.struct_pb2 import Struct
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.admin import requests as asked
+from holdfast.protocol.admin import requests as admin
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.tenants import KeyRole, Quotas, TenantState
 from holdfast.protocol.text.metadata import metadata_bytes
@@ -17,7 +17,7 @@ from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import types_pb2 as tpb
 
 from .statuses import duration_of
-from .translation import MODES_BACK, REASONS, checked, milliseconds, process_of
+from .translation import MODES_TO_PROTO, REASONS, build_request, milliseconds, process_of
 
 _ROLES: Final = {
     pb.KEY_ROLE_UNSPECIFIED: KeyRole.LOCKS,
@@ -25,28 +25,28 @@ _ROLES: Final = {
     pb.KEY_ROLE_LOCKS: KeyRole.LOCKS,
     pb.KEY_ROLE_ADMIN: KeyRole.ADMIN,
 }
-_ROLES_BACK: Final = {str(role): number for number, role in _ROLES.items() if number}
+_ROLES_TO_PROTO: Final = {str(role): number for number, role in _ROLES.items() if number}
 _STATES: Final = {
     str(TenantState.ACTIVE): pb.TENANT_STATE_ACTIVE,
     str(TenantState.SUSPENDED): pb.TENANT_STATE_SUSPENDED,
 }
-_COUNTS: Final = tuple(name for name in Quotas.__struct_fields__ if name != "ttl_ms")
+_COUNT_QUOTAS: Final = tuple(name for name in Quotas.__struct_fields__ if name != "ttl_ms")
 
 
 def _quotas(message: pb.Quotas) -> dict[str, int]:
     """Return the quotas that are set in the message."""
-    found: dict[str, int] = {name: getattr(message, name) for name in _COUNTS if message.HasField(name)}
+    quotas: dict[str, int] = {name: getattr(message, name) for name in _COUNT_QUOTAS if message.HasField(name)}
     ttl_ms = milliseconds(message.ttl, given=message.HasField("ttl"))
-    return found if ttl_ms is None else {**found, "ttl_ms": ttl_ms}
+    return quotas if ttl_ms is None else {**quotas, "ttl_ms": ttl_ms}
 
 
 def _weight(message: pb.CreateTenantRequest | pb.UpdateTenantRequest) -> int | None:
     return message.weight if message.HasField("weight") else None
 
 
-def create_tenant(message: pb.CreateTenantRequest) -> asked.CreateTenant:
-    return checked(
-        asked.CreateTenant,
+def create_tenant(message: pb.CreateTenantRequest) -> admin.CreateTenant:
+    return build_request(
+        admin.CreateTenant,
         id=message.id,
         display=message.display_name,
         plan=message.plan or None,
@@ -55,9 +55,9 @@ def create_tenant(message: pb.CreateTenantRequest) -> asked.CreateTenant:
     )
 
 
-def set_tenant(message: pb.UpdateTenantRequest) -> asked.SetTenant:
-    return checked(
-        asked.SetTenant,
+def set_tenant(message: pb.UpdateTenantRequest) -> admin.SetTenant:
+    return build_request(
+        admin.SetTenant,
         tenant=message.tenant,
         display=message.display_name if message.HasField("display_name") else None,
         plan=message.plan if message.HasField("plan") else None,
@@ -67,16 +67,16 @@ def set_tenant(message: pb.UpdateTenantRequest) -> asked.SetTenant:
     )
 
 
-def list_tenants(message: pb.ListTenantsRequest) -> asked.ListTenants:
-    return checked(asked.ListTenants, cursor=message.page_token, limit=message.page_size or None)
+def list_tenants(message: pb.ListTenantsRequest) -> admin.ListTenants:
+    return build_request(admin.ListTenants, cursor=message.page_token, limit=message.page_size or None)
 
 
-def create_key(message: pb.CreateKeyRequest) -> asked.CreateKey:
+def create_key(message: pb.CreateKeyRequest) -> admin.CreateKey:
     role = _ROLES.get(message.role)
     if role is None:
         raise InvalidArgument(f"role must be a KeyRole value, got {message.role}")
-    return checked(
-        asked.CreateKey,
+    return build_request(
+        admin.CreateKey,
         tenant=message.tenant,
         name=message.name,
         role=role,
@@ -85,18 +85,18 @@ def create_key(message: pb.CreateKeyRequest) -> asked.CreateKey:
     )
 
 
-def rotate_key(message: pb.RotateKeyRequest) -> asked.RotateKey:
-    return checked(
-        asked.RotateKey,
+def rotate_key(message: pb.RotateKeyRequest) -> admin.RotateKey:
+    return build_request(
+        admin.RotateKey,
         key=message.key,
         overlap_ms=milliseconds(message.overlap, given=message.HasField("overlap")),
         expires_in_ms=milliseconds(message.expires_in, given=message.HasField("expires_in")),
     )
 
 
-def list_locks(message: pb.ListTenantLocksRequest) -> asked.ListLocks:
-    return checked(
-        asked.ListLocks,
+def list_locks(message: pb.ListTenantLocksRequest) -> admin.ListLocks:
+    return build_request(
+        admin.ListLocks,
         tenant=message.tenant,
         prefix=message.prefix,
         cursor=message.page_token,
@@ -105,9 +105,9 @@ def list_locks(message: pb.ListTenantLocksRequest) -> asked.ListLocks:
     )
 
 
-def break_lock(message: pb.BreakTenantLockRequest) -> asked.BreakLock:
-    return checked(
-        asked.BreakLock,
+def break_lock(message: pb.BreakTenantLockRequest) -> admin.BreakLock:
+    return build_request(
+        admin.BreakLock,
         name=message.name,
         tenant=message.tenant,
         token=message.token,
@@ -116,19 +116,19 @@ def break_lock(message: pb.BreakTenantLockRequest) -> asked.BreakLock:
     )
 
 
-def list_sessions(message: pb.ListTenantSessionsRequest) -> asked.ListSessions:
+def list_sessions(message: pb.ListTenantSessionsRequest) -> admin.ListSessions:
     limit = message.page_size or None
-    return checked(
-        asked.ListSessions, tenant=message.tenant, cursor=message.page_token, limit=limit, order=message.order_by
+    return build_request(
+        admin.ListSessions, tenant=message.tenant, cursor=message.page_token, limit=limit, order=message.order_by
     )
 
 
-def list_audit(message: pb.ListAuditRecordsRequest) -> asked.ListAudit:
+def list_audit(message: pb.ListAuditRecordsRequest) -> admin.ListAudit:
     token = message.page_token
     if token and not (token.isascii() and token.isdecimal() and len(token) < 20):
         raise InvalidArgument("page_token is invalid: pass it exactly as you got it")
-    return checked(
-        asked.ListAudit,
+    return build_request(
+        admin.ListAudit,
         cursor=int(token or 0),
         limit=message.page_size or None,
         tenant=message.tenant,
@@ -140,23 +140,25 @@ def list_audit(message: pb.ListAuditRecordsRequest) -> asked.ListAudit:
     )
 
 
-def list_usage(message: pb.ListUsageRequest) -> asked.ListUsage:
-    return checked(asked.ListUsage, tenant=message.tenant, cursor=message.page_token, limit=message.page_size or None)
+def list_usage(message: pb.ListUsageRequest) -> admin.ListUsage:
+    return build_request(
+        admin.ListUsage, tenant=message.tenant, cursor=message.page_token, limit=message.page_size or None
+    )
 
 
-def show_history(message: pb.GetLockHistoryRequest) -> asked.ShowHistory:
-    return checked(asked.ShowHistory, name=message.name, tenant=message.tenant, limit=message.limit or None)
+def show_history(message: pb.GetLockHistoryRequest) -> admin.ShowHistory:
+    return build_request(admin.ShowHistory, name=message.name, tenant=message.tenant, limit=message.limit or None)
 
 
-def list_contended(message: pb.ListContendedLocksRequest) -> asked.ListContended:
-    return checked(asked.ListContended, tenant=message.tenant, prefix=message.prefix, limit=message.limit or None)
+def list_contended(message: pb.ListContendedLocksRequest) -> admin.ListContended:
+    return build_request(admin.ListContended, tenant=message.tenant, prefix=message.prefix, limit=message.limit or None)
 
 
 # Results.
 
 
-def tenant_of(info: asked.TenantInfo) -> pb.Tenant:
-    quotas = {name: info.quotas[name] for name in _COUNTS}
+def tenant_of(info: admin.TenantInfo) -> pb.Tenant:
+    quotas = {name: info.quotas[name] for name in _COUNT_QUOTAS}
     return pb.Tenant(
         id=info.id,
         number=info.number,
@@ -166,26 +168,26 @@ def tenant_of(info: asked.TenantInfo) -> pb.Tenant:
         weight=info.weight,
         quotas=pb.Quotas(**quotas, ttl=duration_of(info.quotas["ttl_ms"])),
         keys=[key_of(key) for key in info.keys],
-        created_at=_moment(info.created_ms),
-        changed_at=_moment(info.changed_ms),
+        created_at=_timestamp(info.created_ms),
+        changed_at=_timestamp(info.changed_ms),
         version=info.version,
     )
 
 
-def key_of(info: asked.KeyInfo) -> pb.ApiKey:
-    role, created_at = _ROLES_BACK.get(info.role), _moment(info.created_ms)
+def key_of(info: admin.KeyInfo) -> pb.ApiKey:
+    role, created_at = _ROLES_TO_PROTO.get(info.role), _timestamp(info.created_ms)
     return pb.ApiKey(
         id=info.id,
         name=info.name,
         role=role,
         prefix=info.prefix,
         created_at=created_at,
-        expires_at=None if info.expires_ms is None else _moment(info.expires_ms),
+        expires_at=None if info.expires_ms is None else _timestamp(info.expires_ms),
         replaced=info.replaced,
     )
 
 
-def lock_of(detail: asked.LockDetail) -> tpb.Lock:
+def lock_of(detail: admin.LockDetail) -> tpb.Lock:
     return tpb.Lock(
         name=detail.name,
         capacity=detail.capacity,
@@ -200,10 +202,10 @@ def lock_of(detail: asked.LockDetail) -> tpb.Lock:
     )
 
 
-def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
+def _holder_of(detail: admin.HolderDetail) -> tpb.Holder:
     return tpb.Holder(
         token=detail.token,
-        mode=MODES_BACK[detail.mode],
+        mode=MODES_TO_PROTO[detail.mode],
         permits=detail.permits,
         session_id=detail.session,
         metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
@@ -220,7 +222,7 @@ def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
     )
 
 
-def _caller_of(detail: asked.HolderDetail | asked.WaiterDetail | asked.PastHoldDetail) -> tpb.Caller:
+def _caller_of(detail: admin.HolderDetail | admin.WaiterDetail | admin.PastHoldDetail) -> tpb.Caller:
     return tpb.Caller(
         key=detail.key,
         address=detail.address,
@@ -230,14 +232,14 @@ def _caller_of(detail: asked.HolderDetail | asked.WaiterDetail | asked.PastHoldD
     )
 
 
-def history_of(history: asked.LockHistory) -> pb.GetLockHistoryResponse:
-    waiters, past = map(_waiter_of, history.waiters), map(_past_of, history.past)
+def history_of(history: admin.LockHistory) -> pb.GetLockHistoryResponse:
+    waiters, past = map(_waiter_of, history.waiters), map(_past_hold_of, history.past)
     return pb.GetLockHistoryResponse(tenant=history.tenant, lock=lock_of(history.lock), waiters=waiters, past=past)
 
 
-def _waiter_of(detail: asked.WaiterDetail) -> pb.Waiter:
+def _waiter_of(detail: admin.WaiterDetail) -> pb.Waiter:
     return pb.Waiter(
-        mode=MODES_BACK.get(detail.mode),
+        mode=MODES_TO_PROTO.get(detail.mode),
         permits=detail.permits,
         session_id=detail.session,
         metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
@@ -247,11 +249,11 @@ def _waiter_of(detail: asked.WaiterDetail) -> pb.Waiter:
     )
 
 
-def _past_of(detail: asked.PastHoldDetail) -> pb.PastHold:
+def _past_hold_of(detail: admin.PastHoldDetail) -> pb.PastHold:
     return pb.PastHold(
         metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
         token=detail.token,
-        mode=MODES_BACK.get(detail.mode),
+        mode=MODES_TO_PROTO.get(detail.mode),
         waited=duration_of(detail.waited_ms),
         held_for=duration_of(detail.held_ms),
         ended_ago=duration_of(detail.ago_ms),
@@ -262,26 +264,33 @@ def _past_of(detail: asked.PastHoldDetail) -> pb.PastHold:
     )
 
 
-def contended_of(found: asked.ContendedLock) -> pb.ContendedLock:
+def contended_of(contended: admin.ContendedLock) -> pb.ContendedLock:
     return pb.ContendedLock(
-        lock=lock_of(found.lock), waits=found.waits, waited=duration_of(found.waited_ms), busy=found.busy
+        lock=lock_of(contended.lock),
+        waits=contended.waits,
+        waited=duration_of(contended.waited_ms),
+        busy=contended.busy,
     )
 
 
-def deadlock_of(found: DeadlockInfo) -> pb.Deadlock:
+def deadlock_of(deadlock: DeadlockInfo) -> pb.Deadlock:
     waiters = [
         pb.DeadlockWaiter(
             waits_for=each.waits_for, holds=each.holds, process=process_of(each.process), task=each.task,
             address=each.address, waited=duration_of(each.waited_ms), failed=each.failed,
         )
-        for each in found.waiters
+        for each in deadlock.waiters
     ]  # fmt: skip
     return pb.Deadlock(
-        id=found.id, detect_time=_moment(found.detected_ms), ended=found.ended, waiters=waiters, omitted=found.omitted
+        id=deadlock.id,
+        detect_time=_timestamp(deadlock.detected_ms),
+        ended=deadlock.ended,
+        waiters=waiters,
+        omitted=deadlock.omitted,
     )
 
 
-def usage_of(usage: asked.TenantUsage) -> pb.TenantUsage:
+def usage_of(usage: admin.TenantUsage) -> pb.TenantUsage:
     return pb.TenantUsage(
         tenant=usage.tenant,
         number=usage.number,
@@ -301,27 +310,27 @@ def usage_of(usage: asked.TenantUsage) -> pb.TenantUsage:
     )
 
 
-def _percentiles_of(found: asked.Percentiles) -> pb.Percentiles:
-    p50, p99 = timedelta(milliseconds=found.p50_ms), timedelta(milliseconds=found.p99_ms)
-    return pb.Percentiles(count=found.count, p50=p50, p99=p99)
+def _percentiles_of(percentiles: admin.Percentiles) -> pb.Percentiles:
+    p50, p99 = timedelta(milliseconds=percentiles.p50_ms), timedelta(milliseconds=percentiles.p99_ms)
+    return pb.Percentiles(count=percentiles.count, p50=p50, p99=p99)
 
 
-def key_usage_of(usage: asked.KeyUsage) -> pb.KeyUsage:
+def key_usage_of(usage: admin.KeyUsage) -> pb.KeyUsage:
     return pb.KeyUsage(
         key=usage.key,
         revoked=usage.revoked,
-        last_used_at=_moment(usage.last_used_ms) if usage.last_used_ms else None,
+        last_used_at=_timestamp(usage.last_used_ms) if usage.last_used_ms else None,
         reads=usage.reads,
         writes=usage.writes,
         administration=usage.administration,
         refused=usage.refused,
         addresses=[
-            pb.AddressUse(address=each.address, last_used_at=_moment(each.last_used_ms)) for each in usage.addresses
+            pb.AddressUse(address=each.address, last_used_at=_timestamp(each.last_used_ms)) for each in usage.addresses
         ],
     )
 
 
-def part_of(detail: asked.SessionDetail) -> pb.TenantSessionPart:
+def part_of(detail: admin.SessionDetail) -> pb.TenantSessionPart:
     return pb.TenantSessionPart(
         session_id=detail.session,
         group=detail.group,
@@ -341,7 +350,7 @@ def record_of(record: dict[str, Any]) -> pb.AuditRecord:
     after.update(record["after"])
     return pb.AuditRecord(
         sequence=record["seq"],
-        at=_moment(record["when_ms"]),
+        at=_timestamp(record["when_ms"]),
         actor_tenant=actor["tenant"],
         actor_key=actor["key"],
         actor_key_name=actor["key_name"],
@@ -353,10 +362,10 @@ def record_of(record: dict[str, Any]) -> pb.AuditRecord:
     )
 
 
-def _unix_ms(moment: Timestamp) -> int:
+def _unix_ms(timestamp: Timestamp) -> int:
     """Convert a timestamp to Unix milliseconds. An unset timestamp becomes 0."""
-    return moment.seconds * 1000 + moment.nanos // 1_000_000
+    return timestamp.seconds * 1000 + timestamp.nanos // 1_000_000
 
 
-def _moment(unix_ms: int) -> Timestamp:
+def _timestamp(unix_ms: int) -> Timestamp:
     return Timestamp(seconds=unix_ms // 1000, nanos=unix_ms % 1000 * 1_000_000)

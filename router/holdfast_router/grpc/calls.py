@@ -24,22 +24,22 @@ from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequ
 from holdfast.v1.recipes_pb2 import CampaignRequest, ClaimRequest, OnceRequest
 
 from .._turns import Turns
-from ..meta.directory import Directory, Gone
+from ..meta.directory import Directory, InvalidKeys
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.request_limits import CallLimit, CallSlot
 from ..operations.requests import BATCH_OPERATIONS_MAX
 from ..traces.recent import Trace
-from ..traces.tracer import Tracer, log_answer, log_fields
+from ..traces.tracer import Tracer, log_fields, log_response
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
 
-LOOKS: Final = ("Get", "List", "Check", "Watch", "Observe")
+READ_RPC_PREFIXES: Final = ("Get", "List", "Check", "Watch", "Observe")
 """The name prefixes of read-only RPCs."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End", "Done")
 """The RPCs that holders need in order to keep or release their locks."""
 _RESERVE_RPCS: Final = (*PRIORITY_RPCS, "Attach", "Batch")
 """The RPCs that may use reserved call slots. Whether the last two have priority depends on their messages."""
-TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
+PREEMPTING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 """The RPCs that can take a lock away from its holder."""
 BEARER: Final = "bearer "
 REQUEST_ID_CHARS_MAX: Final = 255
@@ -65,20 +65,20 @@ Streamed = Callable[[Caller, Any], AsyncIterator[Message]]
 log = logging.getLogger("holdfast.router")
 
 
-class _Unreadable:
+class _Undecodable:
     """A placeholder for a message that failed to decode. If the decoder raised, grpcio would report an internal
     error."""
 
 
-class _CutOff(Exception):
+class _CancelledByRouter(Exception):
     """The router cancelled a call while it was in flight."""
 
-    def __init__(self, why: HoldfastError) -> None:
-        super().__init__(why)
-        self.why = why
+    def __init__(self, cause: HoldfastError) -> None:
+        super().__init__(cause)
+        self.cause = cause
 
 
-class Calls:
+class CallRunner:
     """Runs the calls of all services, and cancels a call as soon as its API key becomes invalid."""
 
     def __init__(
@@ -96,15 +96,15 @@ class Calls:
         self._turns = Turns()
         self._call_limit = call_limit
         self._rejected_calls = address_limit
-        self._under_way: dict[str, dict[asyncio.Task[Any], None]] = {}
-        self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
+        self._in_flight: dict[str, dict[asyncio.Task[Any], None]] = {}
+        self._cancel_errors: dict[asyncio.Task[Any], HoldfastError] = {}
         self._writing: set[asyncio.Task[Any]] = set()
-        directory.on_gone(self._on_gone)
+        directory.on_keys_invalid(self._on_keys_invalid)
 
-    def _on_gone(self, gone: Gone) -> None:
-        for key, error in gone.items():
-            for task in self._under_way.get(key, ()):
-                self._ended[task] = error
+    def _on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
+        for key, error in invalid_keys.items():
+            for task in self._in_flight.get(key, ()):
+                self._cancel_errors[task] = error
                 # If a call is cancelled during a write, grpcio ends it without sending the error. So delay the
                 # cancellation, which then only affects callers that have stopped reading.
                 if task in self._writing:
@@ -126,39 +126,41 @@ class Calls:
         Every RPC is registered as client-streaming, even if it takes a single message. grpcio then invokes the handler
         immediately, so a call that never sends a message is still counted from the start.
         """
-        read = reader(GetMessageClass(method.input_type))
+        read = deserializer(GetMessageClass(method.input_type))
         write = GetMessageClass(method.output_type).SerializeToString
         if method.server_streaming:
-            return grpc.stream_stream_rpc_method_handler(self._stream(method, run), read, write)
-        return grpc.stream_unary_rpc_method_handler(self._unary(method, run), read, write)
+            return grpc.stream_stream_rpc_method_handler(self._wrap_stream(method, run), read, write)
+        return grpc.stream_unary_rpc_method_handler(self._wrap_unary(method, run), read, write)
 
-    def _unary(self, method: MethodDescriptor, run: Unary) -> Callable[[Any, Context], Awaitable[Message]]:
+    def _wrap_unary(self, method: MethodDescriptor, run: Unary) -> Callable[[Any, Context], Awaitable[Message]]:
         names_field = next((name for name in ("operations", "names") if name in method.input_type.fields_by_name), "")
 
-        async def handle(given: Any, context: Context) -> Message:
+        async def handle(requests: Any, context: Context) -> Message:
             message = None
             caller = trace = None
             status = "OK"
             is_admitted = False
             _set_request_id(context)
             try:
-                caller = self._caller(context)
-                trace = self._begin_trace(method, context, caller)
-                with self._noted(caller, method) as (_, slot):
+                caller = self._authenticate(context)
+                trace = self._start_trace(method, context, caller)
+                with self._track_call(caller, method) as (_, slot):
                     is_admitted = True
-                    message = await first_of(context, MESSAGE_S)
+                    message = await read_message(context, MESSAGE_S)
                     if names_field:
-                        names = len(getattr(message, names_field))
-                        await self._turns.take(caller.tenant, min(names, BATCH_OPERATIONS_MAX))
-                    answer = await run(slot.restrict(caller).heard(), message)
+                        name_count = len(getattr(message, names_field))
+                        await self._turns.take(caller.tenant, min(name_count, BATCH_OPERATIONS_MAX))
+                    response = await run(slot.restrict(caller).with_arrival_now(), message)
                     # A caller whose deadline has passed gets no response, even if grpcio has not noticed yet.
-                    caller.told(context.time_remaining() != 0)
-                    return answer
+                    caller.record_delivery(context.time_remaining() != 0)
+                    return response
             except BaseException as error:
-                status, taken_back = _status_name(error), message is None or is_taken_back(method, message)
+                status, is_undone = _status_name(error), message is None or cancels_cleanly(method, message)
                 if not is_admitted and isinstance(error, HoldfastError):
-                    message = await self._message_of_refused(context)
-                definite = (taken_back or not isinstance(error, _CutOff)) and not _may_have_robbed(method, message)
+                    message = await self._read_refused_message(context)
+                definite = (is_undone or not isinstance(error, _CancelledByRouter)) and not _may_have_preempted(
+                    method, message
+                )
                 await self._abort(context, caller, trace, error, definite=definite)
                 raise
             finally:
@@ -166,32 +168,36 @@ class Calls:
 
         return handle
 
-    def _stream(self, method: MethodDescriptor, run: Streamed) -> Callable[[Any, Context], AsyncIterator[Message]]:
-        async def handle(given: Any, context: Context) -> AsyncIterator[Message]:
+    def _wrap_stream(self, method: MethodDescriptor, run: Streamed) -> Callable[[Any, Context], AsyncIterator[Message]]:
+        async def handle(requests: Any, context: Context) -> AsyncIterator[Message]:
             caller = trace = None
             status = "OK"
             _set_request_id(context)
             try:
-                caller = self._caller(context)
-                trace = self._begin_trace(method, context, caller)
-                with self._noted(caller, method) as (task, slot):
-                    asked = each_readable(given) if method.client_streaming else await first_of(context, MESSAGE_S)
-                    async for message in run(slot.restrict(caller).heard(), asked):
+                caller = self._authenticate(context)
+                trace = self._start_trace(method, context, caller)
+                with self._track_call(caller, method) as (task, slot):
+                    request = (
+                        decoded_messages(requests)
+                        if method.client_streaming
+                        else await read_message(context, MESSAGE_S)
+                    )
+                    async for message in run(slot.restrict(caller).with_arrival_now(), request):
                         self._writing.add(task)
                         try:
                             yield message
                         finally:
                             self._writing.discard(task)
-                        if task in self._ended:
-                            raise _CutOff(self._ended[task])
+                        if task in self._cancel_errors:
+                            raise _CancelledByRouter(self._cancel_errors[task])
             except GeneratorExit:
                 status = "CANCELLED"
                 raise
             except BaseException as error:
                 status = _status_name(error)
                 if caller is None and isinstance(error, HoldfastError):
-                    await self._message_of_refused(context)
-                definite = is_taken_back(method, given) or not isinstance(error, _CutOff)
+                    await self._read_refused_message(context)
+                definite = cancels_cleanly(method, requests) or not isinstance(error, _CancelledByRouter)
                 await self._abort(context, caller, trace, error, definite=definite)
                 raise
             finally:
@@ -200,33 +206,36 @@ class Calls:
         return handle
 
     @contextmanager
-    def _noted(self, caller: Caller, method: MethodDescriptor) -> Iterator[tuple[asyncio.Task[Any], CallSlot]]:
+    def _track_call(self, caller: Caller, method: MethodDescriptor) -> Iterator[tuple[asyncio.Task[Any], CallSlot]]:
         task = asyncio.current_task()
         assert task is not None
         key = caller.principal.key
         priority, is_stream = method.name in _RESERVE_RPCS, method.server_streaming
-        self._under_way.setdefault(key, {})[task] = None
+        self._in_flight.setdefault(key, {})[task] = None
         try:
-            recent = self._operations.recent_callers.note("gRPC", caller)
-            with recent, self._call_limit.of(caller.tenant, priority=priority, is_stream=is_stream) as slot:
+            recent_caller = self._operations.recent_callers.record("gRPC", caller)
+            with (
+                recent_caller,
+                self._call_limit.acquire_slot(caller.tenant, priority=priority, is_stream=is_stream) as slot,
+            ):
                 yield task, slot
         except asyncio.CancelledError:
-            error = self._ended.get(task)
+            error = self._cancel_errors.get(task)
             if error is None:
                 raise
             uncancel()
-            raise _CutOff(error) from None
+            raise _CancelledByRouter(error) from None
         finally:
-            self._ended.pop(task, None)
-            del self._under_way[key][task]
-            if not self._under_way[key]:
-                del self._under_way[key]
+            self._cancel_errors.pop(task, None)
+            del self._in_flight[key][task]
+            if not self._in_flight[key]:
+                del self._in_flight[key]
 
     # Traces.
 
-    def _begin_trace(self, method: MethodDescriptor, context: Context, caller: Caller) -> Trace | None:
+    def _start_trace(self, method: MethodDescriptor, context: Context, caller: Caller) -> Trace | None:
         metadata = dict(context.invocation_metadata() or ())
-        trace = self._tracer.begin_request(
+        trace = self._tracer.start_request(
             caller.tenant, "grpc", metadata.get("traceparent", ""), metadata.get("tracestate", "")
         )
         if trace is not None:
@@ -242,20 +251,20 @@ class Calls:
             trace.root.attributes["rpc.response.status_code"] = status
             self._tracer.end_request(trace, status, failed=status in _SERVER_ERRORS)
         if trace is not None or log.isEnabledFor(logging.DEBUG):
-            log_answer(trace, _name_of(method), status, _described(context, caller))
+            log_response(trace, _name_of(method), status, _log_context(context, caller))
 
     # Authentication.
 
-    def _caller(self, context: Context) -> Caller:
+    def _authenticate(self, context: Context) -> Caller:
         """Authenticate the call. Raises ``Unauthenticated``, ``Forbidden`` or ``InvalidArgument``."""
         peer = context.peer()
-        caller = replace(self._operations.caller(_key_of(context), address_of(peer)), connection=peer)
+        caller = replace(self._operations.caller(_api_key_of(context), address_of(peer)), connection=peer)
         for name, value in context.invocation_metadata() or ():
             if name == "holdfast-process":
-                return caller.described(str(value))
+                return caller.with_process(str(value))
         return caller
 
-    async def _message_of_refused(self, context: Context) -> Any:
+    async def _read_refused_message(self, context: Context) -> Any:
         """Wait briefly for the first message of a rejected call, and return it or None.
 
         If the call were aborted while the client is still writing, the client's library could report a write failure
@@ -280,14 +289,18 @@ class Calls:
         """Abort the call with the status for ``error``. This raises, unless the call has already ended."""
         if isinstance(error, asyncio.CancelledError | grpc.aio.AbortError):
             return
-        if isinstance(error, _CutOff):
-            error = error.why
+        if isinstance(error, _CancelledByRouter):
+            error = error.cause
         if not isinstance(error, HoldfastError):
-            log.exception("a gRPC call failed", exc_info=error, extra=_described(context, caller) | log_fields(trace))
+            log.exception("a gRPC call failed", exc_info=error, extra=_log_context(context, caller) | log_fields(trace))
             await context.abort(grpc.StatusCode.INTERNAL, "this call failed: see the router's log")
             return
-        told = ((DETAILS, details_of(error, definite=definite)), (CODE, code_of(error)), *context.trailing_metadata())
-        await context.abort(status_of(error), message_of(error), told)
+        trailers = (
+            (DETAILS, details_of(error, definite=definite)),
+            (CODE, code_of(error)),
+            *context.trailing_metadata(),
+        )
+        await context.abort(status_of(error), message_of(error), trailers)
 
 
 def _name_of(method: MethodDescriptor) -> str:
@@ -295,39 +308,39 @@ def _name_of(method: MethodDescriptor) -> str:
 
 
 def _status_name(error: BaseException) -> str:
-    cause = error.why if isinstance(error, _CutOff) else error
+    cause = error.cause if isinstance(error, _CancelledByRouter) else error
     if isinstance(cause, HoldfastError):
         return str(status_of(cause).name)
     return "CANCELLED" if isinstance(cause, asyncio.CancelledError) else "INTERNAL"
 
 
-def _described(context: Context, caller: Caller | None) -> dict[str, object]:
+def _log_context(context: Context, caller: Caller | None) -> dict[str, object]:
     """Return the log fields that describe this call."""
-    found: dict[str, object] = {"correlation_id": _request_id(context)}
+    fields: dict[str, object] = {"correlation_id": _request_id(context)}
     if caller is not None:
-        found |= {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
-    return found
+        fields |= {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
+    return fields
 
 
-def _key_of(context: Context) -> str:
+def _api_key_of(context: Context) -> str:
     """Return the API key from the call's metadata, or raise :class:`Unauthenticated`."""
-    given = [value for name, value in context.invocation_metadata() or () if name == "authorization"]
-    if len(given) != 1 or not isinstance(given[0], str) or not given[0].lower().startswith(BEARER):
+    values = [value for name, value in context.invocation_metadata() or () if name == "authorization"]
+    if len(values) != 1 or not isinstance(values[0], str) or not values[0].lower().startswith(BEARER):
         raise Unauthenticated("a call must send its API key exactly once, as authorization: Bearer hf_...")
-    return given[0][len(BEARER) :].strip()
+    return values[0][len(BEARER) :].strip()
 
 
 def _set_request_id(context: Context) -> None:
     """Add the caller's request id, or a newly generated one, to the trailing metadata."""
-    given = tuple((name, value) for name, value in context.invocation_metadata() or () if name == REQUEST_ID)
-    context.set_trailing_metadata(given or ((REQUEST_ID, f"{getrandbits(64):016x}"),))
+    sent_ids = tuple((name, value) for name, value in context.invocation_metadata() or () if name == REQUEST_ID)
+    context.set_trailing_metadata(sent_ids or ((REQUEST_ID, f"{getrandbits(64):016x}"),))
 
 
 def _request_id(context: Context) -> str:
     return str(dict(context.trailing_metadata())[REQUEST_ID])[:REQUEST_ID_CHARS_MAX]
 
 
-def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
+def cancels_cleanly(method: MethodDescriptor, message: Any) -> bool:
     """Return whether cancelling this call certainly leaves no effect.
 
     Cancelling a call that steals a lock can leave an effect: the previous holder may lose the lock even if the caller
@@ -337,55 +350,55 @@ def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
         return not message.steal
     if isinstance(message, OnceRequest):
         return message.retry
-    return method.name.startswith(LOOKS) or isinstance(message, ClaimRequest | CampaignRequest)
+    return method.name.startswith(READ_RPC_PREFIXES) or isinstance(message, ClaimRequest | CampaignRequest)
 
 
-def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:
+def _may_have_preempted(method: MethodDescriptor, message: Any) -> bool:
     """Return whether an earlier attempt of this call may have taken a lock from its holder. ``message`` is None if the
     request was not read."""
     if isinstance(message, BatchRequest):
-        parts = (part for one in message.operations for part in (one.acquire, one.force_release))
-        return any(_may_have_robbed(method, part) for part in parts)
+        parts = (part for operation in message.operations for part in (operation.acquire, operation.force_release))
+        return any(_may_have_preempted(method, part) for part in parts)
     if isinstance(message, AcquireRequest):
         return message.steal and bool(message.request_id)
     if isinstance(message, ForceReleaseRequest | BreakTenantLockRequest):
         return bool(message.request_id)
-    return message is None and method.name in TAKING_RPCS
+    return message is None and method.name in PREEMPTING_RPCS
 
 
-def reader(kind: type[Message]) -> Callable[[bytes], Message | _Unreadable]:
-    def read(data: bytes) -> Message | _Unreadable:
+def deserializer(kind: type[Message]) -> Callable[[bytes], Message | _Undecodable]:
+    def read(data: bytes) -> Message | _Undecodable:
         try:
             return kind.FromString(data)
         except DecodeError:
-            return _Unreadable()
+            return _Undecodable()
 
     return read
 
 
-def readable(message: Any) -> Any:
+def require_decoded(message: Any) -> Any:
     """Return the message, or raise :class:`BadMessage` if it failed to decode."""
-    if isinstance(message, _Unreadable):
+    if isinstance(message, _Undecodable):
         raise BadMessage("cannot read the message as the method's request type")
     return message
 
 
-async def first_of(context: Context, within_s: float) -> Any:
+async def read_message(context: Context, timeout_s: float) -> Any:
     """Read the single request message of a call. Raises :class:`BadMessage` if it is missing, malformed or late."""
     # Avoid the request iterator. It is an async generator, which the event loop would have to close after every call.
     try:
-        async with asyncio.timeout(within_s):
+        async with asyncio.timeout(timeout_s):
             message = await context.read()
     except TimeoutError:
-        raise BadMessage(f"the message must arrive within {within_s:g} s") from None
+        raise BadMessage(f"the message must arrive within {timeout_s:g} s") from None
     if message is grpc.aio.EOF:
         raise BadMessage("this method requires one request message, got none")
-    return readable(message)
+    return require_decoded(message)
 
 
-async def each_readable(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
+async def decoded_messages(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
     async for message in messages:
-        yield readable(message)
+        yield require_decoded(message)
 
 
 def address_of(peer: str) -> str:
@@ -394,7 +407,7 @@ def address_of(peer: str) -> str:
     return unquote(rest).rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else rest
 
 
-def request_of(caller: Caller, request_id: str) -> bytes:
+def derive_request_id(caller: Caller, request_id: str) -> bytes:
     """Derive the 16-byte request id by which a retry finds its earlier result. Different API keys get different ids."""
     if not request_id:
         return b""

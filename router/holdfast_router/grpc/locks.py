@@ -15,7 +15,7 @@ from ..operations import Caller, Operations
 from ..operations import requests as op
 from ..operations.streams import Coverage
 from . import translation
-from .calls import request_of
+from .calls import derive_request_id
 from .statuses import duration_of, message_of, reason_of, retry_after_ms, status_of
 
 
@@ -40,9 +40,9 @@ class LockService:
         }
 
     async def acquire(self, caller: Caller, message: pb.AcquireRequest) -> pb.AcquireResponse:
-        asked = translation.acquire(message)
-        named = msgspec.structs.replace(caller, request=request_of(caller, message.request_id))
-        return pb.AcquireResponse(grant=translation.grant_of(await self._operations.acquire(named, asked)))
+        request = translation.acquire(message)
+        caller_with_id = msgspec.structs.replace(caller, request=derive_request_id(caller, message.request_id))
+        return pb.AcquireResponse(grant=translation.grant_of(await self._operations.acquire(caller_with_id, request)))
 
     async def release(self, caller: Caller, message: pb.ReleaseRequest) -> pb.ReleaseResponse:
         await self._operations.release(caller, translation.release(message))
@@ -61,17 +61,17 @@ class LockService:
 
     async def list(self, caller: Caller, message: pb.ListRequest) -> pb.ListResponse:
         page = await self._operations.list_locks(caller, translation.list_locks(message))
-        locks = await self._operations.converted(caller, translation.lock_of, page.locks)
+        locks = await self._operations.convert_results(caller, translation.lock_of, page.locks)
         return pb.ListResponse(locks=locks, next_page_token=page.cursor)
 
     async def break_lock(self, caller: Caller, message: pb.ForceReleaseRequest) -> pb.ForceReleaseResponse:
-        named = msgspec.structs.replace(caller, request=request_of(caller, message.request_id))
-        await self._operations.break_lock(named, translation.break_lock(message))
+        caller_with_id = msgspec.structs.replace(caller, request=derive_request_id(caller, message.request_id))
+        await self._operations.break_lock(caller_with_id, translation.break_lock(message))
         return pb.ForceReleaseResponse()
 
     async def watch(self, caller: Caller, message: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
-        async with aclosing(await self._operations.watch(caller, translation.watch(message))) as shown:
-            async for item in shown:
+        async with aclosing(await self._operations.watch(caller, translation.watch(message))) as stream:
+            async for item in stream:
                 if isinstance(item, Coverage):
                     yield pb.WatchResponse(missing_groups=item.missing_groups)
                 else:
@@ -79,21 +79,23 @@ class LockService:
 
     async def batch(self, caller: Caller, message: pb.BatchRequest) -> pb.BatchResponse:
         operations = translation.batch(message)
-        requests = [request_of(caller, _request_id(one)) for one in message.operations]
-        results = await self._operations.batch(caller, operations, requests)
-        asked = iter(operations.operations)
-        converted = await self._operations.converted(caller, lambda result: _result(next(asked), result), results)
+        request_ids = [derive_request_id(caller, _request_id(operation)) for operation in message.operations]
+        results = await self._operations.batch(caller, operations, request_ids)
+        requests = iter(operations.operations)
+        converted = await self._operations.convert_results(
+            caller, lambda result: _batch_result(next(requests), result), results
+        )
         return pb.BatchResponse(results=converted)
 
 
-def _request_id(one: pb.BatchOperation) -> str:
-    return one.acquire.request_id or one.force_release.request_id
+def _request_id(operation: pb.BatchOperation) -> str:
+    return operation.acquire.request_id or operation.force_release.request_id
 
 
-def _result(asked: op.Operation, result: object) -> pb.BatchResult:
+def _batch_result(request: op.Operation, result: object) -> pb.BatchResult:
     """Convert the result of a batched operation to the matching ``BatchResult`` field."""
     if isinstance(result, HoldfastError):
-        return pb.BatchResult(error=_error(result))
+        return pb.BatchResult(error=_batch_error(result))
     if isinstance(result, op.Grant):
         return pb.BatchResult(acquire=pb.AcquireResponse(grant=translation.grant_of(result)))
     if isinstance(result, op.Renewed):
@@ -102,12 +104,12 @@ def _result(asked: op.Operation, result: object) -> pb.BatchResult:
         return pb.BatchResult(get=pb.GetResponse(lock=translation.lock_of(result)))
     if isinstance(result, op.Checked):
         return pb.BatchResult(check=pb.CheckResponse(held=result.held))
-    if isinstance(asked, op.Break):
+    if isinstance(request, op.Break):
         return pb.BatchResult(force_release=pb.ForceReleaseResponse())
     return pb.BatchResult(release=pb.ReleaseResponse())
 
 
-def _error(error: HoldfastError) -> pb.BatchError:
+def _batch_error(error: HoldfastError) -> pb.BatchError:
     wait_ms = retry_after_ms(error)
     return pb.BatchError(
         status=status_of(error).value[0],

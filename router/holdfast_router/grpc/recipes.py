@@ -14,8 +14,8 @@ from holdfast.v1 import recipes_pb2 as pb
 
 from ..operations import Caller, Operations
 from ..operations import recipe_requests as op
-from .calls import request_of
-from .translation import checked, grant_of, milliseconds
+from .calls import derive_request_id
+from .translation import build_request, grant_of, milliseconds
 
 
 class RecipeService:
@@ -40,64 +40,74 @@ class RecipeService:
         }
 
     async def once(self, caller: Caller, message: pb.OnceRequest) -> pb.OnceResponse:
-        asked = checked(
+        request = build_request(
             op.Once, name=message.name, timezone=message.timezone, retry=message.retry, metadata=message.metadata,
             **_durations(message, "every", "offset", "tolerance", "ttl", "wait"),
         )  # fmt: skip
-        run = await self._operations.once(_identified(caller, message), asked)
+        run = await self._operations.once(_with_request_id(caller, message), request)
         window = Timestamp()
         window.FromMilliseconds(run.window_ms)
         return pb.OnceResponse(grant=grant_of(run), window=window, receipt=run.receipt)
 
     async def offer(self, caller: Caller, message: pb.OfferRequest) -> pb.OfferResponse:
-        asked = checked(op.Offer, names=list(message.names))
-        offered = await self._operations.offer(_identified(caller, message), asked)
+        request = build_request(op.Offer, names=list(message.names))
+        offered = await self._operations.offer(_with_request_id(caller, message), request)
         return pb.OfferResponse(count=offered.count)
 
     async def withdraw(self, caller: Caller, message: pb.WithdrawRequest) -> pb.WithdrawResponse:
-        asked = checked(op.Withdraw, names=list(message.names))
-        withdrawn = await self._operations.withdraw(_identified(caller, message), asked)
+        request = build_request(op.Withdraw, names=list(message.names))
+        withdrawn = await self._operations.withdraw(_with_request_id(caller, message), request)
         return pb.WithdrawResponse(count=withdrawn.count)
 
     async def claim(self, caller: Caller, message: pb.ClaimRequest) -> pb.ClaimResponse:
-        asked = checked(
+        request = build_request(
             op.Claim, prefix=message.prefix or None, names=list(message.names) or None, metadata=message.metadata,
             **_durations(message, "ttl", "wait", "lock_delay"),
         )  # fmt: skip
-        claimed = await self._operations.claim(caller, asked)
+        claimed = await self._operations.claim(caller, request)
         return pb.ClaimResponse(grant=grant_of(claimed), receipt=claimed.receipt)
 
     async def done(self, caller: Caller, message: pb.DoneRequest) -> pb.DoneResponse:
-        await self._operations.finish(_identified(caller, message), checked(op.Finish, receipt=message.receipt))
+        await self._operations.finish(
+            _with_request_id(caller, message), build_request(op.Finish, receipt=message.receipt)
+        )
         return pb.DoneResponse()
 
     async def campaign(self, caller: Caller, message: pb.CampaignRequest) -> pb.CampaignResponse:
-        asked = checked(op.Campaign, name=message.name, value=message.value, **_durations(message, "ttl", "wait"))
-        return pb.CampaignResponse(grant=grant_of(await self._operations.campaign(_identified(caller, message), asked)))
+        request = build_request(
+            op.Campaign, name=message.name, value=message.value, **_durations(message, "ttl", "wait")
+        )
+        return pb.CampaignResponse(
+            grant=grant_of(await self._operations.campaign(_with_request_id(caller, message), request))
+        )
 
     async def proclaim(self, caller: Caller, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
         grant = message.grant
-        asked = checked(op.Proclaim, name=grant.name, token=grant.token, lock_id=grant.lock_id, value=message.value)
-        await self._operations.proclaim(_identified(caller, message), asked)
+        request = build_request(
+            op.Proclaim, name=grant.name, token=grant.token, lock_id=grant.lock_id, value=message.value
+        )
+        await self._operations.proclaim(_with_request_id(caller, message), request)
         return pb.ProclaimResponse()
 
     async def get_election(self, caller: Caller, message: pb.GetElectionRequest) -> pb.GetElectionResponse:
-        state = await self._operations.election(caller, checked(op.GetElection, name=message.name))
+        state = await self._operations.election(caller, build_request(op.GetElection, name=message.name))
         return pb.GetElectionResponse(leader=_leader_of(state), candidates=map(_value_of, state.candidates))
 
     async def observe(self, caller: Caller, message: pb.ObserveRequest) -> AsyncIterator[pb.ObserveResponse]:
-        async with aclosing(await self._operations.observe(caller, checked(op.Observe, name=message.name))) as leaders:
+        async with aclosing(
+            await self._operations.observe(caller, build_request(op.Observe, name=message.name))
+        ) as leaders:
             async for observed in leaders:
                 yield pb.ObserveResponse(leader=_leader_of(observed))
 
     async def pass_gate(self, caller: Caller, message: pb.PassGateRequest) -> pb.PassGateResponse:
-        asked = checked(op.PassGate, name=message.name, token=message.token, **_durations(message, "keep"))
-        await self._operations.gate(caller, asked)
+        request = build_request(op.PassGate, name=message.name, token=message.token, **_durations(message, "keep"))
+        await self._operations.gate(caller, request)
         return pb.PassGateResponse()
 
 
-def _identified(caller: Caller, message: Any) -> Caller:
-    return replace(caller, request=request_of(caller, message.request_id))
+def _with_request_id(caller: Caller, message: Any) -> Caller:
+    return replace(caller, request=derive_request_id(caller, message.request_id))
 
 
 def _durations(message: Any, *fields: str) -> dict[str, int | None]:

@@ -8,8 +8,8 @@ from typing import Final
 import grpc
 
 from holdfast.protocol.limits import CONNECTIONS_MAX
-from holdfast.protocol.security._pem import joined
-from holdfast.protocol.security.tls import Certificates, Material, TlsUnusable
+from holdfast.protocol.security._pem import join_pem
+from holdfast.protocol.security.tls import Certificates, TlsMaterial, TlsUnusable
 from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import AddressLimit
 
@@ -18,7 +18,7 @@ from ..operations import Operations
 from ..operations.request_limits import CallLimit
 from ..traces.tracer import Tracer
 from .admin import AdminService
-from .calls import STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX, Calls
+from .calls import STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX, CallRunner
 from .locks import LockService
 from .recipes import RecipeService
 from .sessions import SessionService
@@ -81,7 +81,7 @@ class GrpcServer:
     def __init__(
         self, operations: Operations, directory: Directory, ready: Callable[[], bool], tracer: Tracer | None = None
     ) -> None:
-        calls = Calls(
+        calls = CallRunner(
             operations,
             directory,
             AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX),
@@ -96,8 +96,8 @@ class GrpcServer:
         )
         # Set grpcio's own limit so high that ours always apply first. grpcio rejects calls without giving a reason, and
         # it also counts the calls that we are about to reject.
-        most = 2 * (CALLS_MAX + STRANGERS_MAX + STANDARD_MAX)
-        self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=most)
+        max_rpcs = 2 * (CALLS_MAX + STRANGERS_MAX + STANDARD_MAX)
+        self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=max_rpcs)
         names = [service.DESCRIPTOR.full_name for service in services]
         self._server.add_generic_rpc_handlers(
             (
@@ -109,16 +109,16 @@ class GrpcServer:
 
     async def listen(self, host: str, port: int, tls: Certificates | None) -> None:
         """Start listening. Raises ``OSError`` if the address cannot be bound."""
-        where = join_address(host, port)
+        address = join_address(host, port)
         try:
             if tls is None:
-                bound = self._server.add_insecure_port(where)
+                bound_port = self._server.add_insecure_port(address)
             else:
-                bound = self._server.add_secure_port(where, _credentials(tls))
+                bound_port = self._server.add_secure_port(address, _credentials(tls))
         except RuntimeError as error:
             raise OSError(str(error)) from None
         await self._server.start()
-        self.address = join_address(host, bound)
+        self.address = join_address(host, bound_port)
 
     async def close(self) -> None:
         """Stop the server, giving calls in flight ``CLOSING_S`` to finish."""
@@ -127,17 +127,17 @@ class GrpcServer:
 
 def _credentials(tls: Certificates) -> grpc.ServerCredentials:
     """Return credentials that give each new connection the certificates in force, like the other ports."""
-    tls.require(_check_algorithm)
+    tls.add_check(_check_algorithm)
 
     def current() -> grpc.ServerCertificateConfiguration:
         material = tls.material  # gRPC calls this in its own threads, so read the attribute only once.
-        pair = material.key.encode(), joined(material.chain).encode()
-        return grpc.ssl_server_certificate_configuration([pair], joined(material.authorities).encode() or None)
+        pair = material.key.encode(), join_pem(material.chain).encode()
+        return grpc.ssl_server_certificate_configuration([pair], join_pem(material.ca_certs).encode() or None)
 
-    return grpc.dynamic_ssl_server_credentials(current(), current, tls.files.authority is not None)
+    return grpc.dynamic_ssl_server_credentials(current(), current, tls.files.ca is not None)
 
 
-def _check_algorithm(material: Material) -> None:
+def _check_algorithm(material: TlsMaterial) -> None:
     """Raise :class:`TlsUnusable` for a key that OpenSSL accepts but that gRPC would ignore."""
     if not material.chain[0].algorithm.hex().startswith(_KEY_ALGORITHMS):
         raise TlsUnusable(

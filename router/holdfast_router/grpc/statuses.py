@@ -16,7 +16,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.redact import without_secrets
 
 from ..operations import problem_of
-from ..operations.error_statuses import facts_of
+from ..operations.error_statuses import extra_error_fields
 
 DOMAIN: Final = "holdfast"
 DETAILS: Final = "grpc-status-details-bin"
@@ -43,8 +43,8 @@ def reason_of(error: HoldfastError) -> str:
 
 
 def retry_after_ms(error: HoldfastError) -> int:
-    found: int = getattr(error, "retry_after_ms", 0)
-    return found
+    delay_ms: int = getattr(error, "retry_after_ms", 0)
+    return delay_ms
 
 
 def duration_of(milliseconds: int) -> Duration:
@@ -54,7 +54,7 @@ def duration_of(milliseconds: int) -> Duration:
 def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
     """Return the encoded google.rpc.Status. Pass ``definite=False`` if the call may have had an effect."""
     metadata = {"definite": "true" if definite and error.definite else "false"}
-    metadata |= {name: str(value).lower() for name, value in facts_of(error).items()}
+    metadata |= {name: str(value).lower() for name, value in extra_error_fields(error).items()}
     details: list[Message] = [ErrorInfo(reason=reason_of(error), domain=DOMAIN, metadata=metadata)]
     if retry_after_ms(error):
         details.append(RetryInfo(retry_delay=duration_of(retry_after_ms(error))))
@@ -64,8 +64,8 @@ def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
         violation = QuotaFailure.Violation(subject=f"quota:{subject}", description=f"limit {limit}")
         details.append(QuotaFailure(violations=[violation]))
     packed = [Any() for _ in details]
-    for box, detail in zip(packed, details, strict=True):
-        box.Pack(detail)
+    for wrapper, detail in zip(packed, details, strict=True):
+        wrapper.Pack(detail)
     code: int = status_of(error).value[0]
     encoded: bytes = Status(code=code, message=message_of(error), details=packed).SerializeToString()
     return encoded

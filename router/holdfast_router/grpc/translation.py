@@ -28,7 +28,7 @@ _MODES: Final = {
     tpb.LOCK_MODE_SHARED: "shared",
     tpb.LOCK_MODE_PERMITS: "permits",
 }
-MODES_BACK: Final = {
+MODES_TO_PROTO: Final = {
     "exclusive": tpb.LOCK_MODE_EXCLUSIVE,
     "shared": tpb.LOCK_MODE_SHARED,
     "permits": tpb.LOCK_MODE_PERMITS,
@@ -36,17 +36,17 @@ MODES_BACK: Final = {
 REASONS: Final = {reason.name.lower(): tpb.EndReason.Name(int(reason)) for reason in Reason}
 
 
-def checked(kind: type[T], **fields: object) -> T:
+def build_request(kind: type[T], **fields: object) -> T:
     """Build a request from the fields that are not None. Raises :class:`InvalidArgument` if a value is out of range."""
     try:
         return msgspec.convert({name: value for name, value in fields.items() if value is not None}, kind)
     except msgspec.ValidationError as error:
-        raise InvalidArgument(_with_grpc_names(op.complaint(error))) from None
+        raise InvalidArgument(_with_grpc_names(op.validation_message(error))) from None
 
 
-def _with_grpc_names(complaint: str) -> str:
+def _with_grpc_names(message: str) -> str:
     """Rewrite a validation message to use gRPC field names. Durations lose their ``_ms`` suffix, so state the unit."""
-    return re.sub(r"`\$\.(\w+?)(_ms)?`", lambda found: f"`{found[1]}`{', in ms' if found[2] else ''}", complaint)
+    return re.sub(r"`\$\.(\w+?)(_ms)?`", lambda match: f"`{match[1]}`{', in ms' if match[2] else ''}", message)
 
 
 def milliseconds(duration: Duration, *, given: bool) -> int | None:
@@ -62,7 +62,7 @@ def _or_none(number: int) -> int | None:
 Fields = dict[str, object]
 
 
-def _acquire(message: pb.AcquireRequest) -> Fields:
+def _acquire_fields(message: pb.AcquireRequest) -> Fields:
     mode = _MODES.get(message.mode)
     if mode is None:
         raise InvalidArgument(f"mode must be a LockMode value, got {message.mode}")
@@ -83,65 +83,67 @@ def _acquire(message: pb.AcquireRequest) -> Fields:
     }
 
 
-def _named(message: pb.GetRequest) -> Fields:
+def _name_fields(message: pb.GetRequest) -> Fields:
     return {"name": message.name}
 
 
-def _granted(message: pb.ReleaseRequest | pb.RenewRequest | pb.CheckRequest) -> Fields:
+def _grant_fields(message: pb.ReleaseRequest | pb.RenewRequest | pb.CheckRequest) -> Fields:
     grant = message.grant
     return {"name": grant.name, "token": grant.token, "lock_id": grant.lock_id}
 
 
-def _renew(message: pb.RenewRequest) -> Fields:
-    return {**_granted(message), "ttl_ms": milliseconds(message.ttl, given=message.HasField("ttl"))}
+def _renew_fields(message: pb.RenewRequest) -> Fields:
+    return {**_grant_fields(message), "ttl_ms": milliseconds(message.ttl, given=message.HasField("ttl"))}
 
 
-def _break(message: pb.ForceReleaseRequest) -> Fields:
+def _break_fields(message: pb.ForceReleaseRequest) -> Fields:
     return {"name": message.name, "token": message.token, "reason": message.reason, "now": message.now}
 
 
 def acquire(message: pb.AcquireRequest) -> op.Acquire:
-    return checked(op.Acquire, **_acquire(message))
+    return build_request(op.Acquire, **_acquire_fields(message))
 
 
 def release(message: pb.ReleaseRequest) -> op.Release:
-    return checked(op.Release, **_granted(message))
+    return build_request(op.Release, **_grant_fields(message))
 
 
 def renew(message: pb.RenewRequest) -> op.Renew:
-    return checked(op.Renew, **_renew(message))
+    return build_request(op.Renew, **_renew_fields(message))
 
 
 def check(message: pb.CheckRequest) -> op.Check:
-    return checked(op.Check, **_granted(message))
+    return build_request(op.Check, **_grant_fields(message))
 
 
 def get(message: pb.GetRequest) -> op.Get:
-    return checked(op.Get, **_named(message))
+    return build_request(op.Get, **_name_fields(message))
 
 
 def break_lock(message: pb.ForceReleaseRequest) -> op.Break:
-    return checked(op.Break, **_break(message))
+    return build_request(op.Break, **_break_fields(message))
 
 
 def list_locks(message: pb.ListRequest) -> op.ListLocks:
-    return checked(op.ListLocks, prefix=message.prefix, limit=_or_none(message.page_size), cursor=message.page_token)
+    return build_request(
+        op.ListLocks, prefix=message.prefix, limit=_or_none(message.page_size), cursor=message.page_token
+    )
 
 
 def watch(message: pb.WatchRequest) -> op.Watch:
-    which = message.WhichOneof("target")
-    if which is None:
+    field_name = message.WhichOneof("target")
+    if field_name is None:
         raise InvalidArgument("a watch must have exactly one of name and prefix")
-    return checked(op.Watch, **{which: getattr(message, which)})
+    return build_request(op.Watch, **{field_name: getattr(message, field_name)})
 
 
 _BATCHED: Final[dict[str, tuple[type[op.Operation], Callable[..., Fields]]]] = {
-    "acquire": (op.AcquireOne, _acquire),
-    "release": (op.ReleaseOne, _granted),
-    "renew": (op.RenewOne, _renew),
-    "get": (op.GetOne, _named),
-    "check": (op.CheckOne, _granted),
-    "force_release": (op.BreakOne, _break),
+    "acquire": (op.AcquireOne, _acquire_fields),
+    "release": (op.ReleaseOne, _grant_fields),
+    "renew": (op.RenewOne, _renew_fields),
+    "get": (op.GetOne, _name_fields),
+    "check": (op.CheckOne, _grant_fields),
+    "force_release": (op.BreakOne, _break_fields),
 }
 
 
@@ -150,32 +152,32 @@ def batch(message: pb.BatchRequest) -> op.Batch:
         raise InvalidArgument(
             f"a batch must have 1 to {op.BATCH_OPERATIONS_MAX} operations, got {len(message.operations)}"
         )
-    return op.Batch(operations=[_batched(operation) for operation in message.operations])
+    return op.Batch(operations=[_batch_operation(operation) for operation in message.operations])
 
 
-def _batched(message: pb.BatchOperation) -> op.Operation:
-    which = message.WhichOneof("operation")
-    if which is None:
+def _batch_operation(message: pb.BatchOperation) -> op.Operation:
+    field_name = message.WhichOneof("operation")
+    if field_name is None:
         raise InvalidArgument("each operation in a batch must have one of its fields set")
-    kind, fields_of = _BATCHED[which]
-    return checked(kind, **fields_of(getattr(message, which)))
+    kind, fields_of = _BATCHED[field_name]
+    return build_request(kind, **fields_of(getattr(message, field_name)))
 
 
 def create_session(message: spb.CreateRequest | spb.AttachRequest) -> op.CreateSession:
     ttl_ms = milliseconds(message.ttl, given=message.HasField("ttl"))
-    return checked(op.CreateSession, ttl_ms=ttl_ms, metadata=message.metadata)
+    return build_request(op.CreateSession, ttl_ms=ttl_ms, metadata=message.metadata)
 
 
 def keep_session(session: str, seen: str = "", *, allow_partial: bool = False) -> op.KeepSession:
-    return checked(op.KeepSession, session=session, seen=seen, allow_partial=allow_partial)
+    return build_request(op.KeepSession, session=session, seen=seen, allow_partial=allow_partial)
 
 
 def end_session(session: str) -> op.EndSession:
-    return checked(op.EndSession, session=session)
+    return build_request(op.EndSession, session=session)
 
 
 def list_sessions(message: spb.ListSessionsRequest) -> op.ListSessions:
-    return checked(op.ListSessions, limit=_or_none(message.page_size), cursor=message.page_token)
+    return build_request(op.ListSessions, limit=_or_none(message.page_size), cursor=message.page_token)
 
 
 # Results.
@@ -219,7 +221,7 @@ def process_of(info: ProcessInfo | None) -> tpb.Process | None:
 def _holder_of(holder: op.Holder) -> tpb.Holder:
     return tpb.Holder(
         token=holder.token,
-        mode=MODES_BACK[holder.mode],
+        mode=MODES_TO_PROTO[holder.mode],
         permits=holder.permits,
         session_id=holder.session_id,
         metadata=metadata_bytes(holder.metadata, holder.metadata_base64),
@@ -236,13 +238,13 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
     )
 
 
-def news_of(kept: op.SessionKept) -> dict[str, Any]:
+def session_lock_fields(renewal: op.SessionKept) -> dict[str, Any]:
     """Return the response fields that list a session's held and lost locks."""
     held = None
-    if not isinstance(kept.locks, msgspec.UnsetType):
-        held = tpb.HeldLocks(locks=[tpb.HeldLock(name=lock.name, token=lock.token) for lock in kept.locks])
-    lost = [tpb.LostLock(name=lock.name, token=lock.token, reason=REASONS[lock.reason]) for lock in kept.lost]
-    return {"held": held, "lost": lost, "more_lost": kept.more_lost}
+    if not isinstance(renewal.locks, msgspec.UnsetType):
+        held = tpb.HeldLocks(locks=[tpb.HeldLock(name=lock.name, token=lock.token) for lock in renewal.locks])
+    lost = [tpb.LostLock(name=lock.name, token=lock.token, reason=REASONS[lock.reason]) for lock in renewal.lost]
+    return {"held": held, "lost": lost, "more_lost": renewal.more_lost}
 
 
 def part_of(state: op.SessionState) -> spb.SessionPart:

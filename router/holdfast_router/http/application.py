@@ -21,7 +21,7 @@ from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
 from .._turns import Turns
-from ..meta.directory import Gone
+from ..meta.directory import InvalidKeys
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict
@@ -29,17 +29,17 @@ from ..operations.holdings import Holding
 from ..operations.recipe_requests import Claim, Observe, Offer, Withdraw
 from ..operations.request_limits import CallLimit
 from ..operations.requests import Batch, HoldLock, Resume, Watch, takes_from_holder
-from ..operations.streams import Observing, Shown
+from ..operations.streams import LeaderStream, WatchStream
 from ..traces.recent import Trace
-from ..traces.tracer import Tracer, log_answer
+from ..traces.tracer import Tracer, log_response
 from . import docs_page, event_stream, openapi, responses
 from .arriving import ArrivingBodies
 from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX
 from .endpoints import ADMINISTER, ENDPOINTS, Endpoint
-from .idempotency import FirstAnswers, request_id, told_again
+from .idempotency import IdempotencyCache, derive_request_id, replay_result
 from .problem_details import details_of
-from .request import Request, key_of, read_query, read_request
-from .responses import Answer
+from .request import Request, api_key_of, read_query, read_request
+from .responses import HttpResponse
 from .routing import Routes, RouteSpec
 
 T = TypeVar("T")
@@ -49,8 +49,8 @@ TenantPage = Callable[[Principal, str], Awaitable[bytes]]
 REQUESTS_MAX: Final = 16_384
 """The maximum number of requests in flight, including those that wait for a lock."""
 
-_WITH_SEVERAL_NAMES: Final = (Batch, Offer, Withdraw, Claim)
-_SHOWN: Final = [
+_MULTI_NAME_REQUESTS: Final = (Batch, Offer, Withdraw, Claim)
+_EXPOSED_HEADERS: Final = [
     "ETag", "Idempotent-Replayed", "RateLimit", "RateLimit-Policy", "Retry-After", "WWW-Authenticate", "X-Request-Id",
 ]  # fmt: skip
 """The response headers that browser scripts from other origins may read."""
@@ -61,7 +61,7 @@ log = logging.getLogger("holdfast.router")
 
 
 @cache
-def _descriptions() -> tuple[bytes, str]:
+def _build_api_docs() -> tuple[bytes, str]:
     """Return the OpenAPI document and its HTML page. They are cached because building them takes 30 ms."""
     document = openapi.document()
     return openapi.encoded(document), docs_page.page(document)
@@ -89,7 +89,7 @@ class Application:
         operations: Operations,
         *,
         ready: Callable[[], bool],
-        whole: Callable[[], bool],
+        reaches_all_groups: Callable[[], bool],
         metrics: Instruments,
         tenant_metrics: TenantPage,
         tracer: Tracer,
@@ -97,35 +97,35 @@ class Application:
         cors_origins: Iterable[str] = (),
     ) -> None:
         self._operations = operations
-        self._ready = ready
-        self._whole = whole
+        self._is_ready = ready
+        self._reaches_all_groups = reaches_all_groups
         self._metrics = metrics
         self._tenant_metrics = tenant_metrics
         self._tracer = tracer
         self.stopping = False
         """True once the router is shutting down and rejects new requests."""
         self._is_closed = False
-        self._arriving = ArrivingBodies(operations.count_overloaded)
-        self._first_answers = FirstAnswers(on_refused=operations.count_overloaded)
+        self._arriving_bodies = ArrivingBodies(operations.count_overloaded)
+        self._idempotency_cache = IdempotencyCache(on_refused=operations.count_overloaded)
         self._holdings: dict[Holding, None] = {}
         self._call_limit = CallLimit(REQUESTS_MAX, operations.count_overloaded)
         self._turns = Turns()
-        self._under_way: dict[asyncio.Task[Any], str] = {}
+        self._in_flight: dict[asyncio.Task[Any], str] = {}
         """The task of each request in flight, mapped to the id of its API key."""
-        self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
+        self._cancel_errors: dict[asyncio.Task[Any], HoldfastError] = {}
         """The error to report for each request that was cancelled because its API key became invalid or its client
         disconnected."""
-        self._openapi, self._page = _descriptions()
+        self._openapi, self._page = _build_api_docs()
         self._routes = Routes(
             [
-                *((each.method, each.path, partial(self._serve, each, self._caller)) for each in ENDPOINTS),
+                *((each.method, each.path, partial(self._serve, each, self._authenticate)) for each in ENDPOINTS),
                 ("GET", event_stream.PATH, self._watch),
                 ("GET", event_stream.OBSERVE_PATH, self._observe),
                 ("GET", "/healthz", self._healthz),
                 ("GET", "/readyz", self._readyz),
-                ("GET", "/metrics", self._exposition),
-                ("GET", "/openapi.json", self._document),
-                ("GET", "/docs", self._docs),
+                ("GET", "/metrics", self._serve_metrics),
+                ("GET", "/openapi.json", self._serve_openapi),
+                ("GET", "/docs", self._serve_docs),
                 ("POST", console.admin_path, partial(self._serve, ADMINISTER, console.caller)),
                 *console.handlers(),
             ]
@@ -147,13 +147,13 @@ class Application:
                     "traceparent",
                     "tracestate",
                 ],
-                expose_headers=_SHOWN,
+                expose_headers=_EXPOSED_HEADERS,
             )
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         await (self._rejection(scope) or self._routes.asgi)(scope, receive, send)
 
-    def _rejection(self, scope: Scope) -> Answer | None:
+    def _rejection(self, scope: Scope) -> HttpResponse | None:
         """Return an error response if the request must be rejected before it is routed."""
         # The connection limits the size of headers that arrive in several reads. Headers that arrived in a single read
         # are checked here.
@@ -171,18 +171,18 @@ class Application:
             error = Unavailable("this router is stopping: try another one, or try again in a moment")
         else:
             return None
-        return responses.refused_unread(error, scope)
+        return responses.from_early_error(error, scope)
 
-    def key_gone(self, gone: Gone) -> None:
+    def on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
         """Cancel the requests in flight that use these invalidated API keys, and report the reason to their clients."""
-        self._first_answers.key_gone(gone)
-        for task, key in list(self._under_way.items()):
-            if key in gone:
-                self._end(task, gone[key])
+        self._idempotency_cache.on_keys_invalid(invalid_keys)
+        for task, key in list(self._in_flight.items()):
+            if key in invalid_keys:
+                self._cancel_request(task, invalid_keys[key])
 
     def close(self) -> None:
         self._is_closed = True
-        self._first_answers.close()
+        self._idempotency_cache.close()
         for holding in list(self._holdings):
             holding.end(hung_up=False)
 
@@ -193,13 +193,13 @@ class Application:
 
     # Health checks, metrics and documentation.
 
-    def _caller(self, request: Request) -> Caller:
-        return self._operations.caller(key_of(request), request.address)
+    def _authenticate(self, request: Request) -> Caller:
+        return self._operations.caller(api_key_of(request), request.address)
 
-    def _counted(self, request: Request, caller: Caller, *, priority: bool = False) -> Caller:
+    def _count_connection(self, request: Request, caller: Caller, *, priority: bool = False) -> Caller:
         """Count the connection for the caller's tenant. Beyond the tenant's limit, it serves one priority request."""
         try:
-            request.exchange.authenticated(caller.tenant)
+            request.exchange.set_tenant(caller.tenant)
         except Overloaded as error:
             if priority:
                 return msgspec.structs.replace(caller, is_in_reserve=True)
@@ -212,127 +212,139 @@ class Application:
 
     async def _readyz(self, request: Request) -> ASGIApp:
         if request.query.get("whole", "0") != "0":
-            if not self._whole():
+            if not self._reaches_all_groups():
                 raise Unavailable("this router cannot reach all groups of its cluster")
-        elif not self._ready():
+        elif not self._is_ready():
             raise Unavailable("this router cannot reach its cluster")
         return responses.json_of({"ok": True})
 
-    async def _exposition(self, request: Request) -> ASGIApp:
+    async def _serve_metrics(self, request: Request) -> ASGIApp:
         """Serve Prometheus metrics: this router's to the operator, and to a tenant its own for the whole cluster."""
-        caller = self._counted(request, self._caller(request))
+        caller = self._count_connection(request, self._authenticate(request))
         if caller.tenant == OPERATOR:
-            media_type, body = await self._metrics.page(request.field(b"accept"))
+            media_type, body = await self._metrics.scrape(request.header(b"accept"))
         else:
             media_type, body = MEDIA_TYPE, await self._tenant_metrics(caller.principal, caller.address)
         return Response(body, media_type=media_type, headers=responses.HEADERS)
 
-    async def _document(self, request: Request) -> ASGIApp:
-        return Answer(200, self._openapi)
+    async def _serve_openapi(self, request: Request) -> ASGIApp:
+        return HttpResponse(200, self._openapi)
 
-    async def _docs(self, request: Request) -> ASGIApp:
+    async def _serve_docs(self, request: Request) -> ASGIApp:
         return HTMLResponse(
-            docs_page.addressed(self._page, request),
+            docs_page.with_router_address(self._page, request),
             headers={**responses.HEADERS, "content-security-policy": _PAGE_POLICY},
         )
 
     # Event streams.
 
     async def _watch(self, request: Request) -> ASGIApp:
-        caller = self._counted(request, self._caller(request))
-        asked = read_query(request, Watch)
-        with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
-            return self._shown(request, caller, await self._operations.watch(caller, asked))
+        caller = self._count_connection(request, self._authenticate(request))
+        operation = read_query(request, Watch)
+        with (
+            self._operations.recent_callers.record("HTTP", caller),
+            self._call_limit.acquire_slot(caller.tenant, priority=False),
+        ):
+            return self._watch_response(request, caller, await self._operations.watch(caller, operation))
 
     async def _observe(self, request: Request) -> ASGIApp:
-        caller = self._counted(request, self._caller(request))
-        asked = read_query(request, Observe)
-        with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
-            return self._shown(request, caller, await self._operations.observe(caller, asked))
+        caller = self._count_connection(request, self._authenticate(request))
+        operation = read_query(request, Observe)
+        with (
+            self._operations.recent_callers.record("HTTP", caller),
+            self._call_limit.acquire_slot(caller.tenant, priority=False),
+        ):
+            return self._watch_response(request, caller, await self._operations.observe(caller, operation))
 
-    def _shown(self, request: Request, caller: Caller, states: Shown | Observing) -> ASGIApp:
-        events = _Events(self._streamed(request, caller, event_stream.shown(states)), states.end)
-        events.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
+    def _watch_response(self, request: Request, caller: Caller, states: WatchStream | LeaderStream) -> ASGIApp:
+        events = _EventStreamResponse(
+            self._stream_events(request, caller, event_stream.watch_events(states)), states.end
+        )
+        events.add_headers(responses.rate_limit(self._operations.rate_limit_status(caller)))
         if request.scope["method"] == "HEAD":
             states.end()
             return Response(media_type=event_stream.MEDIA_TYPE, headers=events.headers)
         return events
 
-    def _held(self, request: Request, caller: Caller, holding: Holding) -> _Events:
+    def _hold_response(self, request: Request, caller: Caller, holding: Holding) -> _EventStreamResponse:
         if self._is_closed:
             holding.end(hung_up=False)
             with after_a_change():
                 raise Unavailable("this router is stopping and cancelled the request: try another router")
         self._holdings[holding] = None
-        request.exchange.expect_heard(holding.ttl_ms)
+        request.exchange.set_ack_timeout(holding.ttl_ms)
 
         def end() -> None:
             self._holdings.pop(holding, None)
             holding.end(hung_up=request.exchange.has_hung_up)
 
-        return _Events(self._streamed(request, caller, event_stream.held(holding), priority=True), end)
+        return _EventStreamResponse(
+            self._stream_events(request, caller, event_stream.hold_events(holding), priority=True), end
+        )
 
-    async def _streamed(
+    async def _stream_events(
         self, request: Request, caller: Caller, events: AsyncGenerator[bytes, None], *, priority: bool = False
     ) -> AsyncGenerator[bytes, None]:
         """Yield the events of a stream while counting it as in flight. If the stream fails, end it with a ``problem``
         event."""
         task = asyncio.current_task()
         assert task is not None, "a response is written in a task"
-        self._under_way[task] = caller.principal.key
+        self._in_flight[task] = caller.principal.key
         try:
-            self._operations.caller(key_of(request))  # The API key may have been revoked in the meantime.
-            recent = self._operations.recent_callers.note("HTTP", caller, is_new_request=False)
-            with recent, self._call_limit.of(caller.tenant, priority=priority, is_stream=True):
-                async with aclosing(events) as pieces:
-                    async for piece in pieces:
-                        yield piece
+            self._operations.caller(api_key_of(request))  # The API key may have been revoked in the meantime.
+            recent_caller = self._operations.recent_callers.record("HTTP", caller, is_new_request=False)
+            with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=priority, is_stream=True):
+                async with aclosing(events) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
         except HoldfastError as error:
             yield event_stream.event("problem", details_of(error))
         except asyncio.CancelledError:
-            gone = self._ended.get(task)
-            if gone is None:
+            cancel_error = self._cancel_errors.get(task)
+            if cancel_error is None:
                 raise
             uncancel()
-            yield event_stream.event("problem", details_of(gone))
+            yield event_stream.event("problem", details_of(cancel_error))
         finally:
-            self._ended.pop(task, None)
-            del self._under_way[task]
+            self._cancel_errors.pop(task, None)
+            del self._in_flight[task]
 
     # Operations.
 
-    async def _serve(self, endpoint: Endpoint, caller_of: Callable[[Request], Caller], request: Request) -> ASGIApp:
+    async def _serve(self, endpoint: Endpoint, authenticate: Callable[[Request], Caller], request: Request) -> ASGIApp:
         task = asyncio.current_task()
         assert task is not None, "a request is served in a task"
-        caller = caller_of(request)
-        caller = self._counted(request, caller, priority=endpoint.priority and endpoint.asked is not Resume)
-        self._under_way[task] = caller.principal.key
+        caller = authenticate(request)
+        caller = self._count_connection(
+            request, caller, priority=endpoint.priority and endpoint.request_type is not Resume
+        )
+        self._in_flight[task] = caller.principal.key
         # Do not trace administration requests. The console's own requests would evict the traces that it displays.
-        wanted = (self._tracer.ratio or request.has(b"traceparent")) and endpoint is not ADMINISTER
-        trace, status = self._begin_trace(endpoint, request, caller) if wanted else None, 500
+        should_trace = (self._tracer.ratio or request.has_header(b"traceparent")) and endpoint is not ADMINISTER
+        trace, status = self._start_trace(endpoint, request, caller) if should_trace else None, 500
         try:
-            recent = self._operations.recent_callers.note("HTTP", caller)
-            with recent, self._call_limit.of(caller.tenant, priority=endpoint.priority) as slot:
-                answer = await self._answered(endpoint, request, slot.restrict(caller), task)
-            answer.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
-            status = answer.status_code
-            return answer
+            recent_caller = self._operations.recent_callers.record("HTTP", caller)
+            with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=endpoint.priority) as slot:
+                response = await self._run_endpoint(endpoint, request, slot.restrict(caller), task)
+            response.add_headers(responses.rate_limit(self._operations.rate_limit_status(caller)))
+            status = response.status_code
+            return response
         except HoldfastError as error:
             status = details_of(error).status
             raise
         finally:
-            self._ended.pop(task, None)
-            del self._under_way[task]
+            self._cancel_errors.pop(task, None)
+            del self._in_flight[task]
             if trace is not None:
                 trace.root.attributes["http.response.status_code"] = status
                 self._tracer.end_request(trace, str(status), failed=status >= 500)
             if trace is not None or log.isEnabledFor(logging.DEBUG):
-                fields = request.exchange.described(caller.elapsed_ms() / 1000)
-                log_answer(trace, f"{endpoint.method} {endpoint.path}", status, fields)
+                fields = request.exchange.log_context(caller.elapsed_ms() / 1000)
+                log_response(trace, f"{endpoint.method} {endpoint.path}", status, fields)
 
-    def _begin_trace(self, endpoint: Endpoint, request: Request, caller: Caller) -> Trace | None:
+    def _start_trace(self, endpoint: Endpoint, request: Request, caller: Caller) -> Trace | None:
         state = b",".join(value for name, value in request.scope["headers"] if name == b"tracestate").decode("latin-1")
-        trace = self._tracer.begin_request(caller.tenant, "http", request.field(b"traceparent"), state)
+        trace = self._tracer.start_request(caller.tenant, "http", request.header(b"traceparent"), state)
         if trace is not None:
             request.exchange.trace = trace
             trace.request_id = request.exchange.request_id.decode()
@@ -346,95 +358,105 @@ class Application:
             }
         return trace
 
-    async def _answered(
+    async def _run_endpoint(
         self, endpoint: Endpoint, request: Request, caller: Caller, task: asyncio.Task[Any]
-    ) -> Answer | _Events:
-        asked: Struct | None = None
-        is_copy = False
-        take_turn = partial(self._turns.take, caller.tenant) if endpoint.asked in _WITH_SEVERAL_NAMES else None
+    ) -> HttpResponse | _EventStreamResponse:
+        operation: Struct | None = None
+        is_retry = False
+        take_turn = partial(self._turns.take, caller.tenant) if endpoint.request_type in _MULTI_NAME_REQUESTS else None
         try:
-            if request.exchange.whole:
-                asked = await read_request(endpoint, request, take_turn)
+            if request.exchange.request_complete:
+                operation = await read_request(endpoint, request, take_turn)
             else:
-                with self._arriving.counted(caller.tenant, request):
-                    asked = await read_request(endpoint, request, take_turn)
-                caller = caller.heard()
-            if request.has(b"holdfast-process"):
-                caller = caller.described(request.field(b"holdfast-process").encode("latin-1").decode(errors="replace"))
-                self._operations.recent_callers.note("HTTP", caller, is_new_request=False)
-            is_resumable = isinstance(asked, HoldLock) and asked.resumable
-            if (endpoint.replays or is_resumable) and request.has(b"idempotency-key"):
-                number = request_id(caller.principal, request.field(b"idempotency-key"))
-                caller = msgspec.structs.replace(caller, request=number)
+                with self._arriving_bodies.track(caller.tenant, request):
+                    operation = await read_request(endpoint, request, take_turn)
+                caller = caller.with_arrival_now()
+            if request.has_header(b"holdfast-process"):
+                caller = caller.with_process(
+                    request.header(b"holdfast-process").encode("latin-1").decode(errors="replace")
+                )
+                self._operations.recent_callers.record("HTTP", caller, is_new_request=False)
+            is_resumable = isinstance(operation, HoldLock) and operation.resumable
+            if (endpoint.replays or is_resumable) and request.has_header(b"idempotency-key"):
+                derived_id = derive_request_id(caller.principal, request.header(b"idempotency-key"))
+                caller = msgspec.structs.replace(caller, request=derived_id)
                 if endpoint.replays:  # Streams are not cached. Their shard group recognizes a retry.
-                    is_copy = self._first_answers.knows(caller)
-                    return await self._while_connected(request, task, self._once(endpoint, request, caller, asked))
-            work = endpoint.carry_out(self._operations, caller, asked)
-            told = await (self._while_connected(request, task, work) if endpoint.waits else work)
-            if isinstance(told, Holding):
-                return self._held(request, caller, told)
-            answer = responses.answer(endpoint, request, told)
-            return answer.when_written(caller.told) if caller.untold else answer
+                    is_retry = self._idempotency_cache.has_request(caller)
+                    return await self._run_while_connected(
+                        request, task, self._run_idempotent(endpoint, request, caller, operation)
+                    )
+            execution = endpoint.execute(self._operations, caller, operation)
+            result = await (self._run_while_connected(request, task, execution) if endpoint.waits else execution)
+            if isinstance(result, Holding):
+                return self._hold_response(request, caller, result)
+            response = responses.from_result(endpoint, request, result)
+            return response.with_delivery_callback(caller.record_delivery) if caller.undo_callbacks else response
         except asyncio.CancelledError:
             uncancel()
-            ended = self._ended.get(task) or Unavailable(
+            cancel_error = self._cancel_errors.get(task) or Unavailable(
                 "this router is stopping and cancelled the request: try another router"
             )
-            return responses.refused(ended, definite=endpoint.is_taken_back(asked))
+            return responses.from_error(cancel_error, definite=endpoint.cancels_cleanly(operation))
         except HoldfastError as error:
-            was_cut_off = error is self._ended.get(task)  # Also true if another copy of the request ran the operation.
-            definite = not was_cut_off or endpoint.is_taken_back(asked)
-            definite &= not (caller.request and takes_from_holder(asked))
-            replayed = is_copy and not isinstance(error, IdempotencyConflict | Overloaded)
-            return responses.refused(error, definite=definite, replayed=replayed)
+            was_cancelled = error is self._cancel_errors.get(
+                task
+            )  # Also true if another copy of the request ran the operation.
+            definite = not was_cancelled or endpoint.cancels_cleanly(operation)
+            definite &= not (caller.request and takes_from_holder(operation))
+            replayed = is_retry and not isinstance(error, IdempotencyConflict | Overloaded)
+            return responses.from_error(error, definite=definite, replayed=replayed)
         except HTTPException as error:
-            return responses.of_http(error)
+            return responses.from_http_exception(error)
 
-    async def _once(self, endpoint: Endpoint, request: Request, caller: Caller, asked: Struct) -> Answer:
+    async def _run_idempotent(
+        self, endpoint: Endpoint, request: Request, caller: Caller, operation: Struct
+    ) -> HttpResponse:
         """Run a request that has an Idempotency-Key. If its client disconnects, the operation continues so that a retry
         can get the result."""
-        first = await self._first_answers.once(
-            caller, endpoint.id, asked, lambda: endpoint.carry_out(self._operations, caller, asked)
+        cached = await self._idempotency_cache.run_once(
+            caller, endpoint.id, operation, lambda: endpoint.execute(self._operations, caller, operation)
         )
-        told = first.answer
+        result = cached.result
         try:
-            if first.age_ms:
+            if cached.age_ms:
                 with after_a_change():
-                    told = await told_again(self._operations, caller, told, first.age_ms)
-            answer = responses.answer(endpoint, request, told, replayed=first.age_ms > 0)
+                    result = await replay_result(self._operations, caller, result, cached.age_ms)
+            response = responses.from_result(endpoint, request, result, replayed=cached.age_ms > 0)
         except BaseException:
-            first.told(False)
+            cached.record_delivery(False)
             raise
-        return answer.when_written(first.told)
+        return response.with_delivery_callback(cached.record_delivery)
 
-    async def _while_connected(self, request: Request, task: asyncio.Task[Any], work: Awaitable[T]) -> T:
-        """Await ``work``, and cancel the request if its client disconnects."""
+    async def _run_while_connected(self, request: Request, task: asyncio.Task[Any], execution: Awaitable[T]) -> T:
+        """Await ``execution``, and cancel the request if its client disconnects."""
         exchange = request.exchange
-        exchange.when_gone(partial(self._end, task, Unavailable("the client has disconnected")))
+        exchange.set_disconnect_callback(
+            partial(self._cancel_request, task, Unavailable("the client has disconnected"))
+        )
         try:
-            return await work
+            return await execution
         finally:
-            exchange.when_gone(None)
+            exchange.set_disconnect_callback(None)
 
-    def _end(self, task: asyncio.Task[Any], why: HoldfastError) -> None:
-        self._ended[task] = why
+    def _cancel_request(self, task: asyncio.Task[Any], error: HoldfastError) -> None:
+        self._cancel_errors[task] = error
         task.cancel()
 
 
-class _Events(StreamingResponse):
+class _EventStreamResponse(StreamingResponse):
     """A server-sent event response that always calls ``end``, even if the client disconnects before the first event."""
 
-    def __init__(self, pieces: AsyncGenerator[bytes, None], end: Callable[[], object]) -> None:
-        super().__init__(pieces, 200, responses.HEADERS, event_stream.MEDIA_TYPE)
-        self._pieces = pieces
-        self._end = end
+    def __init__(self, chunks: AsyncGenerator[bytes, None], end: Callable[[], object]) -> None:
+        super().__init__(chunks, 200, responses.HEADERS, event_stream.MEDIA_TYPE)
+        self._chunks = chunks
+        self._on_end = end
 
-    def add(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
+    def add_headers(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
         self.raw_headers += fields
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            async with aclosing(self._pieces):
+            async with aclosing(self._chunks):
                 await super().__call__(scope, receive, send)
         finally:
-            self._end()
+            self._on_end()

@@ -27,7 +27,7 @@ class ArrivingBodies:
         """The number of bytes received so far, by tenant."""
 
     @contextmanager
-    def counted(self, tenant: int, request: Request) -> Iterator[None]:
+    def track(self, tenant: int, request: Request) -> Iterator[None]:
         """Count the bytes that the request receives inside the block. A read that exceeds the limit raises
         ``Overloaded``."""
         receive, size = request.receive, 0
@@ -35,9 +35,9 @@ class ArrivingBodies:
         async def receive_counted() -> Message:
             nonlocal size
             message = await receive()
-            more = len(message.get("body", b""))
-            size += more
-            self._bytes[tenant] += more
+            chunk_bytes = len(message.get("body", b""))
+            size += chunk_bytes
+            self._bytes[tenant] += chunk_bytes
             if size > SMALL_BODY_BYTES and self._bytes[tenant] > TENANT_BYTES_MAX:
                 text = f"this tenant's incomplete request bodies exceed {TENANT_BYTES_MAX} bytes on this router"
                 self._on_refused(tenant)

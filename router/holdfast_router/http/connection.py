@@ -24,7 +24,7 @@ from starlette.types import ASGIApp, Message, Scope
 
 from holdfast.errors import BadMessage, Overloaded
 from holdfast.protocol.limits import BUSY_RETRY_MS, STALLED_S, UNFINISHED_S
-from holdfast.protocol.stream import notice_silence
+from holdfast.protocol.stream import enable_keepalive
 from holdfast.servers.connections import ConnectionLimit
 
 from ..traces.recent import Trace
@@ -49,20 +49,20 @@ class HttpConnection(asyncio.Protocol):
     """One client connection. It counts against the connection limits, and it is closed if the client is too slow to
     finish a request or to read a response."""
 
-    def __init__(self, application: ASGIApp, address_limit: ConnectionLimit, others: set[HttpConnection]) -> None:
-        """Create the protocol. Once connected, it adds itself to ``others``, the set of all open connections."""
+    def __init__(self, application: ASGIApp, address_limit: ConnectionLimit, connections: set[HttpConnection]) -> None:
+        """Create the protocol. Once connected, it adds itself to ``connections``, the set of all open connections."""
         self._application = application
         self._limit = address_limit
-        self._others = others
+        self._connections = connections
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
-        self._origin: str | None = None
+        self._counted_address: str | None = None
         """The client address under which the connection is counted, or None while it is not counted."""
         self._tenant: int | None = None
         """The tenant of the latest authenticated request. The connection counts for it instead of its address."""
         self._scheme = "http"
         self._client: tuple[str, int] | None = None
-        self._parser = _parser(self)
+        self._parser = _new_parser(self)
         self._is_reading = True
         self.drained: asyncio.Future[None] | None = None
         """A future that completes when the write buffer has drained, or None while writing is not paused."""
@@ -73,12 +73,12 @@ class HttpConnection(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         self._incoming: Exchange | None = None
         """The request whose body is being read, or was read last."""
-        self._url = self._id = b""
-        self._fields: list[tuple[bytes, bytes]] = []
+        self._url = self._request_id = b""
+        self._headers: list[tuple[bytes, bytes]] = []
         self._expects_continue = False
         self._in_synthetic_head = False
         """True while the parser reads the synthetic headers from :meth:`_ignore_upgrade`."""
-        self._messages = 0
+        self._request_count = 0
         """The number of requests that have started on this connection."""
         self._in_message = self._in_head = False
         """``_in_message`` is true until the latest request has been received in full, and ``_in_head`` until its
@@ -86,15 +86,15 @@ class HttpConnection(asyncio.Protocol):
         self._head_bytes = 0
         """The number of bytes received so far for headers that are still incomplete. Each socket read is counted in
         full."""
-        self._unfinished: asyncio.TimerHandle | None = None
+        self._request_timer: asyncio.TimerHandle | None = None
         """The timer that closes the connection if a partly received request is not completed in time."""
-        self._timed = 0
-        """The number of the request that the ``_unfinished`` timer applies to."""
-        self._stalled: asyncio.TimerHandle | None = None
+        self._timed_request = 0
+        """The number of the request that the ``_request_timer`` timer applies to."""
+        self._stall_timer: asyncio.TimerHandle | None = None
         """The timer that runs while the write buffer is full, to detect a client that has stopped reading."""
         self._is_dropped = False
         """True if the router, not the client, closed the connection while a request was in progress."""
-        self._idle: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._idle_since = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -102,40 +102,40 @@ class HttpConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if peer:
             self._client = (str(peer[0]), int(peer[1]))
-        origin = self._client[0] if self._client is not None else ""
-        if not self._limit.enter(origin):
-            self.transport.write(FULL)
+        address = self._client[0] if self._client is not None else ""
+        if not self._limit.enter(address):
+            self.transport.write(TOO_MANY_CONNECTIONS_RESPONSE)
             transport.close()
             return
-        self._origin = origin
-        self._others.add(self)
-        notice_silence(transport)
+        self._counted_address = address
+        self._connections.add(self)
+        enable_keepalive(transport)
         if transport.get_extra_info("sslcontext") is not None:
             self._scheme = "https"
         self.loop.call_later(FIRST_REQUEST_S, self._close_if_no_request)
 
     def assign(self, tenant: int) -> None:
         """Count the connection for a tenant. If that has no room, raise ``Overloaded`` and close after the response."""
-        if tenant != self._tenant and self._origin is not None:
+        if tenant != self._tenant and self._counted_address is not None:
             try:
-                self._limit.assign(self._origin, self._tenant, tenant)
+                self._limit.assign(self._counted_address, self._tenant, tenant)
             except Overloaded:
                 self.stopping = True
                 raise
             self._tenant = tenant
 
     def _close_if_no_request(self) -> None:
-        came = self._messages > 1 or (self._messages == 1 and not self._in_head)
-        if not came and not self.transport.is_closing():
+        has_request = self._request_count > 1 or (self._request_count == 1 and not self._in_head)
+        if not has_request and not self.transport.is_closing():
             self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._origin is None:
+        if self._counted_address is None:
             return
-        self._limit.leave(self._origin, self._tenant)
-        self._origin = None
-        self._others.discard(self)
-        for timer in (self._unfinished, self._stalled, self._idle):
+        self._limit.leave(self._counted_address, self._tenant)
+        self._counted_address = None
+        self._connections.discard(self)
+        for timer in (self._request_timer, self._stall_timer, self._idle_timer):
             if timer is not None:
                 timer.cancel()
         self.resume_writing()
@@ -143,7 +143,7 @@ class HttpConnection(asyncio.Protocol):
         # A timeout or an unreachable host is not a hang-up: the client may still be running.
         hung_up = not self._is_dropped and (exc is None or isinstance(exc, ConnectionError))
         for exchange in exchanges:
-            exchange.cut(hung_up=hung_up)
+            exchange.on_disconnect(hung_up=hung_up)
         # Break the reference cycle with the parser, because the garbage collector rarely scans old objects.
         del self._parser
         self._incoming = None
@@ -151,18 +151,18 @@ class HttpConnection(asyncio.Protocol):
     # Reading requests.
 
     def data_received(self, data: bytes) -> None:
-        if self._origin is None:
+        if self._counted_address is None:
             return
         # A read counts towards the header limit only if it starts at or inside these headers. A read that also contains
         # the end of the previous request is not counted. The application checks the size of complete headers.
-        first = self._messages + (not self._in_message)
+        current_request = self._request_count + (not self._in_message)
         self._feed(data)
-        if self._in_head and self._messages == first:
+        if self._in_head and self._request_count == current_request:
             self._head_bytes += len(data)
             if self._head_bytes > HEADER_BYTES_MAX and not self.transport.is_closing():
-                self._end(LONG_HEAD)
-        if self._in_message or self._unfinished is not None:
-            self._time_unfinished()
+                self._close_with_error(HEAD_TOO_LARGE_RESPONSE)
+        if self._in_message or self._request_timer is not None:
+            self._update_request_timer()
 
     def _feed(self, data: bytes) -> None:
         try:
@@ -172,7 +172,7 @@ class HttpConnection(asyncio.Protocol):
         except HttpParserError as error:
             # After a space in the URL, the parser expects the protocol's version.
             is_url = isinstance(error, HttpParserInvalidURLError) or str(error).startswith("Expected HTTP/")
-            self._end(UNENCODED_URL if is_url else UNREADABLE)
+            self._close_with_error(UNENCODED_URL if is_url else MALFORMED_REQUEST_RESPONSE)
 
     def _ignore_upgrade(self, rest: bytes) -> None:
         """Continue with HTTP/1.1 after a request that offers another protocol, as Java's client does for HTTP/2.
@@ -180,8 +180,8 @@ class HttpConnection(asyncio.Protocol):
         RFC 9110, section 7.8, lets a server ignore the offer. However, httptools stops after the headers and does not
         parse the body. A new parser therefore reads the body, after synthetic headers that only give its length.
         """
-        framing = [field for field in self._fields if field[0] in (b"content-length", b"transfer-encoding")]
-        self._parser = _parser(self)
+        framing = [field for field in self._headers if field[0] in (b"content-length", b"transfer-encoding")]
+        self._parser = _new_parser(self)
         self._in_synthetic_head = True
         self._feed(b"POST / HTTP/1.1\r\n%b\r\n" % b"".join(b"%b: %b\r\n" % field for field in framing))
         self._in_synthetic_head = False
@@ -191,11 +191,11 @@ class HttpConnection(asyncio.Protocol):
     def on_message_begin(self) -> None:
         if self._in_synthetic_head:
             return
-        self._messages += 1
+        self._request_count += 1
         self._in_message = self._in_head = True
         self._head_bytes = 0
-        self._url = self._id = b""
-        self._fields = []
+        self._url = self._request_id = b""
+        self._headers = []
         self._expects_continue = False
 
     def on_url(self, url: bytes) -> None:
@@ -206,11 +206,11 @@ class HttpConnection(asyncio.Protocol):
         if self._in_synthetic_head:
             return
         name = name.lower()
-        self._fields.append((name, value))
+        self._headers.append((name, value))
         if name == b"expect" and value.lower() == b"100-continue":
             self._expects_continue = True
         elif name == b"x-request-id" and _REQUEST_ID.fullmatch(value):
-            self._id = value
+            self._request_id = value
 
     def on_headers_complete(self) -> None:
         if self._in_synthetic_head:
@@ -234,7 +234,7 @@ class HttpConnection(asyncio.Protocol):
             "raw_path": path,
             "query_string": query,
             "root_path": "",
-            "headers": self._fields,
+            "headers": self._headers,
             "client": self._client,
             "server": None,
             "state": {},
@@ -242,14 +242,14 @@ class HttpConnection(asyncio.Protocol):
         exchange = self._incoming = Exchange(
             self,
             scope,
-            self._id or b"%016x" % getrandbits(64),  # A counter would reveal other tenants' request rates.
+            self._request_id or b"%016x" % getrandbits(64),  # A counter would reveal other tenants' request rates.
             keeps_alive=version != "1.0" and parser.should_keep_alive(),
             expects_continue=self._expects_continue,
         )
         scope["state"][EXCHANGE] = exchange
         self._exchanges.append(exchange)
         if len(self._exchanges) == 1:
-            self._answer(exchange)
+            self._start_handler(exchange)
         else:
             self.pause_reading()
 
@@ -276,20 +276,20 @@ class HttpConnection(asyncio.Protocol):
 
     # Writing responses.
 
-    def _answer(self, exchange: Exchange) -> None:
-        self._task = self.loop.create_task(self._answered_by_application(exchange))
+    def _start_handler(self, exchange: Exchange) -> None:
+        self._task = self.loop.create_task(self._run_application(exchange))
 
-    async def _answered_by_application(self, exchange: Exchange) -> None:
-        began = self.loop.time()
+    async def _run_application(self, exchange: Exchange) -> None:
+        started_at = self.loop.time()
         try:
             await self._application(exchange.scope, exchange.receive, exchange.send)
         except Exception:
-            log.exception("a request failed", extra=exchange.described(self.loop.time() - began))
+            log.exception("a request failed", extra=exchange.log_context(self.loop.time() - started_at))
         finally:
-            if not exchange.answered:
+            if not exchange.response_complete:
                 self.transport.close()
 
-    def answered(self, *, keeps_alive: bool) -> None:
+    def on_response_complete(self, *, keeps_alive: bool) -> None:
         """Finish the current request, then start the next one or close the connection."""
         if self.transport.is_closing():
             return
@@ -299,34 +299,36 @@ class HttpConnection(asyncio.Protocol):
             return
         self.resume_reading()
         if self._exchanges:
-            self._answer(self._exchanges[0])
+            self._start_handler(self._exchanges[0])
         else:
             self._idle_since = self.loop.time()
-            if self._idle is None:
-                self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
-        if self._in_message or self._unfinished is not None:
-            self._time_unfinished()
+            if self._idle_timer is None:
+                self._idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
+        if self._in_message or self._request_timer is not None:
+            self._update_request_timer()
 
     def _close_if_idle(self) -> None:
         """Close the connection if it has been idle for ``IDLE_S``. One timer serves many requests, which is cheaper
         than restarting it for each."""
-        self._idle = None
+        self._idle_timer = None
         if self._exchanges or self._in_message or self.transport.is_closing():
             return
         left_s = self._idle_since + IDLE_S - self.loop.time()
         if left_s > 0:
-            self._idle = self.loop.call_later(left_s, self._close_if_idle)
+            self._idle_timer = self.loop.call_later(left_s, self._close_if_idle)
         else:
             self.transport.close()
 
     def write(self, data: bytes) -> None:
         self.transport.write(data)
 
-    def _end(self, response: bytes) -> None:
+    def _close_with_error(self, response: bytes) -> None:
         """Close the connection after an invalid request, sending the error response first if that is safe."""
         # Send nothing if the client could mistake the error for the response to an earlier request, which may have
         # taken effect.
-        if not self._exchanges or (self._in_body and len(self._exchanges) == 1 and not self._exchanges[0].begun):
+        if not self._exchanges or (
+            self._in_body and len(self._exchanges) == 1 and not self._exchanges[0].response_started
+        ):
             self.transport.write(response)
         self._is_dropped = True
         self.transport.close()
@@ -337,23 +339,25 @@ class HttpConnection(asyncio.Protocol):
     def _in_body(self) -> bool:
         return self._in_message and not self._in_head
 
-    def _time_unfinished(self) -> None:
+    def _update_request_timer(self) -> None:
         # The timeout of a pipelined request starts only after the earlier requests have received their responses.
-        begun = self._in_body or (self._in_head and not self._exchanges)
-        if self.transport.is_closing() or (begun and self._unfinished is not None and self._timed == self._messages):
+        is_receiving = self._in_body or (self._in_head and not self._exchanges)
+        if self.transport.is_closing() or (
+            is_receiving and self._request_timer is not None and self._timed_request == self._request_count
+        ):
             return
-        if self._unfinished is not None:
-            self._unfinished.cancel()
-            self._unfinished = None
-        if begun:
-            self._timed = self._messages
-            self._unfinished = self.loop.call_later(UNFINISHED_S, self._close_if_unfinished)
+        if self._request_timer is not None:
+            self._request_timer.cancel()
+            self._request_timer = None
+        if is_receiving:
+            self._timed_request = self._request_count
+            self._request_timer = self.loop.call_later(UNFINISHED_S, self._close_if_unfinished)
 
     def _close_if_unfinished(self) -> None:
         # If the router itself has paused reading, the client is not at fault, so restart the timer.
-        self._unfinished = None
+        self._request_timer = None
         if not self._is_reading:
-            self._time_unfinished()
+            self._update_request_timer()
         elif not self.transport.is_closing():
             self._is_dropped = True
             self.transport.close()
@@ -368,12 +372,12 @@ class HttpConnection(asyncio.Protocol):
         drained, self.drained = self.drained, None
         if drained is not None:
             drained.set_result(None)
-        if self._stalled is not None:
-            self._stalled.cancel()
-            self._stalled = None
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
 
     def _start_stall_timer(self, unsent_bytes: int) -> None:
-        self._stalled = self.loop.call_later(STALLED_S, self._abort_if_stalled, unsent_bytes)
+        self._stall_timer = self.loop.call_later(STALLED_S, self._abort_if_stalled, unsent_bytes)
 
     def _abort_if_stalled(self, before_bytes: int) -> None:
         unsent_bytes = self.transport.get_write_buffer_size()
@@ -396,7 +400,7 @@ class HttpConnection(asyncio.Protocol):
             self._task.cancel()
 
 
-def _parser(connection: HttpConnection) -> HttpRequestParser:
+def _new_parser(connection: HttpConnection) -> HttpRequestParser:
     parser = HttpRequestParser(connection)
     # Respond to a request with "Connection: close" even if the client has sent more data after it.
     parser.set_dangerous_leniencies(lenient_data_after_close=True)
@@ -405,16 +409,18 @@ def _parser(connection: HttpConnection) -> HttpRequestParser:
 
 def _closing_response(phrase: str, details: ProblemDetails) -> bytes:
     body = msgspec.json.encode(details)
-    fields = {"content-type": MEDIA_TYPE, "content-length": str(len(body)), "connection": "close", **details.headers}
-    head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+    headers = {"content-type": MEDIA_TYPE, "content-length": str(len(body)), "connection": "close", **details.headers}
+    head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     return f"HTTP/1.1 {details.status} {phrase}\r\n{head}\r\n".encode() + body
 
 
-FULL: Final = _closing_response(
+TOO_MANY_CONNECTIONS_RESPONSE: Final = _closing_response(
     "Service Unavailable", details_of(Overloaded("this router has too many connections", BUSY_RETRY_MS))
 )
 """The response to a connection that exceeds the connection limit."""
-UNREADABLE: Final = _closing_response("Bad Request", details_of(BadMessage("this is not an HTTP/1.1 request")))
+MALFORMED_REQUEST_RESPONSE: Final = _closing_response(
+    "Bad Request", details_of(BadMessage("this is not an HTTP/1.1 request"))
+)
 UNENCODED_URL: Final = _closing_response(
     "Bad Request",
     details_of(
@@ -427,16 +433,16 @@ UNENCODED_URL: Final = _closing_response(
 HEAD_TOO_LARGE: Final = plain_problem(
     431, "head-too-large", "The request headers are too large", f"headers must be at most {HEADER_BYTES_MAX} bytes"
 )
-LONG_HEAD: Final = _closing_response("Request Header Fields Too Large", HEAD_TOO_LARGE)
+HEAD_TOO_LARGE_RESPONSE: Final = _closing_response("Request Header Fields Too Large", HEAD_TOO_LARGE)
 
 
 EXCHANGE: Final = "exchange"
 """The key of the :class:`Exchange` in ``scope["state"]``."""
 TENANT: Final = "tenant"
 """The key of the caller's tenant in ``scope["state"]``. It is set after authentication."""
-BODY_KEPT_BYTES: Final = 64 << 10
+BODY_BUFFER_BYTES: Final = 64 << 10
 """The amount of unread body data to buffer. Above it, the connection pauses reading."""
-_STATUS: Final = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus}
+_STATUS_LINES: Final = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus}
 _BODILESS: Final = (204, 304)
 _HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
 """The poll event for a closed peer. On Linux it is reported before the remaining data has been read."""
@@ -452,20 +458,20 @@ class Exchange:
         "_body",
         "_body_delivered",
         "_connection",
+        "_disconnect_callback",
         "_expects_continue",
         "_head",
         "_keeps_alive",
         "_wakeup",
-        "_when_gone",
-        "answered",
-        "begun",
-        "gone",
+        "disconnected",
         "has_hung_up",
         "is_chunked",
+        "request_complete",
         "request_id",
+        "response_complete",
+        "response_started",
         "scope",
         "trace",
-        "whole",
     )
 
     def __init__(
@@ -486,48 +492,48 @@ class Exchange:
         length."""
         self.is_chunked = False
         """True if the response uses chunked encoding. Most such responses are open-ended event streams."""
-        self._when_gone: Callable[[], object] | None = None
-        self.whole = False
+        self._disconnect_callback: Callable[[], object] | None = None
+        self.request_complete = False
         """True once the whole request, including its body, has been received."""
-        self.begun = self.answered = False
-        """``begun`` becomes true when the response starts, and ``answered`` when the response is complete."""
-        self.gone = self.has_hung_up = False
-        """Two flags: ``gone`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
+        self.response_started = self.response_complete = False
+        """``response_started`` becomes true when the response starts, and ``response_complete`` when the response is complete."""
+        self.disconnected = self.has_hung_up = False
+        """Two flags: ``disconnected`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
         it. A client that has merely become unreachable may still be running."""
 
-    def authenticated(self, tenant: int) -> None:
+    def set_tenant(self, tenant: int) -> None:
         """Record the request's tenant. Raise ``Overloaded`` if it has too many connections."""
         self.scope["state"][TENANT] = tenant
         self._connection.assign(tenant)
 
-    def described(self, took_s: float) -> dict[str, object]:
+    def log_context(self, elapsed_s: float) -> dict[str, object]:
         """Return the log fields that describe this request."""
-        found = {
+        fields = {
             "correlation_id": self.request_id.decode(),
-            "latency_ms": round(took_s * 1000, 1),
+            "latency_ms": round(elapsed_s * 1000, 1),
             **log_fields(self.trace),
         }
-        return {**found, "tenant_id": self.scope["state"][TENANT]} if TENANT in self.scope["state"] else found
+        return {**fields, "tenant_id": self.scope["state"][TENANT]} if TENANT in self.scope["state"] else fields
 
     # Reading the request.
 
     def feed(self, body: bytes) -> None:
-        if not self.answered:
+        if not self.response_complete:
             self._body += body
-            if len(self._body) > BODY_KEPT_BYTES:
+            if len(self._body) > BODY_BUFFER_BYTES:
                 self._connection.pause_reading()
             self._wake()
 
     def end(self) -> None:
-        self.whole = True
+        self.request_complete = True
         self._wake()
 
-    def cut(self, *, hung_up: bool) -> None:
+    def on_disconnect(self, *, hung_up: bool) -> None:
         """Record that the connection has closed, and notify the application."""
-        self.gone, self.has_hung_up = True, hung_up
+        self.disconnected, self.has_hung_up = True, hung_up
         self._wake()
-        if self._when_gone is not None:
-            self._when_gone()
+        if self._disconnect_callback is not None:
+            self._disconnect_callback()
 
     def _wake(self) -> None:
         wakeup, self._wakeup = self._wakeup, None
@@ -535,44 +541,49 @@ class Exchange:
             wakeup.set_result(None)
 
     async def receive(self) -> Message:
-        if self._expects_continue and not self.begun and not self.gone:
+        if self._expects_continue and not self.response_started and not self.disconnected:
             self._expects_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        while not (self.gone or self.answered or self._body or (self.whole and not self._body_delivered)):
+        while not (
+            self.disconnected
+            or self.response_complete
+            or self._body
+            or (self.request_complete and not self._body_delivered)
+        ):
             self._connection.resume_reading()
             self._wakeup = self._connection.loop.create_future()
             await self._wakeup
-        if self.gone or self.answered:
+        if self.disconnected or self.response_complete:
             return {"type": "http.disconnect"}
         body, self._body = bytes(self._body), bytearray()
-        self._body_delivered = self.whole
-        return {"type": "http.request", "body": body, "more_body": not self.whole}
+        self._body_delivered = self.request_complete
+        return {"type": "http.request", "body": body, "more_body": not self.request_complete}
 
     # Detecting a disconnect.
 
     @property
-    def is_cut(self) -> bool:
+    def is_peer_closed(self) -> bool:
         """True if the client can no longer receive a response, even if the event loop has not noticed the hang-up
         yet."""
-        if self.gone or self._connection.transport.is_closing():
+        if self.disconnected or self._connection.transport.is_closing():
             return True
-        ends = select.poll()
-        ends.register(self._connection.transport.get_extra_info("socket").fileno(), _HUNG_UP)
-        return bool(ends.poll(0))
+        poller = select.poll()
+        poller.register(self._connection.transport.get_extra_info("socket").fileno(), _HUNG_UP)
+        return bool(poller.poll(0))
 
-    def when_gone(self, call: Callable[[], object] | None) -> None:
+    def set_disconnect_callback(self, callback: Callable[[], object] | None) -> None:
         """Register a callback for when the connection closes, or clear it with None. If the connection is already
         closed, the callback runs immediately."""
-        self._when_gone = call
-        if call is not None:
+        self._disconnect_callback = callback
+        if callback is not None:
             # A hang-up is only detected by reading, so resume reading even if pipelined requests have paused it.
             self._connection.resume_reading()
-            if self.gone:
-                call()
+            if self.disconnected:
+                callback()
 
-    def expect_heard(self, within_ms: int) -> None:
+    def set_ack_timeout(self, within_ms: int) -> None:
         """Close the connection if sent data stays unacknowledged for ``within_ms``."""
-        notice_silence(self._connection.transport, within_ms)
+        enable_keepalive(self._connection.transport, within_ms)
 
     # Writing the response.
 
@@ -581,32 +592,32 @@ class Exchange:
             # Awaiting the future directly would cancel it together with this task, which may still need to send a final
             # event.
             await asyncio.wait((self._connection.drained,))
-        if self.gone:
+        if self.disconnected:
             return
         if message["type"] == "http.response.start":
-            self.begun = True
-            self._head = self._head_of(message["status"], message.get("headers", ()))
+            self.response_started = True
+            self._head = self._encode_head(message["status"], message.get("headers", ()))
             if self.is_chunked:
                 self._connection.write(self._head)  # The first chunk may be a long time away.
                 self._head = b""
             return
         body: bytes = message.get("body", b"")
-        ends = not message.get("more_body", False)
+        is_last = not message.get("more_body", False)
         if self.scope["method"] == "HEAD":
             body = b""
         elif self.is_chunked:
-            body = (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + (b"0\r\n\r\n" if ends else b"")
+            body = (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + (b"0\r\n\r\n" if is_last else b"")
         self._connection.write(self._head + body)
         self._head = b""
-        if ends:
-            self.answered = True
+        if is_last:
+            self.response_complete = True
             self._wake()
-            self._connection.answered(keeps_alive=self._keeps_alive)
+            self._connection.on_response_complete(keeps_alive=self._keeps_alive)
 
-    def _head_of(self, status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
-        lines = [_STATUS[status], _date(int(time.time())), b"x-request-id: %b\r\n" % self.request_id]
+    def _encode_head(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+        lines = [_STATUS_LINES[status], _date_header(int(time.time())), b"x-request-id: %b\r\n" % self.request_id]
         has_length = False
-        for name, value in fields:
+        for name, value in headers:
             lines.append(b"%b: %b\r\n" % (name, value))
             if name == b"content-length":
                 has_length = True
@@ -626,5 +637,5 @@ class Exchange:
 
 
 @lru_cache(1)
-def _date(second: int) -> bytes:
+def _date_header(second: int) -> bytes:
     return f"date: {formatdate(second, usegmt=True)}\r\n".encode()

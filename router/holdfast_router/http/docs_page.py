@@ -30,7 +30,7 @@ _HOST: Final = re.compile(r"[\w.-]+(:\d+)?|\[[\da-fA-F:.]+\](:\d+)?", re.ASCII)
 """The pattern of a Host header that is safe to include in a shell command."""
 
 
-_WALK: Final = r"""
+_TUTORIAL: Final = r"""
 <li>Set the address of this router. Put your API key, <code>hf_…</code>, in <code>HOLDFAST_API_KEY</code>;
 <code>holdfast up</code> prints one. If a private CA signed the router's certificate, put the path of the CA file in
 <code>CURL_CA_BUNDLE</code>.
@@ -68,79 +68,81 @@ def page(document: dict[str, Any]) -> str:
     by_tag: dict[str, list[str]] = {}
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
-            by_tag.setdefault(operation["tags"][0], []).append(_operation(method.upper(), path, operation))
-    sections = "".join(f"<h2>{_text(tag.title())}</h2>{''.join(parts)}" for tag, parts in by_tag.items())
-    schemas = "".join(_schema(name, schema) for name, schema in document["components"]["schemas"].items())
+            by_tag.setdefault(operation["tags"][0], []).append(_render_operation(method.upper(), path, operation))
+    sections = "".join(f"<h2>{_escape(tag.title())}</h2>{''.join(parts)}" for tag, parts in by_tag.items())
+    schemas = "".join(_render_schema(name, schema) for name, schema in document["components"]["schemas"].items())
     return (
-        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{_text(info["title"])} API</title>'
+        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{_escape(info["title"])} API</title>'
         f'<meta name="viewport" content="width=device-width"><style>{_STYLE}</style>'
-        f"<h1>{_text(info['title'])} API, version {_text(info['version'])}</h1><p>{_prose(info['description'])}</p>"
+        f"<h1>{_escape(info['title'])} API, version {_escape(info['version'])}</h1><p>{_render_prose(info['description'])}</p>"
         "<p>Every request under <code>/v1</code> needs the header <code>Authorization: Bearer hf_…</code>. "
         "The OpenAPI document is at "
-        f'<a href="/openapi.json">/openapi.json</a>.</p><h2>Try it</h2><ol>{_WALK}</ol>'
+        f'<a href="/openapi.json">/openapi.json</a>.</p><h2>Try it</h2><ol>{_TUTORIAL}</ol>'
         f"{sections}<h2>Types</h2>{schemas}</html>"
     )
 
 
-def addressed(found: str, request: Request) -> str:
+def with_router_address(page_html: str, request: Request) -> str:
     """Return the page with its example commands pointed at the host that the client used."""
-    host = request.field(b"host")
+    host = request.header(b"host")
     if not _HOST.fullmatch(host):
-        return found
-    return found.replace(_ADDRESS, f"{request.scheme}://{host}")
+        return page_html
+    return page_html.replace(_ADDRESS, f"{request.scheme}://{host}")
 
 
-def _operation(method: str, path: str, operation: dict[str, Any]) -> str:
-    parts = [f"<summary><b>{method}</b> <code>{_text(path)}</code> {_text(operation['summary'])}</summary>"]
+def _render_operation(method: str, path: str, operation: dict[str, Any]) -> str:
+    parts = [f"<summary><b>{method}</b> <code>{_escape(path)}</code> {_escape(operation['summary'])}</summary>"]
     if "description" in operation:
-        parts.append(f"<p>{_prose(operation['description'])}</p>")
+        parts.append(f"<p>{_render_prose(operation['description'])}</p>")
     if operation.get("parameters"):
         rows = "".join(
-            _field(
-                one["name"],
-                f"in {one['in']}, {_kind(one['schema'])}{_need(one['schema'], is_required=one['required'])}",
-                one.get("description") or one["schema"].get("description", ""),
+            _render_field(
+                param["name"],
+                f"in {param['in']}, {_render_type(param['schema'])}{_render_requirement(param['schema'], is_required=param['required'])}",
+                param.get("description") or param["schema"].get("description", ""),
             )
-            for one in operation["parameters"]
+            for param in operation["parameters"]
         )
         parts.append(f"<dl>{rows}</dl>")
     if "requestBody" in operation:
         media = operation["requestBody"]["content"]["application/json"]
-        parts.append(f"<p>Body: {_kind(media['schema'])}</p>{_example(media)}")
-    for status, answer in operation["responses"].items():
-        parts.append(f"<p><b>{status}</b> {_prose(answer['description'])}")
-        content = answer.get("content", {})
-        parts += [f" {_kind(media['schema'])}</p>{_example(media)}" for media in content.values()]
+        parts.append(f"<p>Body: {_render_type(media['schema'])}</p>{_render_example(media)}")
+    for status, response in operation["responses"].items():
+        parts.append(f"<p><b>{status}</b> {_render_prose(response['description'])}")
+        content = response.get("content", {})
+        parts += [f" {_render_type(media['schema'])}</p>{_render_example(media)}" for media in content.values()]
     return f"<details>{''.join(parts)}</details>"
 
 
-def _schema(name: str, schema: dict[str, Any]) -> str:
+def _render_schema(name: str, schema: dict[str, Any]) -> str:
     """Render a schema. The section is not collapsible, so that links to it work in every browser."""
     required = schema.get("required", [])
-    is_asked = schema.get("additionalProperties") is False  # Only request schemas have optional fields.
+    is_request = schema.get("additionalProperties") is False  # Only request schemas have optional fields.
     rows = "".join(
-        _field(
+        _render_field(
             field,
-            _kind(_unless_null(part)) + _need(part, is_required=field in required) if is_asked else _kind(part),
+            _render_type(_without_null(part)) + _render_requirement(part, is_required=field in required)
+            if is_request
+            else _render_type(part),
             part.get("description", ""),
         )
         for field, part in schema.get("properties", {}).items()
     )
-    words = _prose(schema.get("description", ""))
-    return f'<h3 id="{_text(name)}">{_text(name)}</h3><p>{words}</p><dl>{rows}</dl>'
+    description = _render_prose(schema.get("description", ""))
+    return f'<h3 id="{_escape(name)}">{_escape(name)}</h3><p>{description}</p><dl>{rows}</dl>'
 
 
-def _field(name: str, kind: str, words: str) -> str:
-    return f"<dt><code>{_text(name)}</code> {kind}<dd>{_prose(words)}"
+def _render_field(name: str, type_html: str, description: str) -> str:
+    return f"<dt><code>{_escape(name)}</code> {type_html}<dd>{_render_prose(description)}"
 
 
-def _need(schema: dict[str, Any], *, is_required: bool) -> str:
+def _render_requirement(schema: dict[str, Any], *, is_required: bool) -> str:
     if is_required:
         return ", required"
-    return f", default <code>{_text(json.dumps(schema['default']))}</code>" if "default" in schema else ""
+    return f", default <code>{_escape(json.dumps(schema['default']))}</code>" if "default" in schema else ""
 
 
-def _unless_null(schema: dict[str, Any]) -> dict[str, Any]:
+def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
     """Return the schema without its null alternative. Every optional request field accepts null, so the page omits
     it."""
     if "anyOf" not in schema:
@@ -148,35 +150,35 @@ def _unless_null(schema: dict[str, Any]) -> dict[str, Any]:
     return schema | {"anyOf": [part for part in schema["anyOf"] if part != {"type": "null"}]}
 
 
-def _kind(schema: dict[str, Any]) -> str:
+def _render_type(schema: dict[str, Any]) -> str:
     if "$ref" in schema:
-        name = _text(schema["$ref"].rpartition("/")[2])
+        name = _escape(schema["$ref"].rpartition("/")[2])
         return f'<a href="#{name}">{name}</a>'
     if "anyOf" in schema:
-        return " or ".join(_kind(part) for part in schema["anyOf"])
+        return " or ".join(_render_type(part) for part in schema["anyOf"])
     if "enum" in schema:
-        return " or ".join(f"<code>{_text(json.dumps(value))}</code>" for value in schema["enum"])
-    kind = _text(schema.get("type", "any"))
+        return " or ".join(f"<code>{_escape(json.dumps(value))}</code>" for value in schema["enum"])
+    type_html = _escape(schema.get("type", "any"))
     if "items" in schema:
-        return f"list of {_kind(schema['items'])}"
+        return f"list of {_render_type(schema['items'])}"
     limits = [f"{word} {schema[key]}" for key, word in _LIMITS.items() if key in schema]
-    return f"{kind}{', ' + ', '.join(limits) if limits else ''}"
+    return f"{type_html}{', ' + ', '.join(limits) if limits else ''}"
 
 
 _LIMITS = {"minimum": "from", "maximum": "to", "maxLength": "at most"}
 
 
-def _example(media: dict[str, Any]) -> str:
+def _render_example(media: dict[str, Any]) -> str:
     if "example" not in media:
         return ""
     example = media["example"]
-    return f"<pre>{_text(example if isinstance(example, str) else json.dumps(example, ensure_ascii=False))}</pre>"
+    return f"<pre>{_escape(example if isinstance(example, str) else json.dumps(example, ensure_ascii=False))}</pre>"
 
 
-def _text(text: object) -> str:
+def _escape(text: object) -> str:
     return html.escape(str(text))
 
 
-def _prose(text: str) -> str:
-    parts = _text(text).split("`")
-    return "".join(f"<code>{part}</code>" if at % 2 else part for at, part in enumerate(parts))
+def _render_prose(text: str) -> str:
+    parts = _escape(text).split("`")
+    return "".join(f"<code>{part}</code>" if index % 2 else part for index, part in enumerate(parts))

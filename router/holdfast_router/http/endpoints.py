@@ -12,19 +12,19 @@ from msgspec import UNSET, Struct, UnsetType
 from holdfast import errors
 from holdfast.errors import HoldfastError
 from holdfast.fencing import TokenTooOld
-from holdfast.protocol.admin.requests import LOOKS, AdminRequest
+from holdfast.protocol.admin.requests import READ_REQUESTS, AdminRequest
 from holdfast.protocol.errors import Conflict, Forbidden, NotFound, Throttled
 
 from ..operations import Caller, Operations
 from ..operations import recipe_requests as recipe
-from ..operations import requests as ask
+from ..operations import requests as op
 from ..operations.error_statuses import IdempotencyConflict
 from ..operations.request_limits import has_priority
-from ..operations.requests import Batch, Told
+from ..operations.requests import BaseResult, Batch
 from .problem_details import ProblemDetails, details_of
 
 
-class BatchResult(Told, frozen=True, kw_only=True, omit_defaults=True):
+class BatchResult(BaseResult, frozen=True, kw_only=True, omit_defaults=True):
     """The outcome of one operation in a batch: either its usual ``result`` or a ``problem``."""
 
     status: int
@@ -32,15 +32,17 @@ class BatchResult(Told, frozen=True, kw_only=True, omit_defaults=True):
     problem: ProblemDetails | UnsetType = UNSET
 
 
-class BatchAnswer(Told, frozen=True, kw_only=True):
+class BatchAnswer(BaseResult, frozen=True, kw_only=True):
     results: list[BatchResult]
 
 
-async def answer_batch(operations: Operations, caller: Caller, asked: Batch) -> BatchAnswer:
-    return BatchAnswer(results=await operations.converted(caller, _answer, await operations.batch(caller, asked)))
+async def run_batch(operations: Operations, caller: Caller, request: Batch) -> BatchAnswer:
+    return BatchAnswer(
+        results=await operations.convert_results(caller, _batch_result, await operations.batch(caller, request))
+    )
 
 
-def _answer(result: Struct | HoldfastError) -> BatchResult:
+def _batch_result(result: Struct | HoldfastError) -> BatchResult:
     if isinstance(result, HoldfastError):
         problem = details_of(result)
         return BatchResult(status=problem.status, problem=problem)
@@ -49,9 +51,9 @@ def _answer(result: Struct | HoldfastError) -> BatchResult:
 
 Error = type[HoldfastError]
 
-_WAITING: Final = (ask.Acquire, ask.HoldLock, ask.Resume, ask.Batch, recipe.Once, recipe.Claim, recipe.Campaign)
+_WAITING_REQUESTS: Final = (op.Acquire, op.HoldLock, op.Resume, op.Batch, recipe.Once, recipe.Claim, recipe.Campaign)
 
-ALWAYS: Final[tuple[Error, ...]] = (
+COMMON_ERRORS: Final[tuple[Error, ...]] = (
     errors.InvalidArgument,
     errors.BadMessage,
     errors.Unauthenticated,
@@ -63,26 +65,26 @@ ALWAYS: Final[tuple[Error, ...]] = (
 )
 
 
-class OfToken(ask.Asked, frozen=True, kw_only=True):
+class OfToken(op.BaseRequest, frozen=True, kw_only=True):
     """Identifies a grant by its fencing token."""
 
-    token: ask.Token
+    token: op.Token
 
 
 class RenewBody(OfToken, frozen=True, kw_only=True):
     """Identifies the grant to renew and gives its new TTL."""
 
-    ttl_ms: ask.Ttl = ask.TTL_MS
+    ttl_ms: op.Ttl = op.TTL_MS
 
 
-class AdminAnswer(ask.Told, frozen=True, kw_only=True):
+class AdminAnswer(op.BaseResult, frozen=True, kw_only=True):
     """The result of an administration request. Each request type documents which result it returns."""
 
     result: dict[str, Any]
 
 
-async def _administer(operations: Operations, caller: Caller, asked: AdminRequest) -> AdminAnswer:
-    return AdminAnswer(result=msgspec.to_builtins(await operations.administer(caller, asked)))
+async def _administer(operations: Operations, caller: Caller, request: AdminRequest) -> AdminAnswer:
+    return AdminAnswer(result=msgspec.to_builtins(await operations.administer(caller, request)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,16 +95,16 @@ class Endpoint:
     method: str
     path: str
     summary: str
-    asked: Any
+    request_type: Any
     """The request type. It can also be a union of tagged types, which is then decoded from the body alone."""
     result: type[Struct]
-    carry_out: Callable[[Operations, Caller, Any], Awaitable[Any]]
+    execute: Callable[[Operations, Caller, Any], Awaitable[Any]]
     body: Any = None
     query: type[Struct] | None = None
     status: int = 200
     errors: tuple[Error, ...] = ()
     example: dict[str, object] = field(default_factory=dict)
-    told: dict[str, object] = field(default_factory=dict)
+    example_result: dict[str, object] = field(default_factory=dict)
     """An example response for the OpenAPI document."""
     streams: bool = False
     """True if the response is an event stream that starts with the result."""
@@ -118,26 +120,28 @@ class Endpoint:
 
     def __post_init__(self) -> None:
         # Compute these once instead of for each request. A frozen dataclass can only set them with object.__setattr__.
-        changes = self.method != "GET" and self.asked not in (ask.Get, ask.Check) and not self.streams
+        changes = self.method != "GET" and self.request_type not in (op.Get, op.Check) and not self.streams
         object.__setattr__(self, "changes", changes)
-        object.__setattr__(self, "replays", changes and self.asked is not recipe.PassGate)
-        object.__setattr__(self, "priority", has_priority(self.asked) or self.asked is ask.Batch)
-        object.__setattr__(self, "waits", self.asked in _WAITING)
+        object.__setattr__(self, "replays", changes and self.request_type is not recipe.PassGate)
+        object.__setattr__(self, "priority", has_priority(self.request_type) or self.request_type is op.Batch)
+        object.__setattr__(self, "waits", self.request_type in _WAITING_REQUESTS)
 
-    def is_taken_back(self, asked: Struct | None) -> bool:
-        """Return whether cancelling this request certainly leaves no effect. ``asked`` is None if the request has not
+    def cancels_cleanly(self, request: Struct | None) -> bool:
+        """Return whether cancelling this request certainly leaves no effect. ``request`` is None if the request has not
         been read yet.
 
         Cancelling a request that steals a lock can leave an effect: the previous holder may lose the lock even if the
         caller never gets it.
         """
-        if isinstance(asked, ask.Acquire):
-            return not asked.steal
-        return asked is None or not self.changes or isinstance(asked, LOOKS) or recipe.can_be_taken_back(asked)
+        if isinstance(request, op.Acquire):
+            return not request.steal
+        return (
+            request is None or not self.changes or isinstance(request, READ_REQUESTS) or recipe.cancels_cleanly(request)
+        )
 
     @property
     def problems(self) -> tuple[Error, ...]:
-        return (*ALWAYS, *((IdempotencyConflict,) if self.replays else ()), *self.errors)
+        return (*COMMON_ERRORS, *((IdempotencyConflict,) if self.replays else ()), *self.errors)
 
 
 _GRANT: Final[dict[str, object]] = {
@@ -187,147 +191,147 @@ RECIPES: Final[tuple[Endpoint, ...]] = (
         "once", "POST", "/v1/once", "Start a job once per time window", recipe.Once, recipe.Run, Operations.once,
         body=recipe.Once, errors=(errors.NotDue, Conflict, *_RECIPE_ERRORS),
         example={"name": "report", "every_ms": 86400000, "timezone": "Europe/Berlin", "tolerance_ms": 30000},
-        told={**_RECIPE_GRANT, "name": "report", "window_ms": 1790028000000, "receipt": "hfr1_…"},
+        example_result={**_RECIPE_GRANT, "name": "report", "window_ms": 1790028000000, "receipt": "hfr1_…"},
     ),
     Endpoint(
         "offer", "POST", "/v1/offer", "Offer names to workers", recipe.Offer, recipe.Counted, Operations.offer,
         body=recipe.Offer, errors=(errors.QuotaExceeded, errors.VersionMismatch),
-        example={"names": ["orders/7", "orders/8"]}, told={"count": 2},
+        example={"names": ["orders/7", "orders/8"]}, example_result={"count": 2},
     ),
     Endpoint(
         "withdraw", "POST", "/v1/withdraw", "Withdraw offers", recipe.Withdraw, recipe.Counted, Operations.withdraw,
-        body=recipe.Withdraw, errors=(errors.VersionMismatch,), example={"names": ["orders/8"]}, told={"count": 1},
+        body=recipe.Withdraw, errors=(errors.VersionMismatch,), example={"names": ["orders/8"]}, example_result={"count": 1},
     ),
     Endpoint(
         "claim", "POST", "/v1/claim", "Claim any one of several names", recipe.Claim, recipe.Claimed, Operations.claim,
         body=recipe.Claim, errors=(errors.LockTimeout, *_RECIPE_ERRORS),
-        example={"prefix": "orders/", "wait_ms": 1000}, told={**_RECIPE_GRANT, "receipt": "hfr1_…"},
+        example={"prefix": "orders/", "wait_ms": 1000}, example_result={**_RECIPE_GRANT, "receipt": "hfr1_…"},
     ),
     Endpoint(
-        "done", "POST", "/v1/done", "Record a job or a claim as done, and release it", recipe.Finish, ask.Done,
+        "done", "POST", "/v1/done", "Record a job or a claim as done, and release it", recipe.Finish, op.Done,
         Operations.finish, body=recipe.Finish, errors=(errors.LockLost,), example={"receipt": "hfr1_…"},
-        told={"ok": True},
+        example_result={"ok": True},
     ),
     Endpoint(
         "campaign", "POST", "/v1/campaign", "Become the leader of an election", recipe.Campaign, recipe.RecipeGrant,
         Operations.campaign, body=recipe.Campaign, errors=(errors.LockTimeout, *_RECIPE_ERRORS),
         example={"name": "scheduler", "value": "10.0.0.1:80", "wait_ms": 1000},
-        told={**_RECIPE_GRANT, "name": "scheduler", "expires_in_ms": 9800, "renew_after_ms": 3266},
+        example_result={**_RECIPE_GRANT, "name": "scheduler", "expires_in_ms": 9800, "renew_after_ms": 3266},
     ),
     Endpoint(
-        "proclaim", "POST", "/v1/proclaim", "Change the leader's value", recipe.Proclaim, ask.Done,
+        "proclaim", "POST", "/v1/proclaim", "Change the leader's value", recipe.Proclaim, op.Done,
         Operations.proclaim, body=recipe.Proclaim, errors=(errors.LockLost, errors.VersionMismatch),
-        example={"name": "scheduler", "token": 42, "value": "10.0.0.1:81"}, told={"ok": True},
+        example={"name": "scheduler", "token": 42, "value": "10.0.0.1:81"}, example_result={"ok": True},
     ),
     Endpoint(
         "getElection", "GET", "/v1/election", "Get the leader and the candidates of an election", recipe.GetElection,
         recipe.ElectionState, Operations.election, query=recipe.GetElection, errors=(errors.VersionMismatch,),
-        told={**OBSERVED, "candidates": [{"value": "10.0.0.2:80", "value_base64": ""}]},
+        example_result={**OBSERVED, "candidates": [{"value": "10.0.0.2:80", "value_base64": ""}]},
     ),
     Endpoint(
-        "passGate", "POST", "/v1/gate", "Present a fencing token to a gate", recipe.PassGate, ask.Done,
+        "passGate", "POST", "/v1/gate", "Present a fencing token to a gate", recipe.PassGate, op.Done,
         Operations.gate, body=recipe.PassGate, errors=(TokenTooOld, errors.QuotaExceeded, errors.VersionMismatch),
-        example={"name": "printer", "token": 42}, told={"ok": True},
+        example={"name": "printer", "token": 42}, example_result={"ok": True},
     ),
 )  # fmt: skip
 
 ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     Endpoint(
-        "acquireLock", "POST", "/v1/locks/{name}/acquire", "Acquire a lock", ask.Acquire, ask.Grant, Operations.acquire,
-        body=ask.AcquireOptions, errors=_ACQUIRE_ERRORS, example={"ttl_ms": 30000, "wait_ms": 1000}, told=_GRANT,
+        "acquireLock", "POST", "/v1/locks/{name}/acquire", "Acquire a lock", op.Acquire, op.Grant, Operations.acquire,
+        body=op.AcquireOptions, errors=_ACQUIRE_ERRORS, example={"ttl_ms": 30000, "wait_ms": 1000}, example_result=_GRANT,
     ),
     Endpoint(
-        "acquire", "POST", "/v1/acquire", "Acquire the lock named in the body", ask.Acquire, ask.Grant,
-        Operations.acquire, body=ask.Acquire, errors=_ACQUIRE_ERRORS,
-        example={"name": "orders/7", "ttl_ms": 30000, "wait_ms": 1000}, told=_GRANT,
+        "acquire", "POST", "/v1/acquire", "Acquire the lock named in the body", op.Acquire, op.Grant,
+        Operations.acquire, body=op.Acquire, errors=_ACQUIRE_ERRORS,
+        example={"name": "orders/7", "ttl_ms": 30000, "wait_ms": 1000}, example_result=_GRANT,
     ),
     Endpoint(
-        "hold", "POST", "/v1/hold", "Hold a lock that the router renews (event stream)", ask.HoldLock,
-        ask.ResumableGrant, Operations.hold, body=ask.HoldLock, errors=_ACQUIRE_ERRORS, streams=True,
+        "hold", "POST", "/v1/hold", "Hold a lock that the router renews (event stream)", op.HoldLock,
+        op.ResumableGrant, Operations.hold, body=op.HoldLock, errors=_ACQUIRE_ERRORS, streams=True,
         example={"name": "orders/7", "wait_ms": 1000},
     ),
     Endpoint(
-        "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold (event stream)", ask.Resume,
-        ask.Renewed, Operations.resume, body=ask.Resume, streams=True,
+        "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold (event stream)", op.Resume,
+        op.Renewed, Operations.resume, body=op.Resume, streams=True,
         example={"lock_id": "hf1_…", "secret": "hfh1_…", "ttl_ms": 30000},
     ),
     Endpoint(
-        "releaseLock", "POST", "/v1/locks/{name}/release", "Release a lock", ask.Release, ask.Done,
-        Operations.release, body=OfToken, errors=(errors.NotHeld,), example={"token": 42}, told={"ok": True},
+        "releaseLock", "POST", "/v1/locks/{name}/release", "Release a lock", op.Release, op.Done,
+        Operations.release, body=OfToken, errors=(errors.NotHeld,), example={"token": 42}, example_result={"ok": True},
     ),
     Endpoint(
-        "release", "POST", "/v1/release", "Release the lock named in the body", ask.Release, ask.Done,
-        Operations.release, body=ask.Release, errors=(errors.NotHeld,), example=_HELD, told={"ok": True},
+        "release", "POST", "/v1/release", "Release the lock named in the body", op.Release, op.Done,
+        Operations.release, body=op.Release, errors=(errors.NotHeld,), example=_HELD, example_result={"ok": True},
     ),
     Endpoint(
-        "renewLock", "POST", "/v1/locks/{name}/renew", "Extend the lease of a lock", ask.Renew, ask.Renewed,
+        "renewLock", "POST", "/v1/locks/{name}/renew", "Extend the lease of a lock", op.Renew, op.Renewed,
         Operations.renew, body=RenewBody, errors=(errors.NotHeld, errors.LockLost, errors.QuotaExceeded),
-        example={"token": 42, "ttl_ms": 30000}, told={"expires_in_ms": 29401, "renew_after_ms": 9800},
+        example={"token": 42, "ttl_ms": 30000}, example_result={"expires_in_ms": 29401, "renew_after_ms": 9800},
     ),
     Endpoint(
-        "renew", "POST", "/v1/renew", "Extend the lease of the lock named in the body", ask.Renew, ask.Renewed,
-        Operations.renew, body=ask.Renew, errors=(errors.NotHeld, errors.LockLost, errors.QuotaExceeded),
-        example={**_HELD, "ttl_ms": 30000}, told={"expires_in_ms": 29401, "renew_after_ms": 9800},
+        "renew", "POST", "/v1/renew", "Extend the lease of the lock named in the body", op.Renew, op.Renewed,
+        Operations.renew, body=op.Renew, errors=(errors.NotHeld, errors.LockLost, errors.QuotaExceeded),
+        example={**_HELD, "ttl_ms": 30000}, example_result={"expires_in_ms": 29401, "renew_after_ms": 9800},
     ),
     Endpoint(
-        "getLock", "GET", "/v1/locks/{name}", "Get the state of a lock", ask.Get, ask.LockState,
-        Operations.get, told=LOCK_STATE,
+        "getLock", "GET", "/v1/locks/{name}", "Get the state of a lock", op.Get, op.LockState,
+        Operations.get, example_result=LOCK_STATE,
     ),
     Endpoint(
-        "get", "POST", "/v1/get", "Get the state of the lock named in the body", ask.Get, ask.LockState,
+        "get", "POST", "/v1/get", "Get the state of the lock named in the body", op.Get, op.LockState,
         Operations.get,
-        body=ask.Get, example={"name": "orders/7"}, told=LOCK_STATE,
+        body=op.Get, example={"name": "orders/7"}, example_result=LOCK_STATE,
     ),
     Endpoint(
-        "checkLock", "GET", "/v1/locks/{name}/check", "Check whether a grant is valid", ask.Check, ask.Checked,
-        Operations.check, query=OfToken, told={"held": True},
+        "checkLock", "GET", "/v1/locks/{name}/check", "Check whether a grant is valid", op.Check, op.Checked,
+        Operations.check, query=OfToken, example_result={"held": True},
     ),
     Endpoint(
-        "check", "POST", "/v1/check", "Check whether the grant in the body is valid", ask.Check, ask.Checked,
-        Operations.check, body=ask.Check, example=_HELD, told={"held": True},
+        "check", "POST", "/v1/check", "Check whether the grant in the body is valid", op.Check, op.Checked,
+        Operations.check, body=op.Check, example=_HELD, example_result={"held": True},
     ),
     Endpoint(
-        "listLocks", "GET", "/v1/locks", "List the locks that are in use", ask.ListLocks, ask.LockList,
-        Operations.list_locks, query=ask.ListLocks, told={"locks": [LOCK_STATE], "cursor": "hfc1_…"},
+        "listLocks", "GET", "/v1/locks", "List the locks that are in use", op.ListLocks, op.LockList,
+        Operations.list_locks, query=op.ListLocks, example_result={"locks": [LOCK_STATE], "cursor": "hfc1_…"},
     ),
     Endpoint(
-        "breakLock", "POST", "/v1/locks/{name}/break", "Break a lock (requires the admin role)", ask.Break,
-        ask.Done, Operations.break_lock, body=ask.BreakBody, errors=(errors.NotHeld,),
-        example={"reason": "maintenance"}, told={"ok": True},
+        "breakLock", "POST", "/v1/locks/{name}/break", "Break a lock (requires the admin role)", op.Break,
+        op.Done, Operations.break_lock, body=op.BreakBody, errors=(errors.NotHeld,),
+        example={"reason": "maintenance"}, example_result={"ok": True},
     ),
     Endpoint(
-        "createSession", "POST", "/v1/sessions", "Create a session", ask.CreateSession, ask.SessionGrant,
-        Operations.create_session, body=ask.CreateSession, status=201, errors=(errors.QuotaExceeded,),
-        example={"ttl_ms": 30000}, told=_SESSION,
+        "createSession", "POST", "/v1/sessions", "Create a session", op.CreateSession, op.SessionGrant,
+        Operations.create_session, body=op.CreateSession, status=201, errors=(errors.QuotaExceeded,),
+        example={"ttl_ms": 30000}, example_result=_SESSION,
     ),
     Endpoint(
-        "listSessions", "GET", "/v1/sessions", "List the sessions in each shard group", ask.ListSessions,
-        ask.SessionList, Operations.list_sessions, query=ask.ListSessions,
-        told={"sessions": [_SESSION_STATE], "cursor": ""},
+        "listSessions", "GET", "/v1/sessions", "List the sessions in each shard group", op.ListSessions,
+        op.SessionList, Operations.list_sessions, query=op.ListSessions,
+        example_result={"sessions": [_SESSION_STATE], "cursor": ""},
     ),
     Endpoint(
-        "keepSession", "POST", "/v1/sessions/{session}/keepalive", "Extend a session by its TTL", ask.KeepSession,
-        ask.SessionKept, Operations.keep_session, body=ask.KeepSessionOptions, errors=(errors.SessionLost,),
-        example={"seen": "1:3,2:0"}, told={
+        "keepSession", "POST", "/v1/sessions/{session}/keepalive", "Extend a session by its TTL", op.KeepSession,
+        op.SessionKept, Operations.keep_session, body=op.KeepSessionOptions, errors=(errors.SessionLost,),
+        example={"seen": "1:3,2:0"}, example_result={
             **_SESSION, "seen": "1:4,2:0", "locks": [_HELD],
             "lost": [{"name": "orders/8", "token": 43, "reason": "stolen"}], "more_lost": False, "partial": False,
         },
     ),
     Endpoint(
-        "endSession", "DELETE", "/v1/sessions/{session}", "End a session and release its locks", ask.EndSession,
-        ask.Done, Operations.end_session, errors=(errors.SessionLost,), told={"ok": True},
+        "endSession", "DELETE", "/v1/sessions/{session}", "End a session and release its locks", op.EndSession,
+        op.Done, Operations.end_session, errors=(errors.SessionLost,), example_result={"ok": True},
     ),
     Endpoint(
-        "batch", "POST", "/v1/batch", "Run a batch of operations", ask.Batch, BatchAnswer, answer_batch,
-        body=ask.Batch, example={"operations": [{"op": "acquire", "name": "orders/7"}, {"op": "check", **_HELD}]},
-        told={"results": [{"status": 200, "result": _GRANT}, {"status": 200, "result": {"held": True}}]},
+        "batch", "POST", "/v1/batch", "Run a batch of operations", op.Batch, BatchAnswer, run_batch,
+        body=op.Batch, example={"operations": [{"op": "acquire", "name": "orders/7"}, {"op": "check", **_HELD}]},
+        example_result={"results": [{"status": 200, "result": _GRANT}, {"status": 200, "result": {"held": True}}]},
     ),
     *RECIPES,
     Endpoint(
         "administer", "POST", "/v1/admin", "Run an administration request", AdminRequest, AdminAnswer,
         _administer, body=AdminRequest, errors=(NotFound, Conflict, errors.NotHeld),
         example={"type": "key.create", "name": "worker", "role": "locks"},
-        told={
+        example_result={
             "result": {
                 "key": {
                     "id": "abcdefghijkl", "name": "worker", "role": "locks", "prefix": "", "created_ms": 1790086400000,

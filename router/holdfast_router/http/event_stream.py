@@ -21,9 +21,11 @@ RECONNECT_MS: Final = 1000
 PULSE_S: Final = 15.0
 """The interval between heartbeat comments, which keep proxies from closing the stream and reveal a dead connection."""
 
-HELD: Final = 'event: granted\ndata: {"name":"orders/7","token":42}\n\nevent: lost\ndata: {"reason":"stolen"}\n\n'
+HOLD_EXAMPLE: Final = (
+    'event: granted\ndata: {"name":"orders/7","token":42}\n\nevent: lost\ndata: {"reason":"stolen"}\n\n'
+)
 """An example of a hold stream, for the OpenAPI document."""
-HELD_EVENTS: Final = (
+HOLD_DESCRIPTION: Final = (
     "The stream sends `granted` with a Grant (except after a resume), `kept` after each renewal, `lost` with a reason, "
     "and `problem` on an error. "
     "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
@@ -33,37 +35,37 @@ HELD_EVENTS: Final = (
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 
 
-async def shown(states: AsyncIterator[LockState | Coverage | Observed]) -> AsyncGenerator[bytes, None]:
+async def watch_events(states: AsyncIterator[LockState | Coverage | Observed]) -> AsyncGenerator[bytes, None]:
     """Yield a ``lock``, ``coverage`` or ``leader`` event for each item, and heartbeat comments in between."""
     yield f"retry: {RECONNECT_MS}\n\n".encode()
-    coming: asyncio.Future[LockState | Coverage | Observed] = asyncio.ensure_future(anext(states))
+    next_item: asyncio.Future[LockState | Coverage | Observed] = asyncio.ensure_future(anext(states))
     try:
         while True:
-            await asyncio.wait((coming,), timeout=PULSE_S)
-            if not coming.done():
+            await asyncio.wait((next_item,), timeout=PULSE_S)
+            if not next_item.done():
                 yield b":\n\n"
                 continue
-            item = coming.result()
+            item = next_item.result()
             yield event(_EVENTS[type(item)], item)
-            coming = asyncio.ensure_future(anext(states))
+            next_item = asyncio.ensure_future(anext(states))
     finally:
-        coming.cancel()
+        next_item.cancel()
 
 
-async def held(holding: Holding) -> AsyncGenerator[bytes, None]:
+async def hold_events(holding: Holding) -> AsyncGenerator[bytes, None]:
     """Yield a ``granted`` event, a ``kept`` event after each renewal, and finally a ``lost`` event."""
-    news = holding.tell()
-    while not isinstance(news, Lost):
-        yield event("granted" if isinstance(news, Grant) else "kept", news)
-        coming = asyncio.ensure_future(holding.news())
+    item = holding.first_event()
+    while not isinstance(item, Lost):
+        yield event("granted" if isinstance(item, Grant) else "kept", item)
+        next_item = asyncio.ensure_future(holding.next_event())
         try:
-            while not (await asyncio.wait((coming,), timeout=PULSE_S))[0]:
+            while not (await asyncio.wait((next_item,), timeout=PULSE_S))[0]:
                 yield b":\n\n"
         finally:
-            coming.cancel()
-        news = coming.result()
-    yield event("lost", news)
-    await holding.over()
+            next_item.cancel()
+        item = next_item.result()
+    yield event("lost", item)
+    await holding.linger()
 
 
 def event(name: str, value: object) -> bytes:
@@ -71,9 +73,11 @@ def event(name: str, value: object) -> bytes:
     return f"event: {name}\ndata: ".encode() + msgspec.json.encode(value) + b"\n\n"
 
 
-def described(lock_state: dict[str, str], example: dict[str, object], refused: dict[str, Any]) -> dict[str, Any]:
+def watch_path_item(
+    lock_state: dict[str, str], example: dict[str, object], error_responses: dict[str, Any]
+) -> dict[str, Any]:
     """Return the OpenAPI path item for ``/v1/watch``."""
-    text = {"type": "string", "maxLength": 512}
+    string_schema = {"type": "string", "maxLength": 512}
     return {
         "get": {
             "operationId": "watch",
@@ -89,14 +93,14 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
                     "name": "name",
                     "in": "query",
                     "required": False,
-                    "schema": text,
+                    "schema": string_schema,
                     "description": "The lock to watch. Pass either `name` or `prefix`.",
                 },
                 {
                     "name": "prefix",
                     "in": "query",
                     "required": False,
-                    "schema": text,
+                    "schema": string_schema,
                     "description": "Watch every lock whose name starts with this prefix.",
                 },
             ],
@@ -105,14 +109,14 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
                     "description": "An open-ended stream of events",
                     "content": {MEDIA_TYPE: {"schema": lock_state, "example": example}},
                 },
-                **refused,
+                **error_responses,
             },
         }
     }
 
 
-def observe_described(
-    name: dict[str, Any], observed: dict[str, str], example: dict[str, object], refused: dict[str, Any]
+def observe_path_item(
+    name: dict[str, Any], observed: dict[str, str], example: dict[str, object], error_responses: dict[str, Any]
 ) -> dict[str, Any]:
     """Return the OpenAPI path item for ``/v1/observe``."""
     return {
@@ -128,7 +132,7 @@ def observe_described(
                     "description": "An open-ended stream of events",
                     "content": {MEDIA_TYPE: {"schema": observed, "example": example}},
                 },
-                **refused,
+                **error_responses,
             },
         }
     }

@@ -24,7 +24,7 @@ from holdfast.protocol.errors import InvalidArgument, Overloaded, Unavailable
 from holdfast.protocol.limits import BUSY_RETRY_MS, REQUEST_ID_BYTES
 from holdfast.protocol.tenants import Principal
 
-from ..meta.directory import Gone
+from ..meta.directory import InvalidKeys
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict, problem_of
@@ -32,7 +32,7 @@ from ..operations.requests import Batch, Check, Checked, CheckOne, Grant
 from .endpoints import BatchAnswer, BatchResult
 from .problem_details import details_of
 
-KEPT_MS: Final = 600_000.0
+CACHE_TTL_MS: Final = 600_000.0
 KEPT_MAX: Final = 100_000
 """The maximum number of cached responses across all tenants. Even at this limit, a tenant with no cached response may
 add one."""
@@ -41,8 +41,8 @@ KEPT_PER_TENANT_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 256 << 20
 """The memory limit for the cached responses of all tenants. Above it, tenants that use more than an equal share lose
 their oldest responses."""
-KEPT_BYTES_PER_TENANT_MAX: Final = 20 << 20
-ANSWER_BYTES_MAX: Final = KEPT_BYTES_PER_TENANT_MAX // 4
+CACHED_BYTES_PER_TENANT_MAX: Final = 20 << 20
+ANSWER_BYTES_MAX: Final = CACHED_BYTES_PER_TENANT_MAX // 4
 """The size limit of one cached response. A larger response is not cached, because it would evict too many others."""
 _ENTRY_BYTES: Final = 1024
 _DECODED_FACTOR: Final = 4
@@ -68,16 +68,16 @@ _Outcome = Struct | HoldfastError
 
 class _Entry:
     __slots__ = (
-        "answered_ms",
-        "answers",
+        "abandon_timer",
         "caller",
-        "ended",
+        "cancel_error",
         "fingerprint",
-        "is_told",
-        "leaving",
-        "listeners",
+        "is_delivered",
+        "last_response_ms",
+        "response_count",
         "size",
         "task",
+        "waiting_clients",
     )
 
     def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[_Outcome]) -> None:
@@ -86,61 +86,61 @@ class _Entry:
         caller."""
         self.fingerprint = fingerprint
         self.task = task
-        self.ended: HoldfastError | None = None
+        self.cancel_error: HoldfastError | None = None
         """The error to report if the request was cancelled before it had a result."""
-        self.listeners = 0
+        self.waiting_clients = 0
         """The number of attempts of this request whose clients are still waiting for the response."""
-        self.is_told = False
+        self.is_delivered = False
         """True once at least one client has received the response."""
-        self.leaving: asyncio.TimerHandle | None = None
+        self.abandon_timer: asyncio.TimerHandle | None = None
         """The timer that abandons the request. It runs while no client is waiting and none has received the
         response."""
         self.size = 0
         """The memory that the outcome takes, or 0 if it has not been computed."""
-        self.answers = 0
-        self.answered_ms = 0.0
+        self.response_count = 0
+        self.last_response_ms = 0.0
         """The number of attempts that were given the response, and the time when the last one got it."""
 
     def size_of(self, outcome: _Outcome) -> int:
         self.size = self.size or _size_of(outcome)
         return self.size
 
-    def take_answer(self, answer: Struct) -> bool:
+    def admit_response(self, result: Struct) -> bool:
         """Count an attempt that gets the response and return True, or return False if a large one was just sent."""
         now_ms = 1000 * asyncio.get_running_loop().time()
-        is_early = self.answers >= LARGE_COPIES_AT_ONCE and now_ms < self.answered_ms + LARGE_COPY_EVERY_MS
-        if is_early and self.size_of(answer) > LARGE_ANSWER_BYTES:
+        is_early = self.response_count >= LARGE_COPIES_AT_ONCE and now_ms < self.last_response_ms + LARGE_COPY_EVERY_MS
+        if is_early and self.size_of(result) > LARGE_ANSWER_BYTES:
             return False
-        self.answers += 1
-        self.answered_ms = now_ms
+        self.response_count += 1
+        self.last_response_ms = now_ms
         return True
 
 
 @dataclass(frozen=True, slots=True)
-class First:
+class CachedResult:
     """The result of a request's first attempt, as returned to that attempt or to a retry."""
 
-    answer: Struct
+    result: Struct
     age_ms: float
     """The time between the arrival of the first attempt and the arrival of this one. It is 0 for the first attempt."""
-    told: Callable[[bool], None]
+    record_delivery: Callable[[bool], None]
     """A callback that must be called exactly once, with True if the client of this attempt received the response."""
 
 
-class _OfTenant:
+class _TenantCache:
     """The cache's bookkeeping for one tenant. Each of the tenant's requests is either in flight or listed in
-    ``answered``, oldest first."""
+    ``cached_sizes``, oldest first."""
 
-    __slots__ = ("answered", "kept_bytes", "under_way")
+    __slots__ = ("cached_bytes", "cached_sizes", "in_flight")
 
     def __init__(self) -> None:
-        self.under_way = 0
-        self.answered: OrderedDict[bytes, int] = OrderedDict()
+        self.in_flight = 0
+        self.cached_sizes: OrderedDict[bytes, int] = OrderedDict()
         """The size of each cached response, by request id."""
-        self.kept_bytes = 0
+        self.cached_bytes = 0
 
 
-class FirstAnswers:
+class IdempotencyCache:
     """The cache of responses to requests that have an Idempotency-Key."""
 
     def __init__(self, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
@@ -148,17 +148,17 @@ class FirstAnswers:
         self._on_refused = on_refused
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         """The cache entries by request id, in order of arrival."""
-        self._tenants: dict[int, _OfTenant] = {}
-        self._kept_bytes = 0
+        self._tenants: dict[int, _TenantCache] = {}
+        self._cached_bytes = 0
 
-    def knows(self, caller: Caller) -> bool:
+    def has_request(self, caller: Caller) -> bool:
         """Return whether a request with this caller's request id is in flight or has a cached response."""
-        self._forget_old(caller.arrived_ms)
+        self._evict_expired(caller.arrived_ms)
         return caller.request in self._entries
 
-    async def once(
-        self, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
-    ) -> First:
+    async def run_once(
+        self, caller: Caller, operation: str, request: Struct, execute: Callable[[], Awaitable[Struct]]
+    ) -> CachedResult:
         """Run the request unless an earlier attempt has already started it, and return the result of that first run.
 
         Errors that changed nothing are not cached. If all clients disconnect before any of them receives the response,
@@ -168,142 +168,150 @@ class FirstAnswers:
         tenant has too many requests in flight or repeats one with a large response too often, and an authentication
         error if the API key becomes invalid meanwhile.
         """
-        self._forget_old(caller.arrived_ms)
-        fingerprint = blake2b(operation.encode() + b"\0" + msgspec.msgpack.encode(asked), digest_size=16).digest()
+        self._evict_expired(caller.arrived_ms)
+        fingerprint = blake2b(operation.encode() + b"\0" + msgspec.msgpack.encode(request), digest_size=16).digest()
         entry = self._entries.get(caller.request)
         if entry is None:
-            entry = self._begin(caller, fingerprint, carry_out)
+            entry = self._start(caller, fingerprint, execute)
         elif entry.fingerprint != fingerprint:
             raise IdempotencyConflict("this Idempotency-Key was used for a different request: use a new key")
-        entry.listeners += 1
-        if entry.leaving is not None:
-            entry.leaving.cancel()
-            entry.leaving = None
+        entry.waiting_clients += 1
+        if entry.abandon_timer is not None:
+            entry.abandon_timer.cancel()
+            entry.abandon_timer = None
         try:
-            answer = await self._answer_of(entry)
-            if isinstance(answer, HoldfastError):
-                raise _copy_of(answer)
-            if not entry.take_answer(answer):
+            result = await self._wait_for_outcome(entry)
+            if isinstance(result, HoldfastError):
+                raise _copy_error(result)
+            if not entry.admit_response(result):
                 self._on_refused(caller.tenant)
-                raise _sent_too_often()
+                raise _replay_limit_error()
         except BaseException:
-            self._told(entry, False)
+            self._record_delivery(entry, False)
             raise
-        return First(answer, caller.arrived_ms - entry.caller.arrived_ms, partial(self._told, entry))
+        return CachedResult(result, caller.arrived_ms - entry.caller.arrived_ms, partial(self._record_delivery, entry))
 
-    async def _answer_of(self, entry: _Entry) -> _Outcome:
+    async def _wait_for_outcome(self, entry: _Entry) -> _Outcome:
         try:
             # Shield the task, so that later copies still get the result if the first client disconnects.
             return await asyncio.shield(entry.task)
         except asyncio.CancelledError:
-            if entry.ended is None:
+            if entry.cancel_error is None:
                 raise
             uncancel()
         await asyncio.wait((entry.task,))
         if entry.task.cancelled():
-            raise entry.ended
+            raise entry.cancel_error
         return entry.task.result()
 
-    def _told(self, entry: _Entry, is_there: bool) -> None:
+    def _record_delivery(self, entry: _Entry, is_delivered: bool) -> None:
         """Record that one attempt of the request has finished, and whether its client received the response."""
-        entry.listeners -= 1
-        if is_there:
-            entry.is_told = True
-            entry.caller.told(True)
-        elif not entry.listeners and not entry.is_told and (entry.caller.untold or not entry.task.done()):
-            entry.leaving = asyncio.get_running_loop().call_later(ABANDONED_S, self._give_up, entry)
+        entry.waiting_clients -= 1
+        if is_delivered:
+            entry.is_delivered = True
+            entry.caller.record_delivery(True)
+        elif (
+            not entry.waiting_clients
+            and not entry.is_delivered
+            and (entry.caller.undo_callbacks or not entry.task.done())
+        ):
+            entry.abandon_timer = asyncio.get_running_loop().call_later(ABANDONED_S, self._abandon, entry)
 
-    def _give_up(self, entry: _Entry) -> None:
+    def _abandon(self, entry: _Entry) -> None:
         """Abandon a request that no client has retried in time: cancel it, or undo its grants."""
-        entry.leaving = None
+        entry.abandon_timer = None
         if not entry.task.done():
-            entry.ended = Unavailable("the request was cancelled because all its clients disconnected: try again")
-            entry.ended.definite = False
+            entry.cancel_error = Unavailable(
+                "the request was cancelled because all its clients disconnected: try again"
+            )
+            entry.cancel_error.definite = False
             entry.task.cancel()
             return
-        entry.caller.told(False)
-        request = entry.caller.request
-        if self._entries.get(request) is entry and request in self._tenants[entry.caller.tenant].answered:
-            self._forget(request)
+        entry.caller.record_delivery(False)
+        request_id = entry.caller.request
+        if self._entries.get(request_id) is entry and request_id in self._tenants[entry.caller.tenant].cached_sizes:
+            self._evict(request_id)
 
-    def _begin(self, caller: Caller, fingerprint: bytes, carry_out: Callable[[], Awaitable[Struct]]) -> _Entry:
-        mine = self._tenants.setdefault(caller.tenant, _OfTenant())
-        if mine.under_way >= UNDER_WAY_PER_TENANT_MAX:
+    def _start(self, caller: Caller, fingerprint: bytes, execute: Callable[[], Awaitable[Struct]]) -> _Entry:
+        tenant_cache = self._tenants.setdefault(caller.tenant, _TenantCache())
+        if tenant_cache.in_flight >= UNDER_WAY_PER_TENANT_MAX:
             text = f"{UNDER_WAY_PER_TENANT_MAX} requests with an Idempotency-Key are in flight for this tenant"
             self._on_refused(caller.tenant)
             raise Overloaded(text, BUSY_RETRY_MS)
-        if mine.answered and (len(mine.answered) >= KEPT_PER_TENANT_MAX or len(self._entries) >= KEPT_MAX):
-            self._forget(next(iter(mine.answered)))
-            mine = self._tenants.setdefault(caller.tenant, mine)
-        mine.under_way += 1
-        task = asyncio.ensure_future(_awaited(carry_out))
+        if tenant_cache.cached_sizes and (
+            len(tenant_cache.cached_sizes) >= KEPT_PER_TENANT_MAX or len(self._entries) >= KEPT_MAX
+        ):
+            self._evict(next(iter(tenant_cache.cached_sizes)))
+            tenant_cache = self._tenants.setdefault(caller.tenant, tenant_cache)
+        tenant_cache.in_flight += 1
+        task = asyncio.ensure_future(_capture_outcome(execute))
         entry = self._entries[caller.request] = _Entry(caller, fingerprint, task)
-        task.add_done_callback(partial(self._ended, caller.request, mine))
+        task.add_done_callback(partial(self._on_done, caller.request, tenant_cache))
         return entry
 
-    def key_gone(self, gone: Gone) -> None:
+    def on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
         """Cancel the requests in flight that use these invalidated API keys, and report the reason to their clients."""
         for entry in self._entries.values():
-            if entry.caller.principal.key in gone and not entry.task.done():
-                entry.ended = gone[entry.caller.principal.key]
+            if entry.caller.principal.key in invalid_keys and not entry.task.done():
+                entry.cancel_error = invalid_keys[entry.caller.principal.key]
                 entry.task.cancel()
 
-    def _ended(self, request: bytes, mine: _OfTenant, task: asyncio.Task[_Outcome]) -> None:
+    def _on_done(self, request_id: bytes, tenant_cache: _TenantCache, task: asyncio.Task[_Outcome]) -> None:
         outcome = None if task.cancelled() or task.exception() is not None else task.result()
-        is_kept = outcome is not None and _is_kept(outcome if isinstance(outcome, HoldfastError) else None)
-        size = self._entries[request].size_of(outcome) if is_kept and outcome is not None else 0
-        mine.under_way -= 1
-        mine.answered[request] = size
-        mine.kept_bytes += size
-        self._kept_bytes += size
-        if not is_kept or size > ANSWER_BYTES_MAX:
-            self._forget(request)
-        while mine.kept_bytes > KEPT_BYTES_PER_TENANT_MAX:
-            self._forget(next(iter(mine.answered)))
-        while self._kept_bytes > KEPT_BYTES_MAX:
-            self._forget(next(iter(self._over_its_share(mine).answered)))
+        is_cacheable = outcome is not None and _is_cacheable(outcome if isinstance(outcome, HoldfastError) else None)
+        size = self._entries[request_id].size_of(outcome) if is_cacheable and outcome is not None else 0
+        tenant_cache.in_flight -= 1
+        tenant_cache.cached_sizes[request_id] = size
+        tenant_cache.cached_bytes += size
+        self._cached_bytes += size
+        if not is_cacheable or size > ANSWER_BYTES_MAX:
+            self._evict(request_id)
+        while tenant_cache.cached_bytes > CACHED_BYTES_PER_TENANT_MAX:
+            self._evict(next(iter(tenant_cache.cached_sizes)))
+        while self._cached_bytes > KEPT_BYTES_MAX:
+            self._evict(next(iter(self._tenant_to_evict(tenant_cache).cached_sizes)))
 
-    def _over_its_share(self, mine: _OfTenant) -> _OfTenant:
-        """Return a tenant that uses more than an equal share of the cache's memory. Prefer ``mine`` if it is over its
+    def _tenant_to_evict(self, tenant_cache: _TenantCache) -> _TenantCache:
+        """Return a tenant that uses more than an equal share of the cache's memory. Prefer ``tenant_cache`` if it is over its
         share, and otherwise choose the tenant that uses the most."""
-        if mine.kept_bytes * len(self._tenants) > KEPT_BYTES_MAX:
-            return mine
-        return max(self._tenants.values(), key=lambda tenant: tenant.kept_bytes)
+        if tenant_cache.cached_bytes * len(self._tenants) > KEPT_BYTES_MAX:
+            return tenant_cache
+        return max(self._tenants.values(), key=lambda tenant: tenant.cached_bytes)
 
-    def _forget(self, request: bytes) -> None:
+    def _evict(self, request_id: bytes) -> None:
         """Remove a completed request from the cache."""
-        tenant = self._entries.pop(request).caller.tenant
-        mine = self._tenants[tenant]
-        size = mine.answered.pop(request)
-        mine.kept_bytes -= size
-        self._kept_bytes -= size
-        if not mine.answered and not mine.under_way:
+        tenant = self._entries.pop(request_id).caller.tenant
+        tenant_cache = self._tenants[tenant]
+        size = tenant_cache.cached_sizes.pop(request_id)
+        tenant_cache.cached_bytes -= size
+        self._cached_bytes -= size
+        if not tenant_cache.cached_sizes and not tenant_cache.in_flight:
             del self._tenants[tenant]
 
-    def _forget_old(self, now_ms: float) -> None:
+    def _evict_expired(self, now_ms: float) -> None:
         while self._entries:
-            request, first = next(iter(self._entries.items()))
-            caller = first.caller
-            if now_ms - caller.arrived_ms < KEPT_MS or request not in self._tenants[caller.tenant].answered:
+            request_id, oldest = next(iter(self._entries.items()))
+            caller = oldest.caller
+            if now_ms - caller.arrived_ms < CACHE_TTL_MS or request_id not in self._tenants[caller.tenant].cached_sizes:
                 return
-            self._forget(request)
+            self._evict(request_id)
 
     def close(self) -> None:
         """Cancel all requests in flight and undo undelivered grants, because the router is stopping."""
         for entry in self._entries.values():
             entry.task.cancel()
-            if entry.leaving is not None:
-                entry.leaving.cancel()
-                entry.caller.told(False)
+            if entry.abandon_timer is not None:
+                entry.abandon_timer.cancel()
+                entry.caller.record_delivery(False)
 
 
-def _sent_too_often() -> Overloaded:
+def _replay_limit_error() -> Overloaded:
     error = Overloaded("the large response to this request was just sent to other attempts", LARGE_COPY_EVERY_MS)
     error.definite = False
     return error
 
 
-def _is_kept(error: HoldfastError | None) -> bool:
+def _is_cacheable(error: HoldfastError | None) -> bool:
     """Return whether to cache this outcome. Errors that changed nothing and unknown outcomes are not cached, because a
     retry may succeed."""
     return error is None or (not error.definite and problem_of(error).http not in (429, 503, 504))
@@ -314,14 +322,14 @@ def _size_of(outcome: _Outcome) -> int:
     return _ENTRY_BYTES + _DECODED_FACTOR * size
 
 
-async def _awaited(carry_out: Callable[[], Awaitable[Struct]]) -> _Outcome:
+async def _capture_outcome(execute: Callable[[], Awaitable[Struct]]) -> _Outcome:
     try:
-        return await carry_out()
+        return await execute()
     except HoldfastError as error:
-        return _copy_of(error)
+        return _copy_error(error)
 
 
-def _copy_of(error: HoldfastError) -> HoldfastError:
+def _copy_error(error: HoldfastError) -> HoldfastError:
     """Copy an error without its traceback, which would keep every request that raised it in memory."""
     copy = type(error).__new__(type(error))
     copy.args = error.args
@@ -332,7 +340,7 @@ def _copy_of(error: HoldfastError) -> HoldfastError:
 _KEY: Final = re.compile(KEY_PATTERN)
 
 
-def request_id(principal: Principal, key: str) -> bytes:
+def derive_request_id(principal: Principal, key: str) -> bytes:
     """Derive the request id from an Idempotency-Key. Every router derives the same id.
 
     Raises :class:`InvalidArgument` if the key is malformed.
@@ -345,60 +353,62 @@ def request_id(principal: Principal, key: str) -> bytes:
     return blake2b(text.encode(), digest_size=REQUEST_ID_BYTES).digest()
 
 
-async def told_again(operations: Operations, caller: Caller, answer: Struct, age_ms: float) -> Struct:
+async def replay_result(operations: Operations, caller: Caller, result: Struct, age_ms: float) -> Struct:
     """Return the cached response for a retry that arrived ``age_ms`` after the first attempt.
 
     Grants are checked again, because they may have been released or stolen. Raises :class:`NotHeld` if the grant is no
     longer valid, and any error from the check itself.
     """
-    answer = aged(answer, age_ms)
-    if isinstance(answer, Grant):
-        checked = await operations.check(caller, Check(name=answer.name, token=answer.token))
+    result = reduce_expiry(result, age_ms)
+    if isinstance(result, Grant):
+        checked = await operations.check(caller, Check(name=result.name, token=result.token))
         if not checked.held:
-            raise _over()
-    if isinstance(answer, BatchAnswer):
-        return BatchAnswer(results=await _checked(operations, caller, answer.results))
-    return answer
+            raise _grant_ended_error()
+    if isinstance(result, BatchAnswer):
+        return BatchAnswer(results=await _recheck_grants(operations, caller, result.results))
+    return result
 
 
-async def _checked(operations: Operations, caller: Caller, results: list[BatchResult]) -> list[BatchResult]:
-    grants = {at: _lock_id(one) for at, one in enumerate(results) if _lock_id(one)}
+async def _recheck_grants(operations: Operations, caller: Caller, results: list[BatchResult]) -> list[BatchResult]:
+    grants = {index: _lock_id(item) for index, item in enumerate(results) if _lock_id(item)}
     if not grants:
         return results
-    asked = Batch(operations=[CheckOne(lock_id=lock_id) for lock_id in grants.values()])
-    found = list(results)
-    for at, checked in zip(grants, await operations.batch(caller, asked), strict=True):
+    request = Batch(operations=[CheckOne(lock_id=lock_id) for lock_id in grants.values()])
+    updated = list(results)
+    for index, checked in zip(grants, await operations.batch(caller, request), strict=True):
         if isinstance(checked, HoldfastError):
             raise checked
         if isinstance(checked, Checked) and not checked.held:
-            problem = details_of(_over())
-            found[at] = BatchResult(status=problem.status, problem=problem)
-    return found
+            problem = details_of(_grant_ended_error())
+            updated[index] = BatchResult(status=problem.status, problem=problem)
+    return updated
 
 
-def _over() -> NotHeld:
+def _grant_ended_error() -> NotHeld:
     return NotHeld("the lock granted to the original request is no longer held: use a new Idempotency-Key")
 
 
-def _lock_id(one: BatchResult) -> str:
-    return "" if isinstance(one.result, UnsetType) else one.result.get("lock_id", "")
+def _lock_id(item: BatchResult) -> str:
+    return "" if isinstance(item.result, UnsetType) else item.result.get("lock_id", "")
 
 
-def aged(answer: Struct, age_ms: float) -> Struct:
+def reduce_expiry(result: Struct, age_ms: float) -> Struct:
     """Return the response with ``expires_in_ms`` reduced, so that it counts from the arrival of the retry."""
-    if isinstance(answer, BatchAnswer):
-        results = [msgspec.structs.replace(one, result=_sooner(one.result, age_ms)) for one in answer.results]
+    if isinstance(result, BatchAnswer):
+        results = [
+            msgspec.structs.replace(item, result=_reduce_item_expiry(item.result, age_ms)) for item in result.results
+        ]
         return BatchAnswer(results=results)
-    if hasattr(answer, "expires_in_ms"):
-        return msgspec.structs.replace(answer, expires_in_ms=_left(answer.expires_in_ms, age_ms))
-    return answer
+    if hasattr(result, "expires_in_ms"):
+        return msgspec.structs.replace(result, expires_in_ms=_remaining_ms(result.expires_in_ms, age_ms))
+    return result
 
 
-def _sooner(result: dict[str, Any] | UnsetType, age_ms: float) -> dict[str, Any] | UnsetType:
+def _reduce_item_expiry(result: dict[str, Any] | UnsetType, age_ms: float) -> dict[str, Any] | UnsetType:
     if isinstance(result, UnsetType) or "expires_in_ms" not in result:
         return result
-    return {**result, "expires_in_ms": _left(result["expires_in_ms"], age_ms)}
+    return {**result, "expires_in_ms": _remaining_ms(result["expires_in_ms"], age_ms)}
 
 
-def _left(expires_in_ms: int, age_ms: float) -> int:
+def _remaining_ms(expires_in_ms: int, age_ms: float) -> int:
     return max(int(expires_in_ms - age_ms), 0)

@@ -17,7 +17,7 @@ from ..operations.recipe_requests import Observe, Observed
 from ..operations.requests import LockState
 from . import event_stream, responses
 from .connection import HEAD_TOO_LARGE
-from .endpoints import ALWAYS, ENDPOINTS, LOCK_STATE, OBSERVED, RECIPES, AdminAnswer, Endpoint
+from .endpoints import COMMON_ERRORS, ENDPOINTS, LOCK_STATE, OBSERVED, RECIPES, AdminAnswer, Endpoint
 from .idempotency import KEY_CHARS_MAX, KEY_PATTERN
 from .problem_details import MEDIA_TYPE, ProblemDetails
 
@@ -46,30 +46,40 @@ counts from when you sent the request. Errors are `application/problem+json`; us
 
 
 def document(server: str = "/") -> dict[str, Any]:
-    found = [kind for one in ENDPOINTS for kind in (one.body, one.query, one.result, one.asked) if kind is not None]
-    kinds = [*(kind for kind in dict.fromkeys(found) if kind != AdminRequest), Observe, Observed, ProblemDetails]
-    types = _Types()
+    endpoint_types = [
+        kind
+        for each in ENDPOINTS
+        for kind in (each.body, each.query, each.result, each.request_type)
+        if kind is not None
+    ]
+    kinds = [
+        *(kind for kind in dict.fromkeys(endpoint_types) if kind != AdminRequest),
+        Observe,
+        Observed,
+        ProblemDetails,
+    ]
+    types = _SchemaRegistry()
     types.add(kinds)
     types.add([AdminRequest, *get_args(AdminResult)], "Admin")
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in ENDPOINTS:
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, types)
-    refused = _problems(ALWAYS, types)
-    paths[event_stream.PATH] = event_stream.described(types.references[LockState], LOCK_STATE, refused)
-    paths[event_stream.OBSERVE_PATH] = event_stream.observe_described(
-        types.shape(Observe)["properties"]["name"], types.references[Observed], OBSERVED, refused
+    error_responses = _error_responses(COMMON_ERRORS, types)
+    paths[event_stream.PATH] = event_stream.watch_path_item(types.references[LockState], LOCK_STATE, error_responses)
+    paths[event_stream.OBSERVE_PATH] = event_stream.observe_path_item(
+        types.schema_of(Observe)["properties"]["name"], types.references[Observed], OBSERVED, error_responses
     )
-    for path, told in (
+    for path, condition in (
         ("/healthz", "the process is alive"),
         ("/readyz", "the router can serve requests (with ?whole=1, for every group)"),
     ):
-        paths[path] = {"get": _probe(path, told, types)}
+        paths[path] = {"get": _probe_operation(path, condition, types)}
     for path, methods in paths.items():
         for operation in methods.values():
-            _name_headers(operation, is_charged=path.startswith("/v1/"))
+            _add_header_references(operation, is_charged=path.startswith("/v1/"))
     results = [types.references[kind] for kind in get_args(AdminResult)]
-    types.shape(AdminAnswer)["properties"]["result"] = {"anyOf": results}
-    types.shape(ProblemDetails)["properties"]["code"]["enum"] = sorted(
+    types.schema_of(AdminAnswer)["properties"]["result"] = {"anyOf": results}
+    types.schema_of(ProblemDetails)["properties"]["code"]["enum"] = sorted(
         {problem.slug for problem in PROBLEMS.values()} | responses.CODES
     )
     _allow_null(types.components, paths)
@@ -84,7 +94,7 @@ def document(server: str = "/") -> dict[str, Any]:
         "tags": [{"name": name, "description": text} for name, text in _TAGS.items()],
         "paths": paths,
         "components": {
-            "schemas": _used(types.components, paths),
+            "schemas": _referenced_schemas(types.components, paths),
             "headers": {
                 name: {"description": text, "schema": {"type": "string"}} for name, text in _HEADERS.items()
             },
@@ -93,50 +103,50 @@ def document(server: str = "/") -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _used(schemas: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
+def _referenced_schemas(schemas: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
     """Return only the schemas that ``paths`` refers to. This drops request types that combine path, query and body."""
     used: set[str] = set()
-    left = [msgspec.json.encode(paths)]
-    while left:
-        for name in set(re.findall(rb'"#/components/schemas/(\w+)"', left.pop())):
-            if (found := name.decode()) not in used:
-                used.add(found)
-                left.append(msgspec.json.encode(schemas[found]))
+    pending = [msgspec.json.encode(paths)]
+    while pending:
+        for name in set(re.findall(rb'"#/components/schemas/(\w+)"', pending.pop())):
+            if (schema_name := name.decode()) not in used:
+                used.add(schema_name)
+                pending.append(msgspec.json.encode(schemas[schema_name]))
     return {name: schema for name, schema in schemas.items() if name in used}
 
 
 def _allow_null(schemas: dict[str, Any], paths: dict[str, Any]) -> None:
     """Make every optional request field accept null."""
     bodies = {path: [each.get("requestBody") for each in methods.values()] for path, methods in paths.items()}
-    for schema in _used(schemas, bodies).values():
+    for schema in _referenced_schemas(schemas, bodies).values():
         fields = schema.get("properties", {})
         for name in fields.keys() - set(schema.get("required", ())):
-            told = {key: fields[name].pop(key) for key in ("default", "description") if key in fields[name]}
-            fields[name] = {"anyOf": [fields[name], {"type": "null"}], **told}
+            metadata = {key: fields[name].pop(key) for key in ("default", "description") if key in fields[name]}
+            fields[name] = {"anyOf": [fields[name], {"type": "null"}], **metadata}
 
 
-def _name_headers(operation: dict[str, Any], *, is_charged: bool) -> None:
+def _add_header_references(operation: dict[str, Any], *, is_charged: bool) -> None:
     """Add references to the applicable headers to each response of an operation."""
-    takes_copies = _IDEMPOTENCY in operation.get("parameters", ())
-    for status, answer in operation["responses"].items():
-        named = ["X-Request-Id"]
+    is_idempotent = _IDEMPOTENCY in operation.get("parameters", ())
+    for status, response in operation["responses"].items():
+        header_names = ["X-Request-Id"]
         if is_charged and status < "300":
-            named += ["RateLimit", "RateLimit-Policy"]
-        if takes_copies:
-            named.append("Idempotent-Replayed")
+            header_names += ["RateLimit", "RateLimit-Policy"]
+        if is_idempotent:
+            header_names.append("Idempotent-Replayed")
         if status in ("429", "503"):
-            named.append("Retry-After")
+            header_names.append("Retry-After")
         if operation["operationId"] == "getLock" and status in ("200", "304"):
-            named.append("ETag")
-        answer["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in named}
+            header_names.append("ETag")
+        response["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in header_names}
 
 
-def _markdown(text: str, prefix: str) -> str:
+def _to_markdown(text: str, prefix: str) -> str:
     """Convert a docstring from reStructuredText to CommonMark, and add ``prefix`` to the type names in it."""
     return re.sub(r"(`+)(.+?)\1", r"`\2`", re.sub(r":class:`(\w+)`", rf"`{prefix}\1`", text))
 
 
-class _Types:
+class _SchemaRegistry:
     def __init__(self) -> None:
         self.references: dict[Any, dict[str, Any]] = {}
         self.components: dict[str, Any] = {}
@@ -148,19 +158,19 @@ class _Types:
         self.references |= dict(zip(kinds, references, strict=True))
         for name, component in components.items():
             if "description" in component:
-                component["description"] = _markdown(component["description"], prefix)
+                component["description"] = _to_markdown(component["description"], prefix)
             if "title" in component:
                 component["title"] = prefix + name  # Code generators use the title as the class name.
             self.components[prefix + name] = component
 
-    def shape(self, kind: Any) -> dict[str, Any]:
+    def schema_of(self, kind: Any) -> dict[str, Any]:
         """Return the schema of a type, instead of a reference to it."""
-        found: dict[str, Any] = self.components[self.references[kind]["$ref"].rpartition("/")[2]]
-        return found
+        schema: dict[str, Any] = self.components[self.references[kind]["$ref"].rpartition("/")[2]]
+        return schema
 
 
-def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
-    found: dict[str, Any] = {
+def _operation(endpoint: Endpoint, types: _SchemaRegistry) -> dict[str, Any]:
+    operation: dict[str, Any] = {
         "operationId": endpoint.id,
         "summary": endpoint.summary,
         "description": _description_of(endpoint, types),
@@ -169,26 +179,26 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
         "responses": _responses(endpoint, types),
     }
     if endpoint.replays:
-        found["parameters"].append(_IDEMPOTENCY)
+        operation["parameters"].append(_IDEMPOTENCY)
     if endpoint.id == "hold":
-        found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})
+        operation["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})
     if endpoint.waits or endpoint.id in ("createSession", "batch"):
-        found["parameters"].append(_PROCESS)
+        operation["parameters"].append(_PROCESS)
     if endpoint.id == "getLock":
-        found["parameters"].append(_IF_NONE_MATCH)
-        found["responses"]["304"] = {"description": "Nothing has changed except elapsed and remaining times"}
+        operation["parameters"].append(_IF_NONE_MATCH)
+        operation["responses"]["304"] = {"description": "Nothing has changed except elapsed and remaining times"}
     if endpoint.body is not None:
         media: dict[str, Any] = {"schema": types.references[endpoint.body]}
         if endpoint.example:
             media["example"] = endpoint.example
-        found["requestBody"] = {"required": _is_required(endpoint), "content": {"application/json": media}}
-    return found
+        operation["requestBody"] = {"required": _is_body_required(endpoint), "content": {"application/json": media}}
+    return operation
 
 
-def _description_of(endpoint: Endpoint, types: _Types) -> str:
-    if not isinstance(endpoint.asked, type):
+def _description_of(endpoint: Endpoint, types: _SchemaRegistry) -> str:
+    if not isinstance(endpoint.request_type, type):
         return "The `type` field selects the request. Each request type documents which API keys may send it."
-    description: str = types.shape(endpoint.asked).get("description", endpoint.summary)
+    description: str = types.schema_of(endpoint.request_type).get("description", endpoint.summary)
     return description
 
 
@@ -198,7 +208,7 @@ def _tag_of(name: str) -> str:
     return "sessions" if "ession" in name else "locks"
 
 
-def _is_required(endpoint: Endpoint) -> bool:
+def _is_body_required(endpoint: Endpoint) -> bool:
     if not isinstance(endpoint.body, type):
         return True
     return any(field.required for field in msgspec.structs.fields(endpoint.body))
@@ -220,11 +230,11 @@ _IF_NONE_MATCH = {
 }  # fmt: skip
 
 
-def _path_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]:
+def _path_parameters(endpoint: Endpoint, types: _SchemaRegistry) -> list[dict[str, Any]]:
     names = re.findall(r"{(\w+)}", endpoint.path)
     if not names:
         return []
-    properties = types.shape(endpoint.asked)["properties"]
+    properties = types.schema_of(endpoint.request_type)["properties"]
     return [
         {
             "name": name, "in": "path", "required": True,
@@ -235,10 +245,10 @@ def _path_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]:
     ]  # fmt: skip
 
 
-def _query_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]:
+def _query_parameters(endpoint: Endpoint, types: _SchemaRegistry) -> list[dict[str, Any]]:
     if endpoint.query is None:
         return []
-    schema = types.shape(endpoint.query)
+    schema = types.schema_of(endpoint.query)
     required = schema.get("required", [])
     return [
         {"name": name, "in": "query", "required": name in required, "schema": part}
@@ -246,20 +256,22 @@ def _query_parameters(endpoint: Endpoint, types: _Types) -> list[dict[str, Any]]
     ]
 
 
-def _responses(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
+def _responses(endpoint: Endpoint, types: _SchemaRegistry) -> dict[str, Any]:
     if endpoint.streams:
-        content = {event_stream.MEDIA_TYPE: {"schema": {"type": "string"}, "example": event_stream.HELD}}
-        return {"200": {"description": event_stream.HELD_EVENTS, "content": content}} | _problems(
+        content = {event_stream.MEDIA_TYPE: {"schema": {"type": "string"}, "example": event_stream.HOLD_EXAMPLE}}
+        return {"200": {"description": event_stream.HOLD_DESCRIPTION, "content": content}} | _error_responses(
             endpoint.problems, types, with_body=True
         )
-    told: dict[str, Any] = {"schema": types.references[endpoint.result]}
-    if endpoint.told:
-        told["example"] = endpoint.told
-    found: dict[str, Any] = {str(endpoint.status): {"description": "Success", "content": {"application/json": told}}}
-    return found | _problems(endpoint.problems, types, with_body=endpoint.body is not None)
+    media: dict[str, Any] = {"schema": types.references[endpoint.result]}
+    if endpoint.example_result:
+        media["example"] = endpoint.example_result
+    success: dict[str, Any] = {str(endpoint.status): {"description": "Success", "content": {"application/json": media}}}
+    return success | _error_responses(endpoint.problems, types, with_body=endpoint.body is not None)
 
 
-def _problems(kinds: Iterable[type[HoldfastError]], types: _Types, *, with_body: bool = False) -> dict[str, Any]:
+def _error_responses(
+    kinds: Iterable[type[HoldfastError]], types: _SchemaRegistry, *, with_body: bool = False
+) -> dict[str, Any]:
     codes: dict[int, list[str]] = {}
     for kind in kinds:
         problem = problem_of_kind(kind)
@@ -270,19 +282,19 @@ def _problems(kinds: Iterable[type[HoldfastError]], types: _Types, *, with_body:
         codes[408] = ["`request-timeout`: The request body arrived too slowly"]
         codes[415] = ["`unsupported-media-type`: The body must be application/json"]
     content = {MEDIA_TYPE: {"schema": types.references[ProblemDetails]}}
-    return {str(code): {"description": "; ".join(words), "content": content} for code, words in sorted(codes.items())}
+    return {str(code): {"description": "; ".join(titles), "content": content} for code, titles in sorted(codes.items())}
 
 
-def _probe(path: str, told: str, types: _Types) -> dict[str, Any]:
-    answers: dict[str, Any] = {"200": {"description": f"Yes: {told}"}}
+def _probe_operation(path: str, condition: str, types: _SchemaRegistry) -> dict[str, Any]:
+    by_status: dict[str, Any] = {"200": {"description": f"Yes: {condition}"}}
     if path == "/readyz":
         problem = {MEDIA_TYPE: {"schema": types.references[ProblemDetails]}}
-        answers["503"] = {"description": "The router is not ready", "content": problem}
+        by_status["503"] = {"description": "The router is not ready", "content": problem}
     return {
-        "operationId": path[1:], "summary": f"Check whether {told}", "description": "A probe for monitoring systems.",
-        "tags": ["health"], "security": [], "responses": answers,
+        "operationId": path[1:], "summary": f"Check whether {condition}", "description": "A probe for monitoring systems.",
+        "tags": ["health"], "security": [], "responses": by_status,
     }  # fmt: skip
 
 
-def encoded(found: dict[str, Any]) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(found), indent=1)
+def encoded(spec: dict[str, Any]) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(spec), indent=1)

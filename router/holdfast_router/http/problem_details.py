@@ -11,7 +11,7 @@ from holdfast.errors import HoldfastError, LockLost, QuotaExceeded, SessionLost
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.redact import without_secrets
 
-from ..operations.error_statuses import TYPE_PREFIX, facts_of, problem_of
+from ..operations.error_statuses import TYPE_PREFIX, extra_error_fields, problem_of
 
 MEDIA_TYPE = "application/problem+json"
 
@@ -35,12 +35,12 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def headers(self) -> dict[str, str]:
-        found = {}
+        headers = {}
         if self.retry_after_ms is not UNSET:
-            found["retry-after"] = str(max(math.ceil(self.retry_after_ms / 1000), 1))
+            headers["retry-after"] = str(max(math.ceil(self.retry_after_ms / 1000), 1))
         if self.status == 401:
-            found["www-authenticate"] = 'Bearer realm="holdfast"'
-        return found
+            headers["www-authenticate"] = 'Bearer realm="holdfast"'
+        return headers
 
 
 def details_of(error: HoldfastError) -> ProblemDetails:
@@ -63,7 +63,7 @@ def details_of(error: HoldfastError) -> ProblemDetails:
         quota=quota,
         limit=limit,
         reason=error.reason.name.lower() if isinstance(error, LockLost | SessionLost) else UNSET,
-        **facts_of(error),
+        **extra_error_fields(error),
     )
 
 

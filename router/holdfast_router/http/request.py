@@ -21,7 +21,7 @@ from starlette.types import Receive, Scope
 from holdfast.errors import BadMessage, InvalidArgument, TooLarge, Unauthenticated
 from holdfast.protocol.limits import BATCH_BYTES_MAX
 
-from ..operations.requests import BATCH_OPERATIONS_MAX, Batch, Operation, complaint
+from ..operations.requests import BATCH_OPERATIONS_MAX, Batch, Operation, validation_message
 from .connection import EXCHANGE, Exchange
 from .endpoints import Endpoint
 
@@ -29,7 +29,7 @@ S = TypeVar("S", bound=Struct)
 
 
 class Request:
-    __slots__ = ("_fields", "params", "receive", "scope")
+    __slots__ = ("_headers", "params", "receive", "scope")
 
     def __init__(self, scope: Scope, receive: Receive, params: dict[str, str]) -> None:
         """Wrap an ASGI request. ``params`` holds the path parameters, which are still percent-encoded."""
@@ -37,21 +37,21 @@ class Request:
         self.receive = receive
         self.params = params
         # If a header is repeated, its first value is used.
-        self._fields: dict[bytes, bytes] = dict(scope["headers"][::-1])
+        self._headers: dict[bytes, bytes] = dict(scope["headers"][::-1])
 
-    def has(self, name: bytes) -> bool:
+    def has_header(self, name: bytes) -> bool:
         """Return whether the request has this header. ``name`` must be in lower case."""
-        return name in self._fields
+        return name in self._headers
 
-    def field(self, name: bytes, default: str = "") -> str:
+    def header(self, name: bytes, default: str = "") -> str:
         """Return the value of a header, or ``default`` if it is missing."""
-        value = self._fields.get(name)
+        value = self._headers.get(name)
         return default if value is None else value.decode("latin-1")
 
     @property
     def exchange(self) -> Exchange:
-        found: Exchange = self.scope["state"][EXCHANGE]
-        return found
+        exchange: Exchange = self.scope["state"][EXCHANGE]
+        return exchange
 
     @property
     def address(self) -> str:
@@ -61,7 +61,7 @@ class Request:
     @property
     def scheme(self) -> str:
         """The URL scheme that the client used. A proxy that terminates TLS reports it in ``X-Forwarded-Proto``."""
-        return "https" if self.field(b"x-forwarded-proto") == "https" else str(self.scope["scheme"])
+        return "https" if self.header(b"x-forwarded-proto") == "https" else str(self.scope["scheme"])
 
     @property
     def query(self) -> QueryParams:
@@ -73,20 +73,20 @@ BODY_S: Final = 10.0
 """The time within which a request body must arrive."""
 
 _JSON: Final = "application/json"
-_LIKE: Final = '{"ttl_ms": 30000}'
+_EXAMPLE_BODY: Final = '{"ttl_ms": 30000}'
 
 
-def key_of(request: Request) -> str:
+def api_key_of(request: Request) -> str:
     """Return the API key of a request, or raise ``Unauthenticated`` if it has none."""
-    scheme, _, key = request.field(b"authorization").partition(" ")
+    scheme, _, key = request.header(b"authorization").partition(" ")
     if scheme.lower() != "bearer":
         raise Unauthenticated("the API key is missing: send the header Authorization: Bearer hf_...")
     return key.strip()
 
 
-async def read_body(request: Request, kind: type[S], bytes_max: int) -> S:
-    """Decode only the body, as an instance of ``kind``. Raises the same errors as :func:`read_request`."""
-    return cast(S, _decode_body(await _body(request, bytes_max) or b"{}", kind))
+async def read_body(request: Request, request_type: type[S], bytes_max: int) -> S:
+    """Decode only the body, as an instance of ``request_type``. Raises the same errors as :func:`read_request`."""
+    return cast(S, _decode_body(await _read_json_bytes(request, bytes_max) or b"{}", request_type))
 
 
 async def read_request(
@@ -97,129 +97,135 @@ async def read_request(
     ``take_turn`` is awaited before the body is decoded, with the number of names that it may contain.
     Raises ``InvalidArgument``, ``BadMessage`` or ``TooLarge``, or ``HTTPException`` for HTTP-specific errors.
     """
-    named = _query_of(request) if endpoint.query is not None else {}
+    query_params = _parse_query(request) if endpoint.query is not None else {}
     if endpoint.body is not None and endpoint.query is None and request.scope["query_string"]:
         # Ignore other parameters: a proxy may add some.
         for name in request.query.keys() & getattr(endpoint.body, "__struct_encode_fields__", ()):
-            raise InvalidArgument(f"{name!r} belongs in the body, as JSON like {_LIKE}, not in the query")
-    body = await _body(request) if endpoint.body is not None else b""
+            raise InvalidArgument(f"{name!r} belongs in the body, as JSON like {_EXAMPLE_BODY}, not in the query")
+    body = await _read_json_bytes(request) if endpoint.body is not None else b""
     if take_turn is not None:
         await take_turn(min(body.count(b",") + 1, BATCH_OPERATIONS_MAX))
-    return put_together(endpoint, named, body, request.params)
+    return build_request(endpoint, query_params, body, request.params)
 
 
-def put_together(endpoint: Endpoint, named: dict[str, str], body: bytes, path: dict[str, str]) -> Struct:
+def build_request(endpoint: Endpoint, query_params: dict[str, str], body: bytes, path: dict[str, str]) -> Struct:
     """Build the request object from the query parameters, the body and the percent-encoded path parameters.
 
     Raises ``InvalidArgument`` or ``BadMessage``.
     """
     fields: dict[str, Any] = {}
     if endpoint.query is not None:
-        fields |= _fields(_converted(named, endpoint.query, is_query=True))
+        fields |= _to_dict(_convert(query_params, endpoint.query, is_query=True))
     if endpoint.body is not None:
         decoded = _decode_body(body or b"{}", endpoint.body)
-        if endpoint.body is endpoint.asked:
+        if endpoint.body is endpoint.request_type:
             return decoded
-        fields |= _fields(decoded)
+        fields |= _to_dict(decoded)
     try:
         fields |= {name: unquote(text, errors="strict") for name, text in path.items()}
     except UnicodeDecodeError:
         raise InvalidArgument("a name in a path must be percent-encoded UTF-8") from None
-    return _converted(fields, endpoint.asked)
+    return _convert(fields, endpoint.request_type)
 
 
-def _decode_body(body: bytes, kind: Any) -> Struct:
+def _decode_body(body: bytes, request_type: Any) -> Struct:
     body = body.removeprefix(BOM_UTF8)  # Windows editors often start a file with a byte order mark.
     try:
         try:
-            found: Struct = msgspec.json.decode(body, type=kind)
+            decoded: Struct = msgspec.json.decode(body, type=request_type)
         except msgspec.ValidationError:
-            found = _converted(_plain(msgspec.json.decode(body), _fields_within(kind)), kind)
-        return found
+            decoded = _convert(
+                _normalize_json(msgspec.json.decode(body), _nested_field_names(request_type)), request_type
+            )
+        return decoded
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        why = str(error).removeprefix("JSON is malformed: ")
-        raise BadMessage(f"the body is not JSON: {why}; send JSON such as {_LIKE}") from None
+        reason = str(error).removeprefix("JSON is malformed: ")
+        raise BadMessage(f"the body is not JSON: {reason}; send JSON such as {_EXAMPLE_BODY}") from None
 
 
 @cache
-def _fields_within(kind: Any) -> frozenset[str]:
+def _nested_field_names(request_type: Any) -> frozenset[str]:
     """Return the names of all fields that a body of this type can contain, at any depth."""
     names: set[str] = set()
-    left = [inspect.type_info(kind)]
-    while left:
-        found = left.pop()
-        if isinstance(found, inspect.StructType):
-            names.update(field.encode_name for field in found.fields)
-            left += [field.type for field in found.fields]
-        elif isinstance(found, inspect.UnionType):
-            left += found.types
-        elif isinstance(found, inspect.CollectionType):
-            left.append(found.item_type)
+    pending = [inspect.type_info(request_type)]
+    while pending:
+        info = pending.pop()
+        if isinstance(info, inspect.StructType):
+            names.update(field.encode_name for field in info.fields)
+            pending += [field.type for field in info.fields]
+        elif isinstance(info, inspect.UnionType):
+            pending += info.types
+        elif isinstance(info, inspect.CollectionType):
+            pending.append(info.item_type)
     return frozenset(names)
 
 
-def _plain(value: Any, fields: frozenset[str]) -> Any:
+def _normalize_json(value: Any, fields: frozenset[str]) -> Any:
     """Normalize JSON written by clients in other languages: convert whole floats such as 30000.0 to integers, and drop
     any of ``fields`` whose value is null."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, list):
-        return [_plain(each, fields) for each in value]
+        return [_normalize_json(each, fields) for each in value]
     if isinstance(value, dict):
-        return {name: _plain(each, fields) for name, each in value.items() if each is not None or name not in fields}
+        return {
+            name: _normalize_json(each, fields)
+            for name, each in value.items()
+            if each is not None or name not in fields
+        }
     return value
 
 
-def read_query(request: Request, kind: type[S]) -> S:
-    """Decode the query string as an instance of ``kind``, or raise ``InvalidArgument``."""
-    return cast(S, _converted(_query_of(request), kind, is_query=True))
+def read_query(request: Request, request_type: type[S]) -> S:
+    """Decode the query string as an instance of ``request_type``, or raise ``InvalidArgument``."""
+    return cast(S, _convert(_parse_query(request), request_type, is_query=True))
 
 
-def _query_of(request: Request) -> dict[str, str]:
+def _parse_query(request: Request) -> dict[str, str]:
     try:
         unquote(request.scope["query_string"].decode(), errors="strict")
     except UnicodeDecodeError:
         raise InvalidArgument("a query must be percent-encoded UTF-8, as in caf%C3%A9") from None
-    given = request.query
-    if len(given.multi_items()) != len(given):
+    params = request.query
+    if len(params.multi_items()) != len(params):
         raise InvalidArgument("a query parameter must not be repeated")
-    return dict(given)
+    return dict(params)
 
 
-def _fields(value: Struct) -> dict[str, Any]:
+def _to_dict(value: Struct) -> dict[str, Any]:
     return {name: getattr(value, name) for name in value.__struct_fields__}
 
 
-def _converted(fields: Any, kind: Any, *, is_query: bool = False) -> Struct:
-    """Convert fields to an instance of ``kind``. With ``is_query``, numbers are parsed from strings."""
+def _convert(fields: Any, request_type: Any, *, is_query: bool = False) -> Struct:
+    """Convert fields to an instance of ``request_type``. With ``is_query``, numbers are parsed from strings."""
     try:
-        found: Struct = msgspec.convert(fields, kind, strict=not is_query)
-        return found
+        decoded: Struct = msgspec.convert(fields, request_type, strict=not is_query)
+        return decoded
     except msgspec.ValidationError as error:
         place = "query" if is_query else "body"
-        raise InvalidArgument(complaint(error) + hint(str(error), fields, kind, place)) from None
+        raise InvalidArgument(validation_message(error) + hint(str(error), fields, request_type, place)) from None
 
 
-async def _body(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
-    if request.field(b"content-encoding", "identity") != "identity":
+async def _read_json_bytes(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
+    if request.header(b"content-encoding", "identity") != "identity":
         raise HTTPException(415, "compressed bodies are not supported: send the body uncompressed")
-    if request.exchange.whole:
-        body = await _received(request.receive, bytes_max)
+    if request.exchange.request_complete:
+        body = await _receive_body(request.receive, bytes_max)
     else:
         try:
             async with asyncio.timeout(BODY_S):
-                body = await _received(request.receive, bytes_max)
+                body = await _receive_body(request.receive, bytes_max)
         except TimeoutError:
             raise HTTPException(408, f"the body must arrive within {BODY_S:g} s") from None
     if body:
-        media = request.field(b"content-type")
-        if media != _JSON and (kind := media.partition(";")[0].strip()).lower() != _JSON:
-            problem = f"unsupported content type {kind}" if kind else "the content type is missing"
+        media = request.header(b"content-type")
+        if media != _JSON and (media_type := media.partition(";")[0].strip()).lower() != _JSON:
+            problem = f"unsupported content type {media_type}" if media_type else "the content type is missing"
             raise HTTPException(415, f"{problem}: send JSON with the header Content-Type: {_JSON}")
     return body
 
 
-async def _received(receive: Receive, bytes_max: int) -> bytes:
+async def _receive_body(receive: Receive, bytes_max: int) -> bytes:
     parts: list[bytes] = []
     size = 0
     more = True
@@ -246,64 +252,64 @@ _NUMBER: Final = re.compile(rf"Expected `int`[^-]* - at `{_OPERATION}\.(\w+_ms)`
 _UNIT: Final = re.compile(r"(ms|milli\w*|s|sec\w*)$")
 
 
-def hint(error: str, given: Any, kind: Any, place: str) -> str:
+def hint(error: str, payload: Any, request_type: Any, place: str) -> str:
     """Return a suggestion to append to the decoder's ``error`` message, or an empty string if there is none.
 
-    ``given`` is the value that failed to decode as ``kind``, and ``place`` is "query" or "body".
+    ``payload`` is the value that failed to decode as ``request_type``, and ``place`` is "query" or "body".
     """
     if _MISSING.fullmatch(error):
         return f"; it belongs in the {place}"
     try:
-        return _hint(error, given, kind)
+        return _hint(error, payload, request_type)
     except (AttributeError, LookupError, TypeError):
         # A crafted field name can make the error message point to a location that does not exist.
         return ""
 
 
-def _hint(error: str, given: Any, kind: Any) -> str:
-    if found := _UNKNOWN.fullmatch(error):
-        asked = _kind_of(*_part(given, kind, found[2]))
-        return _instead(found[1], asked.__struct_fields__) if asked else ""
-    if found := _INVALID.fullmatch(error):
-        part, kinds = _part(given, kind, found[2])
-        asked = _kind_of(part, kinds)
-        if asked is None:
-            return _instead(found[1], [one.__struct_config__.tag for one in get_args(kinds)])
-        values = get_type_hints(asked)[found[3]]
-        return _instead(found[1], list(values) if isinstance(values, EnumMeta) else get_args(values))
-    if found := _NUMBER.fullmatch(error):
-        value = _part(given, kind, found[1])[0][found[2]]
+def _hint(error: str, payload: Any, request_type: Any) -> str:
+    if match := _UNKNOWN.fullmatch(error):
+        struct_type = _select_union_member(*_error_location(payload, request_type, match[2]))
+        return _suggest_spelling(match[1], struct_type.__struct_fields__) if struct_type else ""
+    if match := _INVALID.fullmatch(error):
+        part, part_type = _error_location(payload, request_type, match[2])
+        struct_type = _select_union_member(part, part_type)
+        if struct_type is None:
+            return _suggest_spelling(match[1], [member.__struct_config__.tag for member in get_args(part_type)])
+        values = get_type_hints(struct_type)[match[3]]
+        return _suggest_spelling(match[1], list(values) if isinstance(values, EnumMeta) else get_args(values))
+    if match := _NUMBER.fullmatch(error):
+        value = _error_location(payload, request_type, match[1])[0][match[2]]
         is_seconds = isinstance(value, int | float) and 0 < value < 100
         return "; the unit is milliseconds" + (f": for {value:g} s, pass {value * 1000:.0f}" if is_seconds else "")
     return ""
 
 
-def _part(given: Any, kind: Any, operation: str | None) -> tuple[Any, Any]:
+def _error_location(payload: Any, request_type: Any, operation: str | None) -> tuple[Any, Any]:
     """Return the value that an error refers to, and its type. The value is either one operation of a batch or the whole
     request."""
-    if operation is None or kind is not Batch:
-        return given, kind
-    return given["operations"][int(operation)], Operation
+    if operation is None or request_type is not Batch:
+        return payload, request_type
+    return payload["operations"][int(operation)], Operation
 
 
-def _kind_of(given: Any, kind: Any) -> type[Struct] | None:
-    """Return the member of a union that the tag in ``given`` selects."""
-    for one in get_args(kind) or (kind,):
-        config = one.__struct_config__
-        if config.tag is None or given.get(config.tag_field) == config.tag:
-            found: type[Struct] = one
-            return found
+def _select_union_member(payload: Any, request_type: Any) -> type[Struct] | None:
+    """Return the member of a union that the tag in ``payload`` selects."""
+    for member in get_args(request_type) or (request_type,):
+        config = member.__struct_config__
+        if config.tag is None or payload.get(config.tag_field) == config.tag:
+            selected: type[Struct] = member
+            return selected
     return None
 
 
-def _instead(word: str, known: Iterable[str]) -> str:
+def _suggest_spelling(word: str, choices: Iterable[str]) -> str:
     # Treat ttl, ttlMs and ttl_seconds as spellings of the same field.
-    stems = {_stem(each): each for each in known}
-    close = get_close_matches(_stem(word), stems, 1, cutoff=0.7)
-    if not close:
+    stems = {_stem(each): each for each in choices}
+    matches = get_close_matches(_stem(word), stems, 1, cutoff=0.7)
+    if not matches:
         return f"; valid choices: {', '.join(stems.values()) or 'none'}"
-    meant = stems[close[0]]
-    return f": did you mean `{meant}`{', in milliseconds' if meant.endswith('_ms') else ''}?"
+    suggestion = stems[matches[0]]
+    return f": did you mean `{suggestion}`{', in milliseconds' if suggestion.endswith('_ms') else ''}?"
 
 
 def _stem(word: str) -> str:

@@ -28,92 +28,92 @@ HEADERS: Final = {"x-content-type-options": "nosniff", "cache-control": "no-stor
 Fields = Iterable[tuple[bytes, bytes]]
 
 
-def encoded(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
+def encode_headers(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
     """Convert headers to the pairs of bytes that ASGI expects."""
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
 
 
-def decoded(fields: Fields) -> dict[str, str]:
-    return {name.decode("latin-1"): value.decode("latin-1") for name, value in fields}
+def decode_headers(headers: Fields) -> dict[str, str]:
+    return {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
 
 
-_ALWAYS: Final = encoded(HEADERS)
+_COMMON_HEADERS: Final = encode_headers(HEADERS)
 _JSON: Final = b"application/json"
 _PROBLEM: Final = MEDIA_TYPE.encode()
 
 
-class Answer:
+class HttpResponse:
     """A complete response. Its length is known, so its headers and body are sent in one write."""
 
-    __slots__ = ("_body", "_fields", "_written", "status_code")
+    __slots__ = ("_body", "_delivery_callback", "_headers", "status_code")
 
     def __init__(self, status: int, body: bytes = b"", media: bytes = _JSON, fields: Fields = ()) -> None:
         self.status_code = status
         self._body = body
-        self._written: Callable[[bool], object] | None = None
-        self._fields = [*_ALWAYS, *fields]
+        self._delivery_callback: Callable[[bool], object] | None = None
+        self._headers = [*_COMMON_HEADERS, *fields]
         if status != 304:
-            self._fields += [(b"content-type", media), (b"content-length", b"%d" % len(body))]
+            self._headers += [(b"content-type", media), (b"content-length", b"%d" % len(body))]
 
-    def add(self, fields: Fields) -> None:
-        self._fields += fields
+    def add_headers(self, headers: Fields) -> None:
+        self._headers += headers
 
-    def when_written(self, call: Callable[[bool], object]) -> Answer:
+    def with_delivery_callback(self, callback: Callable[[bool], object]) -> HttpResponse:
         """Register a callback that is called with True if the client was still connected when the response was sent."""
-        self._written = call
+        self._delivery_callback = callback
         return self
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         exchange: Exchange = scope["state"][EXCHANGE]
-        is_told = False
+        is_delivered = False
         try:
             # This waits until the client has read the earlier responses.
-            await send({"type": "http.response.start", "status": self.status_code, "headers": self._fields})
-            is_told = self._written is None or not exchange.is_cut
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self._headers})
+            is_delivered = self._delivery_callback is None or not exchange.is_peer_closed
             await send({"type": "http.response.body", "body": self._body})
         finally:
-            if self._written is not None:
-                self._written(is_told)
+            if self._delivery_callback is not None:
+                self._delivery_callback(is_delivered)
 
 
-def answer(endpoint: Endpoint, request: Request, answer: Struct, *, replayed: bool = False) -> Answer:
-    fields = [(b"idempotent-replayed", b"true")] if replayed else []
-    if isinstance(answer, LockState):
-        tag = _tag(answer)
-        fields.append((b"etag", tag.encode()))
-        known = request.field(b"if-none-match")
+def from_result(endpoint: Endpoint, request: Request, result: Struct, *, replayed: bool = False) -> HttpResponse:
+    headers = [(b"idempotent-replayed", b"true")] if replayed else []
+    if isinstance(result, LockState):
+        tag = _etag(result)
+        headers.append((b"etag", tag.encode()))
+        client_etags = request.header(b"if-none-match")
         # Use weak comparison (RFC 9110, section 13.1.2), which ignores the W/ prefix.
-        if known.strip() == "*" or tag.removeprefix("W/") in known:
-            return Answer(304, fields=fields)
-    return Answer(endpoint.status, msgspec.json.encode(answer), fields=fields)
+        if client_etags.strip() == "*" or tag.removeprefix("W/") in client_etags:
+            return HttpResponse(304, fields=headers)
+    return HttpResponse(endpoint.status, msgspec.json.encode(result), fields=headers)
 
 
 def rate_limit(status: RateLimitStatus) -> list[tuple[bytes, bytes]]:
     """Return the ``RateLimit`` headers (draft-ietf-httpapi-ratelimit-headers). Their unit is operations."""
-    left = f'"{RATE}";r={max(status.remaining, 0)};t={math.ceil(status.reset_s)}'
-    return [_policy(status.burst, status.limit), (b"ratelimit", left.encode())]
+    remaining = f'"{RATE}";r={max(status.remaining, 0)};t={math.ceil(status.reset_s)}'
+    return [_policy_header(status.burst, status.limit), (b"ratelimit", remaining.encode())]
 
 
 @lru_cache(1024)
-def _policy(burst: int, limit: int) -> tuple[bytes, bytes]:
+def _policy_header(burst: int, limit: int) -> tuple[bytes, bytes]:
     window_s = max(math.ceil(burst / limit), 1) if limit else 1
     return b"ratelimit-policy", f'"{RATE}";q={burst};w={window_s}'.encode()
 
 
-def _tag(state: LockState) -> str:
+def _etag(state: LockState) -> str:
     """Return a weak ETag for a lock state. It ignores elapsed and remaining times."""
-    lasting = [
+    stable_fields = [
         [state.name, state.holder_count, state.waiters, state.capacity, state.closed_ms > 0],
         [[one.token, one.mode, one.permits, one.session_id, one.leaving, one.count] for one in state.holders],
     ]
-    return f'W/"{blake2b(msgspec.msgpack.encode(lasting), digest_size=12).hexdigest()}"'
+    return f'W/"{blake2b(msgspec.msgpack.encode(stable_fields), digest_size=12).hexdigest()}"'
 
 
-def json_of(value: object) -> Answer:
-    return Answer(200, msgspec.json.encode(value))
+def json_of(value: object) -> HttpResponse:
+    return HttpResponse(200, msgspec.json.encode(value))
 
 
-def refused(error: HoldfastError, *, definite: bool = True, replayed: bool = False) -> Answer:
+def from_error(error: HoldfastError, *, definite: bool = True, replayed: bool = False) -> HttpResponse:
     """Return the error response for ``error``. Pass ``definite=False`` if the request may have had an effect."""
     details = details_of(error)
     if not definite:
@@ -121,18 +121,18 @@ def refused(error: HoldfastError, *, definite: bool = True, replayed: bool = Fal
     return problem(details, {"idempotent-replayed": "true"} if replayed else None)
 
 
-def refused_unread(error: HoldfastError, scope: Scope) -> Answer:
+def from_early_error(error: HoldfastError, scope: Scope) -> HttpResponse:
     """Return the error response for a request whose body has not been read.
 
     A request with an Idempotency-Key may be the retry of a request that has already stolen a lock, so the error cannot
     promise that nothing changed.
     """
-    return refused(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
+    return from_error(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
 
 
-def problem(details: ProblemDetails, headers: Mapping[str, str] | None = None) -> Answer:
-    given = encoded({**details.headers, **(headers or {})})
-    return Answer(details.status, msgspec.json.encode(details), _PROBLEM, given)
+def problem(details: ProblemDetails, headers: Mapping[str, str] | None = None) -> HttpResponse:
+    raw_headers = encode_headers({**details.headers, **(headers or {})})
+    return HttpResponse(details.status, msgspec.json.encode(details), _PROBLEM, raw_headers)
 
 
 _SLUGS: Final = {
@@ -147,13 +147,13 @@ CODES: Final = frozenset(slug for slug, _ in _SLUGS.values()) | {HEAD_TOO_LARGE.
 """The error codes that only the HTTP interface uses."""
 
 
-def of_http(error: HTTPException) -> Answer:
+def from_http_exception(error: HTTPException) -> HttpResponse:
     """Return the error response for an HTTP-specific error, such as an unknown path."""
     slug, title = _SLUGS[error.status_code]
     return problem(plain_problem(error.status_code, slug, title, error.detail), error.headers)
 
 
-def unforeseen() -> Answer:
+def internal_error() -> HttpResponse:
     """Return the 500 response for an unexpected exception. The exception itself is only logged."""
     title = "This request failed unexpectedly"
     detail = "see the router's log; the request may or may not have had an effect"

@@ -49,7 +49,7 @@ class Routes:
         """Raise 405 if the path exists with other methods, and 404 otherwise."""
         method, path = request.scope["method"], request.scope["path"]
         if allowed := self._allowed_methods(path):
-            hint = self._list_below(method, path)
+            hint = self._endpoints_hint(method, path)
             detail = f"method must be {' or '.join(allowed)} for this path, got {method}{hint}"
             raise HTTPException(405, detail, {"allow": ", ".join(allowed)})
         raise HTTPException(404, self._suggest(method, path))
@@ -70,16 +70,16 @@ class Routes:
         if not self._allowed_methods(guess):
             guess = f"{collection}/{'%2F'.join(rest)}"
             if method not in self._allowed_methods(guess):
-                return f"there is no such path{self._list_below(method, collection) or ': see /docs'}"
+                return f"there is no such path{self._endpoints_hint(method, collection) or ': see /docs'}"
         return f"a name must be a single path segment, with / encoded as %2F: did you mean {guess}?"
 
-    def _list_below(self, method: str, path: str) -> str:
+    def _endpoints_hint(self, method: str, path: str) -> str:
         """Return a hint that lists the endpoints below a path, preferring those with the given method."""
         segments = path.split("/")
         prefix = "/".join(segments[:_NAME_INDEX]) + "/"
         below = [each for each in self._endpoints if each[1].startswith(prefix) and each[1].count("/") >= len(segments)]
-        shown = [each for each in below if each[0] == method] or below
-        return f"; available endpoints: {', '.join(map(' '.join, shown))}" if shown else ""
+        suggestions = [each for each in below if each[0] == method] or below
+        return f"; available endpoints: {', '.join(map(' '.join, suggestions))}" if suggestions else ""
 
 
 class _Resource:
@@ -94,10 +94,10 @@ class _Resource:
         try:
             response = await handler(Request(scope, receive, scope.get("path_params", {})))
         except HoldfastError as error:
-            response = responses.refused_unread(error, scope)
+            response = responses.from_early_error(error, scope)
         except HTTPException as error:
-            response = responses.of_http(error)
+            response = responses.from_http_exception(error)
         except Exception:
-            await responses.unforeseen()(scope, receive, send)
+            await responses.internal_error()(scope, receive, send)
             raise
         await response(scope, receive, send)

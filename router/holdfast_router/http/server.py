@@ -36,7 +36,7 @@ class HttpServer:
         operations: Operations,
         *,
         ready: Callable[[], bool],
-        whole: Callable[[], bool],
+        reaches_all_groups: Callable[[], bool],
         metrics: Instruments,
         tenant_metrics: TenantPage,
         tracer: Tracer,
@@ -48,28 +48,28 @@ class HttpServer:
         self._application = Application(
             operations,
             ready=ready,
-            whole=whole,
+            reaches_all_groups=reaches_all_groups,
             metrics=metrics,
             tenant_metrics=tenant_metrics,
             tracer=tracer,
             console=console,
             cors_origins=cors_origins,
         )
-        self.key_gone = self._application.key_gone
+        self.on_keys_invalid = self._application.on_keys_invalid
         self._limit = limit or ConnectionLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._connections: set[HttpConnection] = set()
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
             lambda: HttpConnection(self._application.asgi, self._limit, self._connections),
-            tls=(lambda: tls.listening) if tls is not None else None,
-            on_failed=self._on_failed,
+            tls=(lambda: tls.server_context) if tls is not None else None,
+            on_failed=self._log_refused,
             queued_max=self._limit.per_address,
         )
         self.address = ""
 
-    def _on_failed(self, address: str, why: str) -> None:
-        if self._log_throttle.due(address):
-            log.warning("refused a caller", extra={"address": address, "why": why})
+    def _log_refused(self, address: str, reason: str) -> None:
+        if self._log_throttle.allow(address):
+            log.warning("refused a caller", extra={"address": address, "why": reason})
 
     async def listen(self, host: str, port: int) -> None:
         """Start listening. Raises ``OSError`` if the port is in use."""
@@ -90,13 +90,13 @@ class HttpServer:
 
     async def _wait_while(self, condition: Callable[[], bool]) -> None:
         """Wait until ``condition`` is false, but no longer than ``FAREWELL_S``."""
-        until = asyncio.get_running_loop().time() + FAREWELL_S
+        deadline = asyncio.get_running_loop().time() + FAREWELL_S
         while condition():
-            if asyncio.get_running_loop().time() >= until:
+            if asyncio.get_running_loop().time() >= deadline:
                 break
             await asyncio.sleep(0.01)
 
-    def let_go(self) -> None:
+    def close_application(self) -> None:
         """Cancel abandoned requests while the groups are still reachable, and end all ``/v1/hold`` streams without
         releasing their locks."""
         self._application.close()

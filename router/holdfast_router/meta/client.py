@@ -30,11 +30,11 @@ from holdfast.protocol.errors import (
     Moved,
     OutcomeUnknown,
     Unavailable,
-    error_of,
+    error_from_code,
 )
 from holdfast.protocol.frames import (
+    DECODE_ERRORS,
     FIRST_READ,
-    UNREADABLE,
     Answers,
     Kind,
     OperationBatch,
@@ -48,19 +48,19 @@ from holdfast.protocol.levels import DISTRIBUTED, HARDENED
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
-from holdfast.protocol.text.labels import check_undisputed
+from holdfast.protocol.text.labels import check_portable_labels
 
 from ..dispatch.records import Outcome, PendingBatch
 from .directory import Directory
 
 CHANGE_WAIT_S: Final = 10.0
 """The total time for which an administrative change is retried."""
-TRY_S: Final = 3.0
+ATTEMPT_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = 0.05
 TEXT_MAX: Final = 256
 """The maximum length of a string in an audit record."""
 
-Ended = Callable[[str], None]
+RecordOutcome = Callable[[str], None]
 """A function that records the outcome of an action in the audit log."""
 
 log = logging.getLogger("holdfast.router")
@@ -69,58 +69,60 @@ log = logging.getLogger("holdfast.router")
 class MetadataClient:
     """Sends changes and audit records to the meta group, and reads the audit log.
 
-    ``draw(n)`` returns ``n`` random bytes. ``roles`` returns the leader and the level of each group.
+    ``random_bytes(n)`` returns ``n`` random bytes. ``roles`` returns the leader and the level of each group.
     """
 
     def __init__(
         self,
         internal: InternalClient,
         directory: Directory,
-        draw: Callable[[int], bytes],
+        random_bytes: Callable[[int], bytes],
         roles: Callable[[], list[GroupRole]] = list,
     ) -> None:
         self._roles = roles
         self._internal = internal
         self._directory = directory
-        self._draw = draw
+        self._random_bytes = random_bytes
         self._ending: set[asyncio.Task[None]] = set()
 
-    async def make(
-        self, principal: Principal, address: str, action: Action, *, number: bytes = b"", expected: int = 0
+    async def apply(
+        self, principal: Principal, address: str, action: Action, *, request_id: bytes = b"", expected_version: int = 0
     ) -> Changed:
         """Apply a change exactly once, retrying as needed, and wait until it has taken effect on this router.
 
-        ``number`` is the id of the change. A random id is used if it is empty. Errors that the meta group returns are
+        ``request_id`` is the id of the change. A random id is used if it is empty. Errors that the meta group returns are
         raised.
 
         Raises:
             Unavailable: The change was definitely not applied.
             OutcomeUnknown: The change may have been applied.
         """
-        number = number or self._draw(CHANGE_ID_BYTES)
-        change = Change(number, principal.key, address, self._directory.cluster_clock.now_ms(), action, expected)
-        changed = await self._send(change)
-        if changed.code:
-            raise error_of(changed.code, changed.message)
-        await self._directory.reached(changed.version, TRY_S)
-        return changed
+        request_id = request_id or self._random_bytes(CHANGE_ID_BYTES)
+        change = Change(
+            request_id, principal.key, address, self._directory.cluster_clock.now_ms(), action, expected_version
+        )
+        result = await self._send(change)
+        if result.code:
+            raise error_from_code(result.code, result.message)
+        await self._directory.wait_for_version(result.version, ATTEMPT_TIMEOUT_S)
+        return result
 
     async def _send(self, change: Change) -> Changed:
         options = Options(change=encode(change))
         loop = asyncio.get_running_loop()
-        ends = loop.time() + CHANGE_WAIT_S
-        unknown: OutcomeUnknown | None = None
+        deadline = loop.time() + CHANGE_WAIT_S
+        unknown_error: OutcomeUnknown | None = None
         while True:
-            wait_s = min(max(ends - loop.time(), PAUSE_S), TRY_S)
+            wait_s = min(max(deadline - loop.time(), PAUSE_S), ATTEMPT_TIMEOUT_S)
             try:
                 self._check_level(change.action)
                 answers = await self._internal.ask(META_GROUP, 0, Kind.CHANGE, wait_s=wait_s, options=options)
-                return _changed_of(answers)
+                return _decode_change_result(answers)
             except (OutcomeUnknown, Unavailable) as error:
                 if isinstance(error, OutcomeUnknown):
-                    unknown = error
-                if loop.time() + PAUSE_S >= ends:
-                    raise unknown or error from None
+                    unknown_error = error
+                if loop.time() + PAUSE_S >= deadline:
+                    raise unknown_error or error from None
             await asyncio.sleep(PAUSE_S)
 
     def _check_level(self, action: Action) -> None:
@@ -134,24 +136,24 @@ class MetadataClient:
         if level is not None and level >= HARDENED:
             return
         try:
-            check_undisputed(action)
+            check_portable_labels(action)
         except InvalidArgument:
             if level is None:
                 raise Unavailable("the meta group has no leader: try again") from None
             raise
 
-    async def note(self, principal: Principal, address: str, note: Note) -> Ended:
+    async def write_audit(self, principal: Principal, address: str, note: Note) -> RecordOutcome:
         """Record an intended action in the audit log, and return a function that records its outcome.
 
         If this method raises, the record was not written, and the caller must not perform the action.
         """
-        _, ended = await self.note_once(principal, address, note)
-        return ended
+        _, record_outcome = await self.note_once(principal, address, note)
+        return record_outcome
 
     async def note_once(
-        self, principal: Principal, address: str, note: Note, number: bytes = b""
-    ) -> tuple[dict[int, int], Ended]:
-        """Record an action like :meth:`note`, for a request that may be retried with the same id ``number``.
+        self, principal: Principal, address: str, note: Note, request_id: bytes = b""
+    ) -> tuple[dict[int, int], RecordOutcome]:
+        """Record an action like :meth:`write_audit`, for a request that may be retried with the same id ``request_id``.
 
         Returns the client numbers, by group, that the first attempt used, and the function that records the outcome.
 
@@ -159,31 +161,36 @@ class MetadataClient:
             Conflict: A different request has used the same id.
         """
         note = msgspec.structs.replace(
-            note, target=without_secrets(note.target), detail=_short(note.detail), before=_short(note.before)
+            note,
+            target=without_secrets(note.target),
+            detail=_redact_and_truncate(note.detail),
+            before=_redact_and_truncate(note.before),
         )
         try:
-            changed = await self.make(principal, address, note, number=number)
+            result = await self.apply(principal, address, note, request_id=request_id)
         except OutcomeUnknown:
-            if number:  # An earlier attempt of the request may have been executed.
+            if request_id:  # An earlier attempt of the request may have been executed.
                 raise
             raise Unavailable("the meta group did not respond in time: try again") from None
-        if changed.tenant != note.tenant or bool(changed.under) != bool(note.under):
+        if result.tenant != note.tenant or bool(result.under) != bool(note.under):
             raise Conflict("this request id was already used for a different request: use a new id")
 
-        def ended(outcome: str) -> None:
-            after = msgspec.structs.replace(note, before={}, outcome=without_secrets(outcome)[:TEXT_MAX])
-            task = asyncio.get_running_loop().create_task(self._note_end(principal, address, after, number))
+        def record_outcome(outcome: str) -> None:
+            final_note = msgspec.structs.replace(note, before={}, outcome=without_secrets(outcome)[:TEXT_MAX])
+            task = asyncio.get_running_loop().create_task(
+                self._write_outcome(principal, address, final_note, request_id)
+            )
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
 
-        return changed.under, ended
+        return result.under, record_outcome
 
-    async def _note_end(self, principal: Principal, address: str, note: Note, number: bytes) -> None:
-        if number:
+    async def _write_outcome(self, principal: Principal, address: str, note: Note, request_id: bytes) -> None:
+        if request_id:
             # Every attempt of a request reports an outcome. A common id ensures that only one is recorded.
-            number = blake2b(number, digest_size=CHANGE_ID_BYTES, person=b"outcome").digest()
+            request_id = blake2b(request_id, digest_size=CHANGE_ID_BYTES, person=b"outcome").digest()
         try:
-            await self.make(principal, address, note, number=number)
+            await self.apply(principal, address, note, request_id=request_id)
         except HoldfastError as error:
             # The audit log still shows that the action was started.
             log.error(
@@ -195,22 +202,22 @@ class MetadataClient:
         for task in self._ending:
             task.cancel()
 
-    async def page(self, tenant: int, below: int, limit: int, wanted: AuditFilter) -> AuditPage:
+    async def page(self, tenant: int, cursor: int, limit: int, audit_filter: AuditFilter) -> AuditPage:
         """Return one page of the audit records that ``tenant`` is allowed to see."""
-        options = Options(limit=limit, change=encode(wanted))
+        options = Options(limit=limit, change=encode(audit_filter))
         answers = await self._internal.ask(
-            META_GROUP, 0, Kind.AUDIT, wait_s=TRY_S, lease=tenant, token=below, options=options
+            META_GROUP, 0, Kind.AUDIT, wait_s=ATTEMPT_TIMEOUT_S, lease=tenant, token=cursor, options=options
         )
         if answers.statuses != bytes([Status.OK]):
             raise BadMessage("the meta group runs an older release and cannot read the audit log: upgrade its nodes")
         return msgspec.convert(answers.details[0], AuditPage)
 
 
-def _short(fields: dict[str, str]) -> dict[str, str]:
+def _redact_and_truncate(fields: dict[str, str]) -> dict[str, str]:
     return {name: without_secrets(text)[:TEXT_MAX] for name, text in fields.items() if text}
 
 
-def _changed_of(answers: Answers) -> Changed:
+def _decode_change_result(answers: Answers) -> Changed:
     try:
         return msgspec.convert(answers.details[0], Changed)
     except (KeyError, msgspec.ValidationError) as error:
@@ -218,7 +225,7 @@ def _changed_of(answers: Answers) -> Changed:
 
 
 NO_SLOT = 0xFFFF
-AGAIN_S: Final = 0.02
+RESEND_DELAY_S: Final = 0.02
 """The delay before resending an operation that the group could not complete yet."""
 _MOVED: Final = bytes([Status.MOVED])
 
@@ -228,17 +235,17 @@ T = TypeVar("T")
 class InternalCall:
     """A stand-in for the caller of a batch that the router itself has sent. It receives the batch's outcome."""
 
-    __slots__ = ("_answer",)
+    __slots__ = ("_outcome",)
 
     def __init__(self) -> None:
-        self._answer: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self._outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
 
-    def settle(self, outcome: Outcome) -> None:
-        if not self._answer.done():
-            self._answer.set_result(outcome)
+    def set_outcome(self, outcome: Outcome) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result(outcome)
 
     async def outcome(self) -> Outcome:
-        return await self._answer
+        return await self._outcome
 
 
 class InternalClient:
@@ -251,7 +258,7 @@ class InternalClient:
         self._submit = submit
         self._clock = clock
 
-    async def carry(self, group: int, batch: PendingBatch, wait_s: float) -> Outcome:
+    async def send_batch(self, group: int, batch: PendingBatch, wait_s: float) -> Outcome:
         """Send a batch and wait up to ``wait_s`` seconds for its outcome."""
         call, now = InternalCall(), self._clock()
         self._submit(group, batch.copy_for(call, now, now + wait_s))
@@ -279,30 +286,32 @@ class InternalClient:
         rejected, the corresponding error is raised. :class:`Moved` is raised if the group has put the operation off and
         ``has_moved`` says that the name now belongs to another group.
         """
-        until, seq = self._clock() + wait_s, 0
+        deadline, seq = self._clock() + wait_s, 0
         while True:
             seq += 1
             batch = OperationBatch(
                 client, 1 if client else 0, bytes([kind]), [seq if client else 0], [name], [lease], [token], [0], [0],
                 {0: options} if options else {},
             )  # fmt: skip
-            answers = await self._ask(group, tenant, slot, batch, until - self._clock(), charged=charged)
+            answers = await self._send_operations(group, tenant, slot, batch, deadline - self._clock(), charged=charged)
             # MOVED means that a delegated hold must be settled first, or that the slot is moving. A retry of the whole
             # request goes through the same sequence numbers as this loop.
-            if answers.statuses != _MOVED or self._clock() + AGAIN_S >= until:
+            if answers.statuses != _MOVED or self._clock() + RESEND_DELAY_S >= deadline:
                 return answers
             if has_moved():
                 raise Moved(f"this lock name has moved from group {group} to another: try again")
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RESEND_DELAY_S)
 
-    async def ask_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
+    async def request_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
         """Send one batch that contains an internal read of the given kind for each value in ``tokens``."""
         count = len(tokens)
-        none = [0] * count
-        batch = OperationBatch(0, 0, bytes([kind]) * count, none, [""] * count, [lease] * count, tokens, none, none, {})
-        return await self._ask(group, 0, NO_SLOT, batch, wait_s, charged=False)
+        zeros = [0] * count
+        batch = OperationBatch(
+            0, 0, bytes([kind]) * count, zeros, [""] * count, [lease] * count, tokens, zeros, zeros, {}
+        )
+        return await self._send_operations(group, 0, NO_SLOT, batch, wait_s, charged=False)
 
-    async def _ask(
+    async def _send_operations(
         self, group: int, tenant: int, slot: int, operations: OperationBatch, wait_s: float, *, charged: bool
     ) -> Answers:
         kind = operations.kinds[0]
@@ -310,30 +319,37 @@ class InternalClient:
         message = Msg.READ if kind >= FIRST_READ else Msg.OPS
         # Internal batches get priority. They are few and small, and must not wait behind a tenant's load.
         batch = PendingBatch(None, 0, message, body, 0.0, operations.client, tenant=tenant, priority=True)
-        batch.looks = operations.kinds if charged else b""
-        return answers_of(await self.carry(group, batch, wait_s))
+        batch.scan_kinds = operations.kinds if charged else b""
+        return answers_of(await self.send_batch(group, batch, wait_s))
 
 
-Place = Callable[[int, str], tuple[int, int]]
+Locate = Callable[[int, str], tuple[int, int]]
 """A function that returns the group and the slot of a tenant's lock name."""
 
 
 async def read_lock(
-    internal: InternalClient, place: Place, tenant: int, name: str, kind: Kind, *, wait_s: float, charged: bool = False
+    internal: InternalClient,
+    locate: Locate,
+    tenant: int,
+    name: str,
+    kind: Kind,
+    *,
+    wait_s: float,
+    charged: bool = False,
 ) -> Answers:
     """Send a read to the group that has the lock name, and follow the name if its slot moves."""
     while True:
-        group, slot = place(tenant, name)
+        group, slot = locate(tenant, name)
         with suppress(Moved):
             return await internal.ask(
                 group, tenant, kind, wait_s=wait_s, slot=slot, name=name, charged=charged,
-                has_moved=partial(has_left, place, tenant, name, group),
+                has_moved=partial(has_left, locate, tenant, name, group),
             )  # fmt: skip
 
 
-def has_left(place: Place, tenant: int, name: str, group: int) -> bool:
+def has_left(locate: Locate, tenant: int, name: str, group: int) -> bool:
     """Return whether a lock name no longer belongs to ``group``."""
-    return place(tenant, name)[0] != group
+    return locate(tenant, name)[0] != group
 
 
 def answers_of(outcome: Outcome) -> Answers:
@@ -343,12 +359,12 @@ def answers_of(outcome: Outcome) -> Answers:
         raise outcome.refusal.error()
     try:
         return decode_answers(outcome.answers)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise BadMessage(f"cannot decode the results of a batch: {error}") from None
 
 
-def detail_of(answers: Answers, kind: type[T]) -> T:
-    """Convert the result of a single read to the type ``kind``, or raise the error with which the read failed."""
+def detail_of(answers: Answers, result_type: type[T]) -> T:
+    """Convert the result of a single read to the type ``result_type``, or raise the error with which the read failed."""
     status = answers.statuses[0] if answers.statuses else -1
     detail: Any = answers.details.get(0)
     if status == Status.INVALID:
@@ -358,6 +374,6 @@ def detail_of(answers: Answers, kind: type[T]) -> T:
     if status == Status.AGAIN:
         raise Unavailable("the group was too busy for this read: try again")
     try:
-        return msgspec.convert(detail, kind)
+        return msgspec.convert(detail, result_type)
     except msgspec.ValidationError as error:
         raise BadMessage(f"cannot decode the result of a read: {error}") from None

@@ -48,13 +48,13 @@ _EXPIRY_CHECK_S = 1.0
 """The longest time between two checks for expired keys. A longer timer would miss a step of the wall clock."""
 _NOT_REACHED = "this router has not reached the meta group yet: try another router"
 
-Gone = Mapping[str, HoldfastError]
+InvalidKeys = Mapping[str, HoldfastError]
 """A mapping from the id of each API key that has become invalid to the reason."""
 
 log = logging.getLogger("holdfast.router")
 
 
-class _QuotasOfAll(dict[int, Quotas]):
+class _QuotasByTenant(dict[int, Quotas]):
     """Quotas by tenant number. All quotas of a deleted tenant are zero."""
 
     def __missing__(self, number: int) -> Quotas:
@@ -80,7 +80,7 @@ class Directory:
         self.routers = 1
         """The number of live routers, including this one, as counted by the meta group's leader."""
         self.tenants: dict[int, Tenant] = {}
-        self.quotas = _QuotasOfAll()
+        self.quotas = _QuotasByTenant()
         """The quotas by tenant number. The same object is returned for a tenant until that tenant changes."""
         self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
@@ -93,12 +93,12 @@ class Directory:
         self._revoked: OrderedDict[str, None] = OrderedDict()
         """The ids of the last ``KEYS_MAX`` keys that this router has seen revoked."""
         self._failed_logins = FailedLogins(clock)
-        self._on_gone: list[Callable[[Gone], None]] = []
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+        self._key_listeners: list[Callable[[InvalidKeys], None]] = []
+        self._version_waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     # Updates from the meta group.
 
-    def adopt(self, record: MetaRecord) -> bool:
+    def apply_record(self, record: MetaRecord) -> bool:
         """Replace the state with a complete record from the meta group if that record is newer. Return whether the
         state was replaced."""
         if self.record is not None and record.version <= self.record.version:
@@ -106,23 +106,23 @@ class Directory:
         before = self.tenants
         changed = [tenant for tenant in record.tenants if before.get(tenant.number) != tenant]
         deleted = before.keys() - {tenant.number for tenant in record.tenants}
-        self._put(replace(record, tenants=(), key_expiries={}), changed, deleted, record.key_expiries)
+        self._store(replace(record, tenants=(), key_expiries={}), changed, deleted, record.key_expiries)
         return True
 
-    def follow(self, delta: MetaDelta) -> bool:
+    def apply_delta(self, delta: MetaDelta) -> bool:
         """Apply an incremental update if it follows on from the current version. Return whether it was applied."""
         if delta.confirmed:
             self._confirm(delta.version)
         if self.record is None or not delta.base <= self.record.version < delta.version:
             return False
         update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
-        others = {name: value for name, value in update.items() if value is not None}
-        self._put(
-            replace(self.record, version=delta.version, **others), delta.changed, delta.deleted, delta.key_expiries
+        fields = {name: value for name, value in update.items() if value is not None}
+        self._store(
+            replace(self.record, version=delta.version, **fields), delta.changed, delta.deleted, delta.key_expiries
         )
         return True
 
-    def beat(self, beat: Beat) -> None:
+    def on_beat(self, beat: Beat) -> None:
         self.cluster_clock.follow(beat)
         if self._confirm(beat.version):
             self.fresh_until = self._replica_until
@@ -136,7 +136,7 @@ class Directory:
         self._replica_until = self._clock() + self.silence_s
         return True
 
-    def _put(
+    def _store(
         self,
         record: MetaRecord,
         changed: Collection[Tenant],
@@ -145,16 +145,16 @@ class Directory:
     ) -> None:
         """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
         self.record = record
-        before: list[tuple[Tenant, ApiKey]] = []
+        old_keys: list[tuple[Tenant, ApiKey]] = []
         for number in (*deleted, *(tenant.number for tenant in changed)):
-            known = self.tenants.pop(number, None)
-            if known is not None:
+            old_tenant = self.tenants.pop(number, None)
+            if old_tenant is not None:
                 del self.quotas[number]
-                del self._by_id[known.id]
-                for key in known.keys:
+                del self._by_id[old_tenant.id]
+                for key in old_tenant.keys:
                     del self._keys[key.id]
                     self.expiries.discard(key.id)
-                    before.append((known, key))
+                    old_keys.append((old_tenant, key))
         if changed or deleted:
             self._sorted_ids = []
         for tenant in changed:
@@ -164,15 +164,17 @@ class Directory:
                 self._keys[key.id] = (tenant, key)
                 if key.id in expiries:
                     self.expiries.add(key.id, expiries[key.id])
-        gone = {key.id: error for tenant, key in before if (error := self._why_gone(tenant, key)) is not None}
-        self._revoked.update((number, None) for number in gone if number not in self._keys)
+        invalid = {
+            key.id: error for tenant, key in old_keys if (error := self._invalid_key_error(tenant, key)) is not None
+        }
+        self._revoked.update((number, None) for number in invalid if number not in self._keys)
         while len(self._revoked) > KEYS_MAX:
             self._revoked.popitem(last=False)
-        for version, waiting in [entry for entry in self._waiting if entry[0] <= record.version]:
-            self._waiting.remove((version, waiting))
-            if not waiting.done():
-                waiting.set_result(None)
-        self._notify(gone)
+        for version, future in [entry for entry in self._version_waiters if entry[0] <= record.version]:
+            self._version_waiters.remove((version, future))
+            if not future.done():
+                future.set_result(None)
+        self._notify(invalid)
         self._expire_keys()
 
     def _expire_keys(self) -> None:
@@ -189,34 +191,34 @@ class Directory:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
 
-    def _notify(self, gone: Gone) -> None:
-        if gone:
-            for listener in self._on_gone:
-                listener(gone)
+    def _notify(self, invalid: InvalidKeys) -> None:
+        if invalid:
+            for listener in self._key_listeners:
+                listener(invalid)
 
-    def _why_gone(self, tenant: Tenant, key: ApiKey) -> HoldfastError | None:
-        now = self._keys.get(key.id)
-        if now is None or now[1] != key:
+    def _invalid_key_error(self, tenant: Tenant, key: ApiKey) -> HoldfastError | None:
+        current = self._keys.get(key.id)
+        if current is None or current[1] != key:
             return Unauthenticated("this API key was revoked")
         if self.expiries.has_expired(key.id):
             return self.expiries.of(key.id).error()
-        if now[0].state != TenantState.ACTIVE and tenant.state == TenantState.ACTIVE:
-            return _suspended(now[0])
+        if current[0].state != TenantState.ACTIVE and tenant.state == TenantState.ACTIVE:
+            return _suspended_error(current[0])
         return None
 
-    def on_gone(self, listener: Callable[[Gone], None]) -> None:
+    def on_keys_invalid(self, listener: Callable[[InvalidKeys], None]) -> None:
         """Register a listener for API keys that expire or are revoked, or whose tenant is suspended or deleted.
 
         The listener must close the connections that use those keys.
         """
-        self._on_gone.append(listener)
+        self._key_listeners.append(listener)
 
-    async def reached(self, version: int, wait_s: float) -> None:
+    async def wait_for_version(self, version: int, wait_s: float) -> None:
         """Wait until this router has received ``version``. Raise :class:`OutcomeUnknown` after ``wait_s`` seconds."""
         if self.record is not None and self.record.version >= version:
             return
         entry = (version, asyncio.get_running_loop().create_future())
-        self._waiting.append(entry)
+        self._version_waiters.append(entry)
         try:
             async with asyncio.timeout(wait_s):
                 await entry[1]
@@ -225,8 +227,8 @@ class Directory:
                 "the change was made, but this router has not received it yet: check the result later"
             ) from None
         finally:
-            if entry in self._waiting:
-                self._waiting.remove(entry)
+            if entry in self._version_waiters:
+                self._version_waiters.remove(entry)
 
     # Queries.
 
@@ -246,19 +248,19 @@ class Directory:
         if not self.is_fresh:
             raise NO_NEW_WORK.error()
 
-    def named(self, text: str) -> Tenant | None:
+    def find_tenant(self, tenant_id: str) -> Tenant | None:
         """Return the tenant with the given human-readable id, or None."""
-        return self._by_id.get(text)
+        return self._by_id.get(tenant_id)
 
     def tenants_after(self, cursor: str) -> Iterator[Tenant]:
         """Return the tenants whose id sorts after ``cursor``, in order. Use the iterator before the next ``await``."""
         ids = self._sorted_ids = self._sorted_ids or sorted(self._by_id)
-        return (self._by_id[ids[at]] for at in range(bisect_right(ids, cursor), len(ids)))
+        return (self._by_id[ids[index]] for index in range(bisect_right(ids, cursor), len(ids)))
 
-    def key(self, number: str) -> tuple[Tenant, ApiKey] | None:
-        return self._keys.get(number)
+    def key(self, key_id: str) -> tuple[Tenant, ApiKey] | None:
+        return self._keys.get(key_id)
 
-    def authenticate(self, text: str, address: str = "") -> Principal:
+    def authenticate(self, api_key: str, address: str = "") -> Principal:
         """Check an API key and return the principal that it belongs to.
 
         An unknown or malformed key takes as long to check as a known key, so that timing does not reveal which key ids
@@ -277,23 +279,23 @@ class Directory:
             Unavailable: This router has not received the keys yet, or the key may have been created since the router
                 lost all replicas of the meta group.
         """
-        self._check_known()
-        parts = split_key(text)
-        number, secret = parts if parts is not None else ("", _NO_SECRET)
-        found = self._keys.get(number)
-        right = is_secret_of(found[1] if found is not None else _DUMMY_KEY, secret)
-        if found is None or not right:
+        self._require_record()
+        parts = split_key(api_key)
+        key_id, secret = parts if parts is not None else ("", _NO_SECRET)
+        entry = self._keys.get(key_id)
+        is_correct = is_secret_of(entry[1] if entry is not None else _DUMMY_KEY, secret)
+        if entry is None or not is_correct:
             if address:
-                self._note_failure(address)
-            if parts is not None and self._clock() >= self._replica_until and number not in self._revoked:
+                self._count_failed_login(address)
+            if parts is not None and self._clock() >= self._replica_until and key_id not in self._revoked:
                 raise Unavailable("this router has lost the meta group and cannot verify this key: try another router")
             raise Unauthenticated("this API key is unknown: set HOLDFAST_API_KEY to a key of this cluster")
-        principal = self.principal(number)
+        principal = self.principal(key_id)
         if address:
             self.meters.use(principal, address)
         return principal
 
-    def principal(self, number: str) -> Principal:
+    def principal(self, key_id: str) -> Principal:
         """Return the principal for a key id, for a caller that has already proved that it has the key.
 
         Raises:
@@ -301,31 +303,31 @@ class Directory:
             Forbidden: The key's tenant is suspended.
             Unavailable: This router has not received the keys yet.
         """
-        self._check_known()
-        found = self._keys.get(number)
-        if found is None:
+        self._require_record()
+        entry = self._keys.get(key_id)
+        if entry is None:
             raise Unauthenticated("this API key was revoked")
-        tenant, key = found
+        tenant, key = entry
         # The operator needs the status and the metrics most when no node has found a leader.
         if not self.is_confirmed and tenant.number != OPERATOR:
             raise Unavailable(_NOT_REACHED)
-        expiry = self.expiries.of(number)
-        if self.expiries.has_expired(number):
+        expiry = self.expiries.of(key_id)
+        if self.expiries.has_expired(key_id):
             raise expiry.error()
         if tenant.state != TenantState.ACTIVE:
-            self.meters.refused(tenant.number, "forbidden")
-            raise _suspended(tenant)
+            self.meters.count_refusal(tenant.number, "forbidden")
+            raise _suspended_error(tenant)
         return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix, expiry.origin)
 
-    def visible(self, home: int, text: str) -> Tenant:
-        """Return the tenant with the id ``text`` as seen by a caller of tenant ``home``. An empty id means ``home``.
+    def visible_tenant(self, viewer: int, tenant_id: str) -> Tenant:
+        """Return the tenant with the id ``tenant_id`` as seen by a caller of tenant ``viewer``. An empty id means ``viewer``.
 
         Raises :class:`NotFound` if the tenant does not exist. Only the operator may learn which other tenants exist, so
         all other callers get the same error for any tenant but their own.
         """
-        tenant = self._by_id.get(text) if text else self.tenants.get(home)
-        if tenant is None or home not in (OPERATOR, tenant.number):
-            raise NotFound(f"there is no tenant {text!r}")
+        tenant = self._by_id.get(tenant_id) if tenant_id else self.tenants.get(viewer)
+        if tenant is None or viewer not in (OPERATOR, tenant.number):
+            raise NotFound(f"there is no tenant {tenant_id!r}")
         return tenant
 
     @property
@@ -333,27 +335,27 @@ class Directory:
         """Whether slots may have moved between groups. The table of a new cluster has version 1."""
         return self.record is not None and self.record.table.version > 1
 
-    def place(self, tenant: int, name: str) -> tuple[int, int]:
+    def locate(self, tenant: int, name: str) -> tuple[int, int]:
         """Return the group and the slot to which a tenant's lock name belongs."""
         if self.record is None:
             raise InvalidArgument("this router has not received the slot table yet: try again")
         slot = slot_of(tenant, name)
         return int.from_bytes(self.record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
 
-    def _check_known(self) -> None:
+    def _require_record(self) -> None:
         if self.record is None:
             raise Unavailable(_NOT_REACHED)
 
-    def _note_failure(self, address: str) -> None:
+    def _count_failed_login(self, address: str) -> None:
         """Count a failed login, or raise :class:`Throttled` if the address has had too many."""
         wait_ms = math.ceil(self._failed_logins.wait_s(address) * 1000)
         if wait_ms:
-            told = f"too many wrong API keys came from this address: try again in {wait_ms} ms"
-            raise Throttled(told, wait_ms, "failed_logins", FAILED_LOGINS_BURST)
-        self._failed_logins.failed(address)
+            message = f"too many wrong API keys came from this address: try again in {wait_ms} ms"
+            raise Throttled(message, wait_ms, "failed_logins", FAILED_LOGINS_BURST)
+        self._failed_logins.record_failure(address)
 
 
-def _suspended(tenant: Tenant) -> Forbidden:
+def _suspended_error(tenant: Tenant) -> Forbidden:
     return Forbidden(f"tenant {tenant.id} is suspended: contact the operator of this cluster")
 
 
@@ -367,7 +369,7 @@ class MetaWatchdog:
         # Start the timer now, so that the warning also appears if the meta group is never reached.
         self._timer: asyncio.TimerHandle | None = self._loop.call_later(directory.silence_s, self._check_silence)
 
-    def heard(self) -> None:
+    def on_message(self) -> None:
         """Handle any message from the meta group's leader."""
         if not self._directory.is_fresh:
             return
@@ -375,15 +377,15 @@ class MetaWatchdog:
             self._silent = False
             log.info("the meta group is heard again: callers are admitted")
         if self._timer is None:
-            self._arm()
+            self._start_timer()
 
-    def _arm(self) -> None:
+    def _start_timer(self) -> None:
         self._timer = self._loop.call_later(self._directory.fresh_for_s, self._check_silence)
 
     def _check_silence(self) -> None:
         self._timer = None
         if self._directory.is_fresh:
-            self._arm()
+            self._start_timer()
         elif not self._silent:
             self._silent = True
             log.warning("the meta group is silent: nothing new is admitted until it is heard")

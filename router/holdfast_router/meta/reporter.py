@@ -15,7 +15,7 @@ from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
 
-from .client import TRY_S, InternalClient
+from .client import ATTEMPT_TIMEOUT_S, InternalClient
 from .directory import Directory
 
 LAST_REPORT_S: Final = 1.0
@@ -41,8 +41,8 @@ class KeyReporter:
         self._identity = identity
         self._roles = roles
         self._seq = 0
-        self._unanswered: RouterReport | None = None
-        self._sending = asyncio.Lock()
+        self._pending_report: RouterReport | None = None
+        self._send_lock = asyncio.Lock()
         self._task = asyncio.create_task(self._run(), name="report API key usage")
 
     async def _run(self) -> None:
@@ -55,7 +55,7 @@ class KeyReporter:
             self._meters.tick(self._directory.key, self._directory.tenants)
             # A failed report is resent in the next round, and the watchdog logs that the meta group is unreachable.
             with contextlib.suppress(HoldfastError):
-                await self.report(self._meters.tenants, TRY_S)
+                await self.report(self._meters.tenants, ATTEMPT_TIMEOUT_S)
 
     async def report(self, tenants: Iterable[int], wait_s: float) -> None:
         """Report the usage of ``tenants`` and wait until the meta group has stored it. Raise an error if that fails.
@@ -63,42 +63,42 @@ class KeyReporter:
         ``wait_s`` applies to each of the reports that the usage needs. Other callers take turns between them.
         """
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
-        left = list(tenants) if level is not None else []
+        remaining = list(tenants) if level is not None else []
         try:
             while True:
-                async with asyncio.timeout(wait_s), self._sending:
-                    await self._send()
-                    parts = self._take(left)
+                async with asyncio.timeout(wait_s), self._send_lock:
+                    await self._send_pending()
+                    parts = self._collect(remaining)
                     # Usage from before the upgrade to this level is discarded, as it is in the lock groups.
                     if parts and level is not None and level >= COORDINATING:
                         if level < HARDENED:
                             parts = [TenantReport(part.tenant, part.rate, part.keys) for part in parts]
                         self._seq += 1
-                        self._unanswered = RouterReport(self._identity, self._seq, parts)
-                        await self._send()
-                if not left:
+                        self._pending_report = RouterReport(self._identity, self._seq, parts)
+                        await self._send_pending()
+                if not remaining:
                     return
         except TimeoutError:
             raise Unavailable("the meta group did not respond in time") from None
 
-    def _take(self, left: list[int]) -> list[TenantReport]:
-        """Collect as much usage as fits into one report, and remove the fully collected tenants from ``left``."""
+    def _collect(self, remaining: list[int]) -> list[TenantReport]:
+        """Collect as much usage as fits into one report, and remove the fully collected tenants from ``remaining``."""
         parts: list[TenantReport] = []
         room = KEYS_PER_REPORT_MAX
-        while left and room:
-            part = self._meters.take(left[-1], time.time(), room)
+        while remaining and room:
+            part = self._meters.take_unreported(remaining[-1], time.time(), room)
             if part is not None:
                 parts.append(part)
                 room -= len(part.keys) or 1
             if room:
-                left.pop()
+                remaining.pop()
         return parts
 
-    async def _send(self) -> None:
-        if self._unanswered is not None:
-            options = Options(change=encode(self._unanswered))
-            answers = await self._internal.ask(META_GROUP, 0, Kind.METER, wait_s=TRY_S, options=options)
-            self._unanswered = None
+    async def _send_pending(self) -> None:
+        if self._pending_report is not None:
+            options = Options(change=encode(self._pending_report))
+            answers = await self._internal.ask(META_GROUP, 0, Kind.METER, wait_s=ATTEMPT_TIMEOUT_S, options=options)
+            self._pending_report = None
             if answers.statuses != bytes([Status.OK]):
                 log.error("the meta group refused a report on the use of keys")
 

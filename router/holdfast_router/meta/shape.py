@@ -16,9 +16,9 @@ import msgspec
 from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED, OLDEST
-from holdfast.protocol.messages import META_GROUP, MetaRecord, owners_of
+from holdfast.protocol.messages import META_GROUP, MetaRecord, slot_owners
 from holdfast.protocol.status import ClusterStatus
-from holdfast.protocol.zones import nodes_in, zone_warnings
+from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 
 from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
@@ -72,12 +72,12 @@ class Shape:
         """Wait up to ``NOTICE_S`` for a node in this zone. The controller records a zone soon after a node starts."""
         for _ in range(round(NOTICE_S / RETRY_S)):
             layout = self._node_connections.layout
-            if layout is not None and nodes_in(layout, zone):
+            if layout is not None and nodes_in_zone(layout, zone):
                 return
             await asyncio.sleep(RETRY_S)
 
     async def _describe(self, view: ControllerView | None) -> ClusterInfo:
-        view = view or await self._own_view()
+        view = view or await self._derive_view()
         return describe(view, self.cluster, self._node_connections.addresses, int(time.time() * 1000))
 
     @property
@@ -92,7 +92,7 @@ class Shape:
         view = msgspec.convert(status["view"], ControllerView)
         return view if view.record_version >= self._changed_version else None
 
-    async def _own_view(self) -> ControllerView:
+    async def _derive_view(self) -> ControllerView:
         report, record = msgspec.convert(await self._status(), ClusterStatus), self._record
         layout = self._node_connections.layout or genesis_layout(record.nodes, record.groups)
         return view_without_controller(report, layout, record)
@@ -104,16 +104,18 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaR
     levels = [group.level for node in report.nodes for group in node.groups if group.group == META_GROUP]
     level = max([HARDENED if layout.version else OLDEST, *levels])
     waiting = tuple(
-        Waiting(each.group, "no_leader", _without_leader(each)) for each in layout.groups if each.group not in leaders
+        Waiting(each.group, "no_leader", _no_leader_message(each))
+        for each in layout.groups
+        if each.group not in leaders
     )
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
     settled, warnings = level < HARDENED and not waiting, tuple(zone_warnings(layout))
-    slots = Counter(owners_of(record.table))
+    slots = Counter(slot_owners(record.table))
     return ControllerView(layout, record.version, level, up, slow, leaders, waiting, settled, warnings, slots=slots)
 
 
-def _without_leader(group: GroupLayout) -> str:
+def _no_leader_message(group: GroupLayout) -> str:
     voters = ", ".join(map(str, group.voters))
     return f"group {group.group} has no leader: a majority of its voters ({voters}) must be running and connected"
 

@@ -17,7 +17,7 @@ from holdfast.protocol.messages import META_GROUP, Msg, Refusal, decode_outcome
 from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 
-ANSWER_S: Final = 2.0
+RESPONSE_S: Final = 2.0
 """The timeout for a node's response."""
 RISE_S: Final = 4.0
 """The timeout for raising the level of one group. It allows for a leader change."""
@@ -54,63 +54,63 @@ class Upgrade:
             Unavailable: A node does not respond. Nothing was changed.
             OutcomeUnknown: The upgrade failed after it had started.
         """
-        nodes = await self._nodes()
-        before = min(group.level for node in nodes.values() for group in node.groups if group.has_state)
+        nodes = await self._check_nodes()
+        old_level = min(group.level for node in nodes.values() for group in node.groups if group.has_state)
         # First record on every node's disk that the new level is required, because an older release would skip log
         # entries that it does not understand.
         first, *others = nodes
-        await self._require(first)
+        await self._require_level(first)
         try:
-            await _complete(map(self._require, others))
-            await _complete(self._rise(group) for group in sorted(self._groups.leaders) if group != META_GROUP)
+            await _run_all(map(self._require_level, others))
+            await _run_all(self._raise_level(group) for group in sorted(self._groups.leaders) if group != META_GROUP)
             # The meta group is raised last, so that its level shows what all groups have reached.
             if META_GROUP in self._groups.leaders:
-                await self._rise(META_GROUP)
+                await self._raise_level(META_GROUP)
         except HoldfastError as error:
             raise OutcomeUnknown(
                 f"the upgrade was started but did not finish: {error}; run it again to continue"
             ) from error
-        return ClusterLevel(NEWEST, before)
+        return ClusterLevel(NEWEST, old_level)
 
-    async def _nodes(self) -> dict[int, _Node]:
+    async def _check_nodes(self) -> dict[int, _Node]:
         """Return the status of every node, after checking that all servers support the newest level."""
-        found: dict[int, _Node] = {}
-        numbers = sorted(self._node_connections.addresses)
-        statuses = await asyncio.gather(*(self._node_connections.status(number, ANSWER_S) for number in numbers))
-        for number, status in zip(numbers, statuses, strict=True):
+        nodes: dict[int, _Node] = {}
+        node_ids = sorted(self._node_connections.addresses)
+        statuses = await asyncio.gather(*(self._node_connections.status(node_id, RESPONSE_S) for node_id in node_ids))
+        for node_id, status in zip(node_ids, statuses, strict=True):
             if status is None:
-                raise Unavailable(f"node {number} does not respond: an upgrade needs all nodes to be running")
-            node = found[number] = msgspec.convert(status, _Node)
+                raise Unavailable(f"node {node_id} does not respond: an upgrade needs all nodes to be running")
+            node = nodes[node_id] = msgspec.convert(status, _Node)
             if node.levels[1] < NEWEST:
                 raise Conflict(
-                    f"node {number} only supports levels up to {node.levels[1]}: install this release there first"
+                    f"node {node_id} only supports levels up to {node.levels[1]}: install this release there first"
                 )
             if node.older:
                 raise Conflict(f"{node.older[0]} does not know level {NEWEST}: install this release there first")
-        return found
+        return nodes
 
-    async def _require(self, node: int) -> None:
-        if refusal := await self._ask(node, Msg.REQUIRE, 0):
+    async def _require_level(self, node: int) -> None:
+        if refusal := await self._request(node, Msg.REQUIRE, 0):
             raise refusal.error()
 
-    async def _rise(self, group: int) -> None:
+    async def _raise_level(self, group: int) -> None:
         try:
             async with asyncio.timeout(RISE_S):
-                while refusal := await self._ask(self._groups.leaders[group], Msg.RISE, group):
+                while refusal := await self._request(self._groups.leaders[group], Msg.RISE, group):
                     if refusal.code not in (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN):
                         raise refusal.error()
                     await asyncio.sleep(RETRY_S)
         except TimeoutError:
             raise Unavailable(f"group {group} has no leader that responds") from None
 
-    async def _ask(self, node: int, kind: Msg, group: int) -> Refusal | None:
+    async def _request(self, node: int, kind: Msg, group: int) -> Refusal | None:
         try:
-            return decode_outcome(await self._node_connections.ask(node, kind, group, encode(NEWEST), ANSWER_S))
+            return decode_outcome(await self._node_connections.ask(node, kind, group, encode(NEWEST), RESPONSE_S))
         except TimeoutError:
             return Refusal(Code.OUTCOME_UNKNOWN, f"node {node} does not respond")
 
 
-async def _complete(steps: Iterable[Awaitable[None]]) -> None:
+async def _run_all(steps: Iterable[Awaitable[None]]) -> None:
     """Run the steps concurrently until all have ended, and then raise the first error."""
     for error in await asyncio.gather(*steps, return_exceptions=True):
         if error is not None:

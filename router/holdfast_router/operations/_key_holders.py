@@ -21,7 +21,7 @@ from ..admission.priority import EXCESS_PER_RATE, RATE_MIN
 from .key_procedure import read_state
 from .key_state import KeyState
 
-GATHER_S: Final = 0.05
+COALESCE_S: Final = 0.05
 """The time for which a lookup waits for further commands on its key."""
 WAIT_S_MAX: Final = 2.0
 """The longest wait for an allowance."""
@@ -37,17 +37,17 @@ class Allowance(Enum):
 
 
 class KeyHolders:
-    def __init__(self, core_of: Callable[[int], ClientCore], quotas_of: Callable[[int], Quotas]) -> None:
-        self._core_of = core_of
+    def __init__(self, tenant_core: Callable[[int], ClientCore], quotas_of: Callable[[int], Quotas]) -> None:
+        self._core_of = tenant_core
         self._quotas_of = quotas_of
-        self._free_at: dict[int, dict[Allowance, float]] = {}
+        self._booked_until: dict[int, dict[Allowance, float]] = {}
         """The time until which each allowance is booked, by tenant."""
         self._lookups: dict[tuple[int, str], asyncio.Future[KeyState | None]] = {}
         """The lookups that have not been sent yet, by tenant and name."""
 
     async def admit(self, tenant: int, allowance: Allowance) -> bool:
         """Wait for one use of an allowance. Return False at once if the wait would be too long."""
-        now, booked = asyncio.get_running_loop().time(), self._free_at.setdefault(tenant, {})
+        now, booked = asyncio.get_running_loop().time(), self._booked_until.setdefault(tenant, {})
         start = max(booked.get(allowance, now), now)
         if start - now > WAIT_S_MAX:
             return False
@@ -56,7 +56,7 @@ class KeyHolders:
         await asyncio.sleep(start - now)
         return True
 
-    async def state_of(self, tenant: int, name: str) -> KeyState | None:
+    async def lookup_state(self, tenant: int, name: str) -> KeyState | None:
         """Return a state that the name had during this call, or None if it cannot be read.
 
         Concurrent calls share one read, so the cost does not depend on the number of waiters.
@@ -69,7 +69,7 @@ class KeyHolders:
             try:
                 if not await self.admit(tenant, Allowance.LOOKUP):
                     return None
-                await asyncio.sleep(GATHER_S)
+                await asyncio.sleep(COALESCE_S)
             finally:
                 del self._lookups[tenant, name]  # A read that was sent before a command arrived may be stale for it.
             with suppress(HoldfastError):
@@ -80,4 +80,4 @@ class KeyHolders:
 
     def forget(self, tenants: Iterable[int]) -> None:
         for tenant in tenants:
-            self._free_at.pop(tenant, None)
+            self._booked_until.pop(tenant, None)

@@ -20,7 +20,7 @@ from ..admission.priority import PriorityBudgets
 from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups
 from .callers import Caller
-from .priority import within_budget
+from .priority import run_within_budget
 from .recipe_requests import Claim, Finish, Offer, Withdraw
 from .request_limits import AdmissionGuard, charge_of, kind_of
 from .requests import Batch, Watch
@@ -39,7 +39,7 @@ STALLED_STREAMS_MAX: Final = 900
 """The number of a gRPC connection's 1,000 streams that may wait for stalled groups."""
 HOLDER_STREAMS: Final = 50
 """The number of further streams that only priority operations may use."""
-_SPANNING: Final = FIRST_SPARE_LANE
+_MULTI_GROUP_LANE: Final = FIRST_SPARE_LANE
 """The lane of batches that span groups. The lanes after it are for other requests without a group, by kind."""
 
 
@@ -63,16 +63,16 @@ class Bulkheads:
         """The number of unfinished requests that arrived while their group was stalled, by tenant, group and
         priority, and by tenant and gRPC connection."""
 
-    def admitted(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Admit the request and run ``carry_out``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
+    def admit_and_run(self, caller: Caller, request: Struct, execute: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """Admit the request and run ``execute``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
         if the request is rejected."""
-        lanes = self._lanes_of(caller.tenant, asked)
+        lanes = self._lanes_of(caller.tenant, request)
         if self._groups.has_stalled:
             for lane in lanes:
                 dispatch = self._groups.of_locks.get(lane)
                 if dispatch is not None and dispatch.is_stalled:
-                    return self._stalled(caller, asked, carry_out, dispatch, spans=len(lanes) > 1)
-        return self._paid(caller, asked, carry_out, lanes.pop() if len(lanes) == 1 else _SPANNING)
+                    return self._run_for_stalled_group(caller, request, execute, dispatch, spans_groups=len(lanes) > 1)
+        return self._run_charged(caller, request, execute, lanes.pop() if len(lanes) == 1 else _MULTI_GROUP_LANE)
 
     def refusals(self, tenant: int, batch: Batch) -> dict[int, HoldfastError]:
         """Return the errors for the operations of a batch whose groups are down, by position.
@@ -83,76 +83,78 @@ class Bulkheads:
         if not self._groups.has_stalled:
             return {}
         refused: dict[int, GroupDispatch] = {}
-        for at, one in enumerate(batch.operations):
-            dispatch = self._groups.of_locks.get(self._lane_of(tenant, one))
+        for index, operation in enumerate(batch.operations):
+            dispatch = self._groups.of_locks.get(self._lane_of(tenant, operation))
             if dispatch is not None and dispatch.is_down:
-                refused[at] = dispatch
+                refused[index] = dispatch
         if len(refused) == len(batch.operations):
             return {}
-        return {at: dispatch.turn_away(1).error() for at, dispatch in refused.items()}
+        return {index: dispatch.refuse_stalled(1).error() for index, dispatch in refused.items()}
 
-    def _paid(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int) -> Awaitable[T]:
-        admitted = partial(self._admission.admitted, caller.tenant, asked, carry_out, lane)
-        return within_budget(self._budgets, caller, asked, admitted)
+    def _run_charged(
+        self, caller: Caller, request: Struct, execute: Callable[[], Awaitable[T]], lane: int
+    ) -> Awaitable[T]:
+        admit_and_run = partial(self._admission.admit_and_run, caller.tenant, request, execute, lane)
+        return run_within_budget(self._budgets, caller, request, admit_and_run)
 
-    async def _stalled(
+    async def _run_for_stalled_group(
         self,
         caller: Caller,
-        asked: Struct,
-        carry_out: Callable[[], Awaitable[T]],
+        request: Struct,
+        execute: Callable[[], Awaitable[T]],
         dispatch: GroupDispatch,
         *,
-        spans: bool,
+        spans_groups: bool,
     ) -> T:
-        """Run a request that needs a stalled group. ``spans`` is true if it also has operations for other groups."""
+        """Run a request that needs a stalled group. ``spans_groups`` is true if it also has operations for other groups."""
         tenant, group = caller.tenant, dispatch.group
-        _, is_priority = charge_of(asked)
+        _, is_priority = charge_of(request)
         limits: dict[tuple[int | str, ...], int] = {
             (tenant, group, is_priority): DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX
         }
         if caller.connection:
             limits[tenant, caller.connection] = STALLED_STREAMS_MAX + (HOLDER_STREAMS if is_priority else 0)
         if any(self._waiting[key] >= limit for key, limit in limits.items()):
-            raise dispatch.turn_away(len(_operations_of(asked))).error()
+            raise dispatch.refuse_stalled(len(_operations_of(request))).error()
         self._waiting.update(limits.keys())
         try:
-            if not spans and self._admission.admit_unpaid(tenant, asked, group):
-                return await self._admission.unpaid(tenant, asked, carry_out, group)
+            if not spans_groups and self._admission.admit_unpaid(tenant, request, group):
+                return await self._admission.run_then_charge(tenant, request, execute, group)
             if dispatch.is_down:  # The cause is the outage, and not the tenant's quota.
-                raise dispatch.turn_away(len(_operations_of(asked))).error()
-            return await self._paid(caller, asked, carry_out, group)
+                raise dispatch.refuse_stalled(len(_operations_of(request))).error()
+            return await self._run_charged(caller, request, execute, group)
         finally:
             for key in limits:
                 self._waiting[key] -= 1
                 if not self._waiting[key]:
                     del self._waiting[key]
 
-    def _lanes_of(self, tenant: int, asked: Struct) -> set[int]:
-        if not isinstance(asked, (Offer, Withdraw, Claim)):
-            return {self._lane_of(tenant, one) for one in _operations_of(asked)}
-        names = asked.names or [""]
-        if isinstance(asked, Claim) and asked.prefix and tag_of(asked.prefix) != asked.prefix:
-            names = [asked.prefix]
-        lanes = {self._lane_of_name(tenant, name, asked) for name in names}
+    def _lanes_of(self, tenant: int, request: Struct) -> set[int]:
+        if not isinstance(request, (Offer, Withdraw, Claim)):
+            return {self._lane_of(tenant, operation) for operation in _operations_of(request)}
+        names = request.names or [""]
+        if isinstance(request, Claim) and request.prefix and tag_of(request.prefix) != request.prefix:
+            names = [request.prefix]
+        lanes = {self._lane_of_name(tenant, name, request) for name in names}
         # A claim that has candidates in several groups continues without a stalled one.
-        return {self._lane_of_name(tenant, "", asked)} if isinstance(asked, Claim) and len(lanes) > 1 else lanes
+        return {self._lane_of_name(tenant, "", request)} if isinstance(request, Claim) and len(lanes) > 1 else lanes
 
     def _lane_of(self, tenant: int, operation: Struct) -> int:
         if isinstance(operation, Watch):
             return NO_GROUP  # Starting a watch does not wait for a group.
-        return self._lane_of_name(tenant, self._name_of(tenant, operation), operation)
+        return self._lane_of_name(tenant, self._lock_name_of(tenant, operation), operation)
 
     def _lane_of_name(self, tenant: int, name: str, operation: Struct) -> int:
         table = self._table()
         if not name or table is None:
-            return _SPANNING + 1 + kind_of(type(operation))
+            return _MULTI_GROUP_LANE + 1 + kind_of(type(operation))
         try:
-            at = 2 * slot_of(tenant, name)
+            offset = 2 * slot_of(tenant, name)
         except UnicodeEncodeError:
             return NO_GROUP  # The operation will reject the name.
-        return table.groups[at] | table.groups[at + 1] << 8
+        return table.groups[offset] | table.groups[offset + 1] << 8
 
-    def _name_of(self, tenant: int, operation: Struct) -> str:
+    def _lock_name_of(self, tenant: int, operation: Struct) -> str:
         if self._groups.has_stalled and isinstance(operation, Finish):
             with suppress(InvalidArgument):  # The operation will report the error.
                 return self._signer.verify(tenant, RECEIPT, operation.receipt, Receipt).name
@@ -166,5 +168,5 @@ class Bulkheads:
             return ""  # The operation will report the error.
 
 
-def _operations_of(asked: Struct) -> list[Struct]:
-    return [*asked.operations] if isinstance(asked, Batch) else [asked]
+def _operations_of(request: Struct) -> list[Struct]:
+    return [*request.operations] if isinstance(request, Batch) else [request]

@@ -25,7 +25,7 @@ class Caller(Struct, frozen=True):
     """The caller's network address, for the audit log."""
     request: bytes = b""
     """The 16-byte request id, or empty if there is none. Every retry of a request has the same id on every router."""
-    untold: list[Callable[[], object]] = field(default_factory=list)
+    undo_callbacks: list[Callable[[], object]] = field(default_factory=list)
     """The callbacks that undo grants if the response does not reach the caller. Copies of a ``Caller`` share this
     list."""
     connection: str = ""
@@ -42,20 +42,20 @@ class Caller(Struct, frozen=True):
     def elapsed_ms(self) -> float:
         return boottime_ms() - self.arrived_ms
 
-    def described(self, header: str) -> Caller:
+    def with_process(self, header: str) -> Caller:
         """Return a copy with the process that this value of the ``Holdfast-Process`` header describes."""
         return replace(self, process=parse_process(header, HEADER).pack())
 
-    def heard(self) -> Caller:
+    def with_arrival_now(self) -> Caller:
         """Return a copy whose arrival time is now. Streams call this for each message that they receive."""
         return replace(self, arrived_ms=boottime_ms())
 
-    def part(self, at: int) -> Caller:
-        """Return the caller for the operation at index ``at`` of a batch, with a request id derived from the batch's
+    def for_operation(self, index: int) -> Caller:
+        """Return the caller for the operation at index ``index`` of a batch, with a request id derived from the batch's
         id."""
         if not self.request:
             return self
-        return replace(self, request=blake2b(self.request + at.to_bytes(4, "big"), digest_size=16).digest())
+        return replace(self, request=blake2b(self.request + index.to_bytes(4, "big"), digest_size=16).digest())
 
     def expires_in_ms(self, until_ms: float) -> int:
         """Return the time from the request's arrival until ``until_ms``. The result is reduced because the caller's
@@ -66,12 +66,12 @@ class Caller(Struct, frozen=True):
         """Return how much longer a lease must be to compensate for clock drift since the request arrived."""
         return ceil((now_ms - self.arrived_ms) * DRIFT / (1.0 - DRIFT) ** 2)
 
-    def told(self, is_there: bool) -> None:
+    def record_delivery(self, is_delivered: bool) -> None:
         """Record whether the caller received the response. If it did not, undo its grants."""
-        while self.untold:
-            take_back = self.untold.pop()
-            if not is_there:
-                take_back()
+        while self.undo_callbacks:
+            undo = self.undo_callbacks.pop()
+            if not is_delivered:
+                undo()
 
 
 def uncancel() -> None:

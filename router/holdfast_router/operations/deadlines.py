@@ -16,26 +16,26 @@ class Deadlines:
     def __init__(self) -> None:
         self._running: dict[Timeout, float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._due = inf
+        self._timer_deadline = inf
 
     def add(self, timeout: Timeout, seconds: float) -> None:
-        due = self._running[timeout] = asyncio.get_running_loop().time() + seconds
-        if due + PRECISION_S < self._due:
-            self._wake_at(due)
+        deadline = self._running[timeout] = asyncio.get_running_loop().time() + seconds
+        if deadline + PRECISION_S < self._timer_deadline:
+            self._wake_at(deadline)
 
     def remove(self, timeout: Timeout) -> bool:
         """Stop a timeout, and return whether it was still running."""
         return self._running.pop(timeout, None) is not None
 
-    def _wake_at(self, due: float) -> None:
+    def _wake_at(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._due = asyncio.get_running_loop().call_at(due, self._expire), due
+        self._timer, self._timer_deadline = asyncio.get_running_loop().call_at(deadline, self._expire), deadline
 
     def _expire(self) -> None:
         now = asyncio.get_running_loop().time()
-        self._timer, self._due = None, inf
-        for timeout in [timeout for timeout, due in self._running.items() if due <= now]:
+        self._timer, self._timer_deadline = None, inf
+        for timeout in [timeout for timeout, deadline in self._running.items() if deadline <= now]:
             del self._running[timeout]
             timeout.task.cancel()
         if self._running:
@@ -58,8 +58,8 @@ class Timeout:
     def __enter__(self) -> None:
         self._deadlines.add(self, self._seconds)
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         has_expired = not self._deadlines.remove(self)
         # If the task was also cancelled for another reason, that cancellation continues.
-        if has_expired and self.task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
+        if has_expired and self.task.uncancel() <= self._cancelling and exc_type is asyncio.CancelledError:
             raise TimeoutError

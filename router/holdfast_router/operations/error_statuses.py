@@ -74,13 +74,13 @@ def problem_of(error: HoldfastError) -> Problem:
     return problem_of_kind(type(error))
 
 
-def problem_of_kind(kind: type[HoldfastError]) -> Problem:
+def problem_of_kind(error_type: type[HoldfastError]) -> Problem:
     """Return the table entry of the closest base class. An error without an entry is treated as an unknown outcome."""
-    found = next((PROBLEMS[base] for base in kind.__mro__ if base in PROBLEMS), None)
-    return found or PROBLEMS[errors.OutcomeUnknown]
+    problem = next((PROBLEMS[base] for base in error_type.__mro__ if base in PROBLEMS), None)
+    return problem or PROBLEMS[errors.OutcomeUnknown]
 
 
-def facts_of(error: HoldfastError) -> dict[str, Any]:
+def extra_error_fields(error: HoldfastError) -> dict[str, Any]:
     """Return the members that both interfaces add to the error of a recipe."""
     if isinstance(error, errors.NotDue):
         return {"running": error.running}

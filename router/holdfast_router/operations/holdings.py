@@ -18,33 +18,33 @@ from holdfast.core.lock import Hold
 from holdfast.errors import LockLost
 from holdfast.protocol.frames import Reason
 
-from .requests import Grant, Renewed, Told
+from .requests import BaseResult, Grant, Renewed
 
-LOOKS_PER_TTL: Final = 12
+POLLS_PER_TTL: Final = 12
 """The number of times per TTL that the stream checks whether the lease was renewed. The lease itself is renewed three
 times per TTL."""
-DELIVERY_PART: Final = 0.1
+DELIVERY_TTL_FRACTION: Final = 0.1
 DELIVERY_MS_MAX: Final = 1000
-"""The time allowed for delivering an event is ``DELIVERY_PART`` of the TTL, but at most this value.
+"""The time allowed for delivering an event is ``DELIVERY_TTL_FRACTION`` of the TTL, but at most this value.
 
 That time is subtracted from ``expires_in_ms``, because the caller of a non-resumable hold counts from the event's
 arrival.
 """
-RESUME_PART: Final = 0.4
+RESUME_TTL_FRACTION: Final = 0.4
 """The part of the TTL that is left for a holder to move to another router if its own cannot renew the lease."""
-RENEWAL_PATIENCE_MS_MIN: Final = 2000
+RENEWAL_TIMEOUT_MS_MIN: Final = 2000
 """The time for which a router tries a renewal in any case, which is enough for most elections."""
 ALTERNATIVE_CHECK_S: Final = 0.25
 
 
-def renewal_patience_s(left_ms: float, ttl_ms: int) -> float:
+def renewal_timeout_s(remaining_ms: float, ttl_ms: int) -> float:
     """Return for how long a router tries to renew a stream's lease before it sends the holder to another router."""
-    return max(left_ms - RESUME_PART * ttl_ms, RENEWAL_PATIENCE_MS_MIN) / 1000
+    return max(remaining_ms - RESUME_TTL_FRACTION * ttl_ms, RENEWAL_TIMEOUT_MS_MIN) / 1000
 
 
 @asynccontextmanager
-async def renewal_timeout(leave_at: float, has_alternative: Callable[[], bool]) -> AsyncIterator[None]:
-    """Raise ``TimeoutError`` once the event loop's time has passed ``leave_at`` and another router may do better."""
+async def renewal_timeout(failover_at: float, has_alternative: Callable[[], bool]) -> AsyncIterator[None]:
+    """Raise ``TimeoutError`` once the event loop's time has passed ``failover_at`` and another router may do better."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -56,14 +56,14 @@ async def renewal_timeout(leave_at: float, has_alternative: Callable[[], bool]) 
             timer = loop.call_later(ALTERNATIVE_CHECK_S, check)
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_at(leave_at, check)
+        timer = loop.call_at(failover_at, check)
         try:
             yield
         finally:
             timer.cancel()
 
 
-class Lost(Told, frozen=True, kw_only=True):
+class Lost(BaseResult, frozen=True, kw_only=True):
     """The router has stopped renewing the lock. Unless the reason is ``left``, the lock is lost: stop your work, then
     release it. The next waiter gets the lock when you release it or when the last ``expires_in_ms`` has passed."""
 
@@ -76,33 +76,33 @@ class Lost(Told, frozen=True, kw_only=True):
 class Holding(ABC):
     """A lock that the router renews while its caller is connected.
 
-    Call :meth:`tell` first, then call :meth:`news` until it returns :class:`Lost`. Always call :meth:`end` at the end.
+    Call :meth:`first_event` first, then call :meth:`next_event` until it returns :class:`Lost`. Always call :meth:`end` at the end.
     """
 
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms = ttl_ms
-        self._is_told = False
+        self._is_grant_sent = False
         """True once the grant may have reached the caller."""
         self._lost: asyncio.Future[Lost] = asyncio.get_running_loop().create_future()
 
     @abstractmethod
-    def tell(self) -> Grant | Renewed | Lost:
+    def first_event(self) -> Grant | Renewed | Lost:
         """Return the first event. From now on the caller may rely on the lock. Raises ``LockLost`` if the lock was lost
         before its grant could be sent."""
 
     @abstractmethod
-    async def news(self) -> Renewed | Lost:
+    async def next_event(self) -> Renewed | Lost:
         """Wait for the next renewal, or for the loss of the lock."""
 
     @abstractmethod
-    async def over(self) -> None:
+    async def linger(self) -> None:
         """After the lock is lost, wait for as long as the connection should stay open."""
 
     @abstractmethod
     def end(self, *, hung_up: bool) -> None:
         """Stop renewing the lock. ``hung_up`` is true if the caller closed the connection."""
 
-    def _lose(self, reason: str, text: str) -> None:
+    def _set_lost(self, reason: str, text: str) -> None:
         if not self._lost.done():
             self._lost.set_result(Lost(reason=reason, text=text))
 
@@ -119,29 +119,29 @@ class ConnectionHolding(Holding):
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def hold_lost(self, reason: Reason, text: str) -> None:
-        self._lose(reason.name.lower(), text)
+        self._set_lost(reason.name.lower(), text)
 
-    def tell(self) -> Grant:
+    def first_event(self) -> Grant:
         hold = self._hold
         if hold.until_ms <= hold.core.clock():
             raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
-        self._is_told, self._until_ms = True, hold.until_ms
+        self._is_grant_sent, self._until_ms = True, hold.until_ms
         return Grant(name=hold.name, token=hold.token, lock_id=self.lock_id, expires_in_ms=self._expires_in_ms())
 
     def _expires_in_ms(self) -> int:
-        delivery_ms = min(self.ttl_ms * DELIVERY_PART, DELIVERY_MS_MAX)
+        delivery_ms = min(self.ttl_ms * DELIVERY_TTL_FRACTION, DELIVERY_MS_MAX)
         return max(int(self._until_ms - self._hold.core.clock() - delivery_ms), 1)
 
-    async def news(self) -> Renewed | Lost:
+    async def next_event(self) -> Renewed | Lost:
         while not self._lost.done():
             until_ms = self._hold.until_ms
             if until_ms > self._until_ms:
                 self._until_ms = until_ms
                 return Renewed(expires_in_ms=self._expires_in_ms())
-            await asyncio.wait((self._lost,), timeout=self.ttl_ms / 1000 / LOOKS_PER_TTL)
+            await asyncio.wait((self._lost,), timeout=self.ttl_ms / 1000 / POLLS_PER_TTL)
         return self._lost.result()
 
-    async def over(self) -> None:
+    async def linger(self) -> None:
         """Wait until the lease has expired. If the caller disconnects before then, the next waiter gets the lock
         sooner."""
         await asyncio.wait((self._ended,), timeout=(self._until_ms - self._hold.core.clock()) / 1000)
@@ -150,8 +150,8 @@ class ConnectionHolding(Holding):
         if self._ended.done():
             return
         self._ended.set_result(None)
-        if hung_up or not self._is_told:
-            self._hold.give_up()
+        if hung_up or not self._is_grant_sent:
+            self._hold.cancel_or_release()
         elif self._hold.until_ms:
-            self._hold.leave_to_its_caller()
-        self._lose("left", "this router is stopping: renew the lock by its token on another router")
+            self._hold.disown()
+        self._set_lost("left", "this router is stopping: renew the lock by its token on another router")

@@ -16,7 +16,7 @@ import msgspec
 
 from holdfast.core.call import Answer, CoordinatingCall
 from holdfast.core.client import ClientCore
-from holdfast.core.lease import ELSEWHERE_MS, GroupClient
+from holdfast.core.lease import MOVED_RETRY_MS, GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, Unavailable, VersionMismatch
@@ -31,7 +31,7 @@ from holdfast.protocol.tenants import KeyRole, Quotas
 from .callers import Caller
 from .key_state import NONE, STRING, Key, KeyState
 from .local_link import ask, trace_context
-from .locks import acquire_for_caller, attributed
+from .locks import acquire_for_caller, add_attribution
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ class Procedure(Generic[T]):
         self.has_write = key.has_write and self._error is None
         self.steps += key.steps
 
-    def _run_on_real(self, state: KeyState, name: str) -> None:
+    def _run_on_real_state(self, state: KeyState, name: str) -> None:
         """Run the function on the real state. It sees a revoked key only if it then deletes that key."""
         if state.revoked is not None:
             self._run(state.revoked, name)
@@ -105,7 +105,7 @@ class Procedure(Generic[T]):
 
     def adopt(self, state: KeyState) -> None:
         """Run the function on a state that was read for it."""
-        self._run_on_real(state, self.checked_name())
+        self._run_on_real_state(state, self.checked_name())
 
     @property
     def is_holders_write(self) -> bool:
@@ -132,7 +132,7 @@ class Procedure(Generic[T]):
             return
         name = self.checked_name()
         if not self.has_write:
-            self._run_on_real(await read_state(core, name), name)
+            self._run_on_real_state(await read_state(core, name), name)
         while self.has_write:
             if as_holder and not self.is_holders_write:
                 raise Unavailable(f"key {name!r} changed while it was being extended: send the command again")
@@ -145,7 +145,7 @@ class Procedure(Generic[T]):
                     raise
             if state is None:
                 return
-            self._run_on_real(state, name)
+            self._run_on_real_state(state, name)
 
     def result(self) -> T:
         """Return the reply of the last run, or raise its error."""
@@ -157,11 +157,11 @@ class Procedure(Generic[T]):
         """Send the write of the last run. Return None if it succeeded, and otherwise the real state."""
         check_permission(self._caller.principal, KeyRole.LOCKS, name)
         key, initial = self.key, self.key.initial
-        options, ttl_ms = _change_of(key)
+        options, ttl_ms = _write_arguments(key)
         while (group := core.group_of(name)).level < HARDENED:
             await _wait_for_level(group)
         if key.wrote_value and key.exists:
-            attributed(options, self._caller, group)
+            add_attribution(options, self._caller, group)
         if initial.type != NONE:
             if key.saw_value:
                 options.request = key_digest(initial.type, initial.value)
@@ -177,13 +177,13 @@ class Procedure(Generic[T]):
         if status not in (Status.BUSY, Status.CHANGED):
             raise refusal(status, detail, name, None)
         view = None if detail is None else msgspec.convert(detail, KeyView)
-        return await read_state(core, name) if view is None or view.value is None else _state_of(core, view)
+        return await read_state(core, name) if view is None or view.value is None else _state_from_view(core, view)
 
     async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas) -> Answer:
         """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
-        labelled = Options(metadata=RECALL_METADATA[: quotas.metadata_bytes])
-        attributed(labelled, self._caller, core.group_of(name))
-        hold = Hold(core, name, min(RECALL_TTL_MS, quotas.ttl_ms), 0, labelled, None, True)
+        recall_options = Options(metadata=RECALL_METADATA[: quotas.metadata_bytes])
+        add_attribution(recall_options, self._caller, core.group_of(name))
+        hold = Hold(core, name, min(RECALL_TTL_MS, quotas.ttl_ms), 0, recall_options, None, True)
         hold.trace = trace_context()
         try:
             await acquire_for_caller(hold)
@@ -217,7 +217,7 @@ def write(
     return waiter
 
 
-def _change_of(key: Key) -> tuple[Options, int]:
+def _write_arguments(key: Key) -> tuple[Options, int]:
     """Return the options and the TTL column that describe the effect of a run."""
     if not key.exists:
         return Options(mode=NONE), 0
@@ -234,11 +234,11 @@ def _change_of(key: Key) -> tuple[Options, int]:
 
 async def _wait_for_level(group: GroupClient) -> None:
     """Pause for a group whose level is too low for keys. Refuse the write if its leader has confirmed that level."""
-    if group.led_ms != -inf:
+    if group.leader_announced_ms != -inf:
         raise VersionMismatch(
             f"keys require cluster level {HARDENED}: update the nodes and routers, then run 'holdfast upgrade'"
         )
-    await asyncio.sleep(ELSEWHERE_MS / 1000)  # Only a leader announces the level.
+    await asyncio.sleep(MOVED_RETRY_MS / 1000)  # Only a leader announces the level.
 
 
 async def read_state(core: ClientCore, name: str) -> KeyState:
@@ -247,13 +247,13 @@ async def read_state(core: ClientCore, name: str) -> KeyState:
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, name, None)
     lock = msgspec.convert(answer.detail, LockView)
-    state = _state_of(core, key_view(lock))
+    state = _state_from_view(core, key_view(lock))
     if state.is_foreign and (revoked := key_view(lock, show_revoked=True)).type != KeyType.FOREIGN:
-        return msgspec.structs.replace(state, revoked=_state_of(core, revoked))
+        return msgspec.structs.replace(state, revoked=_state_from_view(core, revoked))
     return state
 
 
-def _state_of(core: ClientCore, view: KeyView) -> KeyState:
+def _state_from_view(core: ClientCore, view: KeyView) -> KeyState:
     if view.type == KeyType.FREE:
         return FREE
     ttl_ms = None if view.remaining_ms == FOREVER else view.remaining_ms

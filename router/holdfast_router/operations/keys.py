@@ -33,7 +33,7 @@ from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
 from .local_link import ask
 from .requests import Acquire, Batch, Done, Get, GetOne, ListLocks, Release, ReleaseOne, Renew, Renewed, Watch
-from .streams import Shown
+from .streams import WatchStream
 
 T = TypeVar("T")
 
@@ -43,7 +43,7 @@ KEY_TIMEOUT_MS: Final = 3_500.0
 """The timeout of one read or write. It ends before the deadline, because only the core knows if a write was sent."""
 THROTTLED_MS_MAX: Final = 2_000
 """The time for which a command waits while its tenant is over the rate limit."""
-BRIEF_MS: Final = 100
+BRIEF_THROTTLE_MS: Final = 100
 """The time for which a command may be throttled before the router checks whether it comes from a holder."""
 FLUSH_MS: Final = 2_500
 """The time after which a flush starts no further page, so that its last deletions are confirmed before the deadline."""
@@ -77,25 +77,25 @@ class KeyOperations:
     def __init__(
         self,
         *,
-        core_of: Callable[[int], ClientCore],
-        admitted: Callable[[Caller, Any, Callable[[Caller, Any], Awaitable[Any]]], Awaitable[Any]],
+        tenant_core: Callable[[int], ClientCore],
+        admit_and_run: Callable[[Caller, Any, Callable[[Caller, Any], Awaitable[Any]]], Awaitable[Any]],
         charge: Callable[[int, int], None],
-        audited: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
-        watch: Callable[[Caller, Watch], Awaitable[Shown]],
+        audit: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
+        watch: Callable[[Caller, Watch], Awaitable[WatchStream]],
         quotas_of: Callable[[int], Quotas],
-        admitted_batch: Callable[[Caller, Batch, Callable[[int], Awaitable[Any]]], Awaitable[list[Any]]],
-        count: Callable[[Caller, Struct, object], None],
+        run_batch: Callable[[Caller, Batch, Callable[[int], Awaitable[Any]]], Awaitable[list[Any]]],
+        record_usage: Callable[[Caller, Struct, object], None],
         accepts_new_work: Callable[[], bool],
     ) -> None:
-        self._admitted_batch = admitted_batch
-        self._count = count
+        self._run_batch = run_batch
+        self._record_usage = record_usage
         self._accepts_new_work = accepts_new_work
-        self.holders = KeyHolders(core_of, quotas_of)
+        self.holders = KeyHolders(tenant_core, quotas_of)
         self.turns = Turns()
-        self._core_of = core_of
-        self._admitted = admitted
+        self._core_of = tenant_core
+        self._admit_and_run = admit_and_run
         self._charge = charge
-        self._audited = audited
+        self._audit = audit
         self._watch = watch
         self._quotas_of = quotas_of
         self._deadlines = Deadlines()
@@ -117,31 +117,35 @@ class KeyOperations:
         procedure = Procedure(caller, program)
         if not is_read:
             procedure.guess(guesses)
-        request = _admitted_as(caller, procedure, is_read)
-        is_unchecked = isinstance(request, (Acquire, Get))
+        request = _equivalent_request(caller, procedure, is_read)
+        needs_holder_check = isinstance(request, (Acquire, Get))
 
         async def attempt() -> None:
-            nonlocal is_unchecked
-            if is_unchecked and isinstance(request, Acquire) and not self._accepts_new_work():
-                is_unchecked = False
+            nonlocal needs_holder_check
+            if needs_holder_check and isinstance(request, Acquire) and not self._accepts_new_work():
+                needs_holder_check = False
                 if await self._serve_holder(caller, procedure, request):
                     return
             try:
-                await self._admitted(caller, request, partial(self._finish, procedure))
+                await self._admit_and_run(caller, request, partial(self._finish, procedure))
             except (Throttled, Overloaded) as error:
-                is_brief = isinstance(error, Throttled) and caller.elapsed_ms() + error.retry_after_ms < BRIEF_MS
-                if is_brief or not is_unchecked:
+                is_brief = (
+                    isinstance(error, Throttled) and caller.elapsed_ms() + error.retry_after_ms < BRIEF_THROTTLE_MS
+                )
+                if is_brief or not needs_holder_check:
                     raise
-                is_unchecked = False
+                needs_holder_check = False
                 if not await self._serve_holder(caller, procedure, request):
                     raise
 
         try:
-            await self._in_time(caller, attempt, lambda: procedure.is_writing)
+            await self._run_with_deadline(caller, attempt, lambda: procedure.is_writing)
         finally:
-            extra = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(procedure.writes - INCLUDED_WRITES, 0)
-            if extra:
-                self._charge(caller.tenant, extra)
+            extra_operations = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(
+                procedure.writes - INCLUDED_WRITES, 0
+            )
+            if extra_operations:
+                self._charge(caller.tenant, extra_operations)
         return procedure.result()
 
     async def _serve_holder(self, caller: Caller, procedure: Procedure[T], request: Struct) -> bool:
@@ -152,18 +156,18 @@ class KeyOperations:
         if name is not None:
             if isinstance(request, Acquire) and not procedure.may_be_from_holder():
                 return False
-            state = await self.holders.state_of(tenant, procedure.checked_name())
+            state = await self.holders.lookup_state(tenant, procedure.checked_name())
             await self.turns.take(tenant, OPERATIONS_PER_COMMAND)
             if state is None or state is FREE or state.is_foreign:
                 return False
             procedure.adopt(state)
             if procedure.is_holders_write:
-                await self._admitted(caller, Renew(name=name), partial(self._finish, procedure, as_holder=True))
+                await self._admit_and_run(caller, Renew(name=name), partial(self._finish, procedure, as_holder=True))
                 return True
         allowance = Allowance.KEYLESS if name is None else Allowance.READ
         if isinstance(request, Acquire) or not await self.holders.admit(tenant, allowance):
             return False
-        self._count(caller, request, None)
+        self._record_usage(caller, request, None)
         return True
 
     async def run_batch(
@@ -173,11 +177,11 @@ class KeyOperations:
 
         ``program`` gets the position of a name and its key.
         """
-        kind = GetOne if is_read or caller.principal.role == KeyRole.READ else ReleaseOne
+        request_type = GetOne if is_read or caller.principal.role == KeyRole.READ else ReleaseOne
         procedures: dict[int, Procedure[T]] = {}
 
-        async def run_one(at: int) -> object:
-            procedure = procedures[at] = Procedure(caller, partial(program, at))
+        async def run_one(index: int) -> object:
+            procedure = procedures[index] = Procedure(caller, partial(program, index))
             if not is_read:
                 procedure.guess(())
             effect = await self._finish(procedure, caller)
@@ -186,15 +190,17 @@ class KeyOperations:
 
         async def attempt() -> list[object]:
             await self.turns.take(caller.tenant, len(names))
-            return await self._admitted_batch(caller, Batch(operations=[kind(name=name) for name in names]), run_one)
+            return await self._run_batch(caller, Batch(operations=[request_type(name=name) for name in names]), run_one)
 
-        effects = await self._in_time(caller, attempt, lambda: any(each.writes for each in procedures.values()))
+        effects = await self._run_with_deadline(
+            caller, attempt, lambda: any(each.writes for each in procedures.values())
+        )
         return [
-            effect if isinstance(effect, HoldfastError) and effect is not _NO_EFFECT else procedures[at].result()
-            for at, effect in enumerate(effects)
+            effect if isinstance(effect, HoldfastError) and effect is not _NO_EFFECT else procedures[index].result()
+            for index, effect in enumerate(effects)
         ]
 
-    async def _in_time(
+    async def _run_with_deadline(
         self, caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
     ) -> T:
         """Return the result of ``attempt`` before the command's deadline. Repeat it for a while if it is throttled."""
@@ -205,10 +211,10 @@ class KeyOperations:
                     try:
                         return await attempt()
                     except Throttled as error:
-                        patience_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
-                        if patience_ms <= 0:
+                        wait_left_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
+                        if wait_left_ms <= 0:
                             raise
-                        pause_ms = min(max(error.retry_after_ms, 1), patience_ms)
+                        pause_ms = min(max(error.retry_after_ms, 1), wait_left_ms)
                     await asyncio.sleep(pause_ms / 1000)
                     # The commands of a pipeline all wake up together.
                     await self.turns.take(caller.tenant, OPERATIONS_PER_COMMAND)
@@ -239,7 +245,9 @@ class KeyOperations:
 
     async def wait_until_free(self, caller: Caller, name: str) -> None:
         """Return as soon as the name is free. This wait has no deadline."""
-        async with aclosing(await self._in_time(caller, partial(self._watch, caller, Watch(name=name)))) as states:
+        async with aclosing(
+            await self._run_with_deadline(caller, partial(self._watch, caller, Watch(name=name)))
+        ) as states:
             while True:
                 view = await states.next_view()
                 if isinstance(view, LockView) and key_view(view).type == KeyType.FREE:
@@ -252,7 +260,7 @@ class KeyOperations:
         """
         if not 0 <= cursor < SLOTS:
             return 0, []
-        cursor, views = await self._listed(caller, prefix, partial(self._page, cursor, count))
+        cursor, views = await self._run_as_listing(caller, prefix, partial(self._read_page, cursor, count))
         return cursor, [view.name for view in views]
 
     async def names(self, caller: Caller, prefix: str) -> list[str]:
@@ -270,15 +278,15 @@ class KeyOperations:
         flush stops after a page and asks to be repeated.
         """
         check_permission(caller.principal, KeyRole.ADMIN, prefix)
-        sent = 0
+        deletes_sent = 0
 
-        async def delete_page(slot: int, _: Caller, asked: ListLocks) -> int:
-            nonlocal sent
-            slot, views = await self._page(slot, LIST_PAGE_MAX, caller, asked)
+        async def delete_page(slot: int, _: Caller, request: ListLocks) -> int:
+            nonlocal deletes_sent
+            slot, views = await self._read_page(slot, LIST_PAGE_MAX, caller, request)
             core, deletion = self._core_of(caller.tenant), Options(mode=NONE)
             keys = (view.name for view in views if key_view(view, show_revoked=True).type != KeyType.FOREIGN)
             names = list(filter(is_included, keys))
-            sent += len(names)
+            deletes_sent += len(names)
             answers = await asyncio.gather(*(write(core, Kind.UPDATE, name, deletion) for name in names))
             for name, (status, _token, detail) in zip(names, answers, strict=True):
                 if status not in (Status.OK, Status.BUSY):
@@ -286,41 +294,45 @@ class KeyOperations:
             return slot
 
         async def delete_pages() -> int:
-            async with self._audited(caller, "lock.flush", f"{prefix}*"):
+            async with self._audit(caller, "lock.flush", f"{prefix}*"):
                 cursor = 0
                 try:
-                    while cursor := await self._listed(caller, prefix, partial(delete_page, cursor)):
-                        if sent and caller.elapsed_ms() >= FLUSH_MS:
+                    while cursor := await self._run_as_listing(caller, prefix, partial(delete_page, cursor)):
+                        if deletes_sent and caller.elapsed_ms() >= FLUSH_MS:
                             break
                 except HoldfastError as error:
-                    if sent:
+                    if deletes_sent:
                         raise OutcomeUnknown(f"only some keys may have been deleted: {error}") from None
                     raise
                 return cursor
 
-        if await self._in_time(caller, delete_pages, lambda: sent > 0):
-            raise Unavailable(f"the flush ran out of time after {sent} keys: send it again to delete the rest")
+        if await self._run_with_deadline(caller, delete_pages, lambda: deletes_sent > 0):
+            raise Unavailable(f"the flush ran out of time after {deletes_sent} keys: send it again to delete the rest")
 
-    async def _listed(self, caller: Caller, prefix: str, carry_out: Callable[[Caller, ListLocks], Awaitable[T]]) -> T:
-        """Run ``carry_out`` once it is admitted as a request to list ``prefix``."""
-        result: T = await self._in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
+    async def _run_as_listing(
+        self, caller: Caller, prefix: str, execute: Callable[[Caller, ListLocks], Awaitable[T]]
+    ) -> T:
+        """Run ``execute`` once it is admitted as a request to list ``prefix``."""
+        result: T = await self._run_with_deadline(
+            caller, partial(self._admit_and_run, caller, ListLocks(prefix=prefix), execute)
+        )
         return result
 
-    async def _page(self, slot: int, count: int, caller: Caller, asked: ListLocks) -> tuple[int, list[LockView]]:
+    async def _read_page(self, slot: int, count: int, caller: Caller, request: ListLocks) -> tuple[int, list[LockView]]:
         """Return the next cursor, and the locks in use in the slots from ``slot`` that every group has listed fully."""
-        check_permission(caller.principal, KeyRole.READ, prefix_of(asked.prefix))
+        check_permission(caller.principal, KeyRole.READ, prefix_of(request.prefix))
         core = self._core_of(caller.tenant)
         pages = await asyncio.gather(
-            *(_list_slots(core, group, asked.prefix, slot, count) for group in core.all_groups())
+            *(_list_slots(core, group, request.prefix, slot, count) for group in core.all_groups())
         )
         await self.turns.take(caller.tenant, sum(len(page) for _, page in pages) // ROWS_PER_OPERATION)
-        end = min(reached for reached, _ in pages)
+        end = min(end_slot for end_slot, _ in pages)
         # Two groups may both list a name that is moving between them.
         views = {view.name: view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end}
         return end % SLOTS, [view for view in views.values() if key_view(view).type != KeyType.FREE]
 
 
-def _admitted_as(caller: Caller, procedure: Procedure[T], is_read: bool) -> Struct:
+def _equivalent_request(caller: Caller, procedure: Procedure[T], is_read: bool) -> Struct:
     """Return the HTTP request that has the same priority and is counted in the same way as the command."""
     key = procedure.key
     if is_read or key.name is None or caller.principal.role == KeyRole.READ:
@@ -342,7 +354,7 @@ async def _list_slots(
             raise refusal(answer.status, answer.detail, prefix, None)
         page = msgspec.convert(answer.detail, LockPage)
         views += page.locks
-        reached = int(page.cursor.partition(":")[0]) if page.cursor else SLOTS
-        if reached > slot:
-            return reached, views
+        end_slot = int(page.cursor.partition(":")[0]) if page.cursor else SLOTS
+        if end_slot > slot:
+            return end_slot, views
         options = Options(cursor=page.cursor, limit=min(2 * options.limit, LIST_PAGE_MAX))

@@ -69,12 +69,12 @@ class LocalConnection(Connection):
         self._is_scheduled = False
         self.peer = "local:0"
 
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+    def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         if self.closed:
             return
         is_shared = self._inbox and self._inbox[-1][3] is body
         memory = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(body))
-        self._inbox.append((kind, group, request, body, memory))
+        self._inbox.append((kind, group, request_id, body, memory))
         self._inbox_bytes += memory
         self._schedule()
 
@@ -107,7 +107,7 @@ class LocalConnection(Connection):
         """Do nothing, because there is no remote peer to monitor."""
 
 
-class LocalLink:
+class LocalTransport:
     """Drives a :class:`ClientCore` for one tenant. It has admin permissions, so callers must be authorized
     beforehand."""
 
@@ -171,14 +171,14 @@ class LocalLink:
         """Restart the core as if it had reconnected. The core requests this after a timeout or a connection-level
         error."""
         self.core.stop(why)
-        self._loop.call_soon(self._again)
+        self._loop.call_soon(self._restart)
 
-    def _again(self) -> None:
+    def _restart(self) -> None:
         if not self.core.closed and not self.core.connected:
             self.core.start(self.core.tenant)
 
 
-class Use:
+class TenantPin:
     """A reason to keep a tenant's links. It lasts for as long as something refers to this object."""
 
     __slots__ = ("__weakref__",)
@@ -187,24 +187,24 @@ class Use:
         """Do nothing. This method allows a list of callbacks to keep the object alive."""
 
 
-class Uses:
+class TenantPins:
     """The tenants for which a request may still refer to a link, even if the link itself has nothing to do."""
 
     def __init__(self) -> None:
-        self._uses: WeakValueDictionary[int, Use] = WeakValueDictionary()
+        self._pins: WeakValueDictionary[int, TenantPin] = WeakValueDictionary()
 
     def __contains__(self, tenant: int) -> bool:
-        return tenant in self._uses
+        return tenant in self._pins
 
-    def of(self, tenant: int) -> Use:
-        use = self._uses.get(tenant)
-        if use is None:
-            use = self._uses[tenant] = Use()
-        return use
+    def pin(self, tenant: int) -> TenantPin:
+        pin = self._pins.get(tenant)
+        if pin is None:
+            pin = self._pins[tenant] = TenantPin()
+        return pin
 
 
-class Links:
-    """The :class:`LocalLink` of each active tenant. A request creates the link, and an idle link is dropped.
+class LocalTransports:
+    """The :class:`LocalTransport` of each active tenant. A request creates the link, and an idle link is dropped.
 
     A tenant's next link continues with the registrations of the dropped one, so returning costs no Raft log entry.
     """
@@ -214,57 +214,57 @@ class Links:
         listener: ClientListener,
         table: Callable[[], SlotTable | None],
         roles: Callable[[], list[GroupRole]],
-        uses: Uses,
+        pins: TenantPins,
         timeout_ms: float = TIMEOUT_MS,
     ) -> None:
         self._timeout_ms = timeout_ms
         self._listener = listener
         self._table = table
         self._roles = roles
-        self._uses = uses
-        self._links: dict[int, LocalLink] = {}
-        self._new: deque[int] = deque()
+        self._pins = pins
+        self._links: dict[int, LocalTransport] = {}
+        self._new_tenants: deque[int] = deque()
         """The latest tenants that got a link after a long absence, oldest first."""
-        self._recent: set[int] = set()
+        self._active_tenants: set[int] = set()
         """The tenants that have used their link since the last sweep."""
         self._dropped: OrderedDict[int, tuple[float, list[SavedGroup]]] = OrderedDict()
         """The time at which each tenant's link was dropped, and its registrations, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._close_tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
     def core(self, tenant: int) -> ClientCore:
-        """Return the tenant's client. To use it after an ``await``, keep a reference to the tenant's :class:`Use`."""
+        """Return the tenant's client. To use it after an ``await``, keep a reference to the tenant's :class:`TenantPin`."""
         if self._closed:
             raise Unavailable("this router is stopping: try another one")
-        link = self._links.get(tenant) or self._open(tenant)
-        self._recent.add(tenant)
-        return link.core
+        transport = self._links.get(tenant) or self._open(tenant)
+        self._active_tenants.add(tenant)
+        return transport.core
 
-    def _open(self, tenant: int) -> LocalLink:
+    def _open(self, tenant: int) -> LocalTransport:
         table = self._table()
         if table is None:
             raise Unavailable("this router has not reached the meta group yet: try another one")
-        link = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles(), self._timeout_ms)
+        transport = self._links[tenant] = LocalTransport(tenant, self._listener, table, self._roles(), self._timeout_ms)
         if tenant in self._dropped:
-            link.core.adopt(self._dropped.pop(tenant)[1])
+            transport.core.adopt(self._dropped.pop(tenant)[1])
         else:
-            if len(self._new) >= NEW_LINKS_MAX and (oldest := self._new.popleft()) != tenant:
+            if len(self._new_tenants) >= NEW_LINKS_MAX and (oldest := self._new_tenants.popleft()) != tenant:
                 self._drop_if_idle(oldest)
-            self._new.append(tenant)
+            self._new_tenants.append(tenant)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._sweep)
-        return link
+        return transport
 
     def _sweep(self) -> None:
         """Drop the links that were not used since the last sweep, and the registrations that have expired."""
-        idle = self._links.keys() - self._recent
-        self._recent = set()
-        self._drop_some(list(idle))
+        idle = self._links.keys() - self._active_tenants
+        self._active_tenants = set()
+        self._drop_idle_batch(list(idle))
 
-    def _drop_some(self, idle: list[int]) -> None:
+    def _drop_idle_batch(self, idle: list[int]) -> None:
         for tenant in idle[-DROPPED_PER_TURN:]:
-            if tenant not in self._recent:
+            if tenant not in self._active_tenants:
                 self._drop_if_idle(tenant)
         del idle[-DROPPED_PER_TURN:]
         expired_ms = boottime_ms() - CLIENT_IDLE_MS
@@ -272,16 +272,21 @@ class Links:
             self._dropped.popitem(last=False)
         loop = asyncio.get_running_loop()
         if idle:
-            self._timer = loop.call_later(0.001, self._drop_some, idle)
+            self._timer = loop.call_later(0.001, self._drop_idle_batch, idle)
         else:
             self._timer = loop.call_later(IDLE_S, self._sweep) if self._links or self._dropped else None
 
     def _drop_if_idle(self, tenant: int) -> None:
-        link = self._links.get(tenant)
-        if link is not None and tenant not in self._uses and not link.core.is_engaged and link.core.is_settled:
-            self._dropped[tenant] = (boottime_ms(), link.core.registrations())
+        transport = self._links.get(tenant)
+        if (
+            transport is not None
+            and tenant not in self._pins
+            and not transport.core.has_background_work
+            and transport.core.is_settled
+        ):
+            self._dropped[tenant] = (boottime_ms(), transport.core.registrations())
             self._links.pop(tenant).disconnect()
-            link.core.discard()
+            transport.core.discard()
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the links of tenants that were deleted."""
@@ -289,15 +294,15 @@ class Links:
             self._drop_if_idle(tenant)
             self._dropped.pop(tenant, None)
             if tenant in self._links:
-                leaving = asyncio.ensure_future(self._links.pop(tenant).close())
-                self._leaving.add(leaving)
-                leaving.add_done_callback(self._leaving.discard)
+                close_task = asyncio.ensure_future(self._links.pop(tenant).close())
+                self._close_tasks.add(close_task)
+                close_task.add_done_callback(self._close_tasks.discard)
 
     async def close(self) -> None:
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
-        await asyncio.gather(*self._leaving, *(link.close() for link in self._links.values()))
+        await asyncio.gather(*self._close_tasks, *(transport.close() for transport in self._links.values()))
         self._links.clear()
 
 
@@ -338,7 +343,7 @@ async def gather_page(
     kind: Kind,
     start: Cursor,
     limit: int,
-    shape: type[P],
+    page_type: type[P],
     rows_of: Callable[[P], list[V]],
     leaders: Leaders = dict,
 ) -> tuple[list[tuple[int, V]], Cursor | None]:
@@ -348,23 +353,23 @@ async def gather_page(
     Each group is read at most once, because a page is charged as a single read and a group may scan many rows to return
     a few. A page that has rows ends before a group without a leader, so that only the next page waits and fails.
     """
-    found: list[tuple[int, V]] = []
+    rows: list[tuple[int, V]] = []
     # A drained group has no locks, but it keeps its parts of sessions.
     candidates = core.known_groups() if kind == Kind.SESSIONS else core.all_groups()
     groups = [group for group in candidates if group.number >= start.group]
-    for at, group in enumerate(groups):
-        if found and leaders().get(group.number) == 0:
-            return found, Cursor(start.what, start.prefix, group.number, "")
-        inner = start.inner if group.number == start.group else ""
-        options = Options(cursor=inner, limit=limit - len(found))
+    for index, group in enumerate(groups):
+        if rows and leaders().get(group.number) == 0:
+            return rows, Cursor(start.what, start.prefix, group.number, "")
+        group_cursor = start.inner if group.number == start.group else ""
+        options = Options(cursor=group_cursor, limit=limit - len(rows))
         answer = await ask(core, kind, start.prefix, 0, options, group=group)
         if answer.status != Status.OK:
             raise refusal(answer.status, answer.detail, start.prefix, None)
-        page = msgspec.convert(answer.detail, shape)
-        found += [(group.number, row) for row in rows_of(page)]
+        page = msgspec.convert(answer.detail, page_type)
+        rows += [(group.number, row) for row in rows_of(page)]
         if page.cursor:
-            return found, Cursor(start.what, start.prefix, group.number, page.cursor)
-        if len(found) >= limit:
-            later = groups[at + 1 :]
-            return found, Cursor(start.what, start.prefix, later[0].number, "") if later else None
-    return found, None
+            return rows, Cursor(start.what, start.prefix, group.number, page.cursor)
+        if len(rows) >= limit:
+            later_groups = groups[index + 1 :]
+            return rows, Cursor(start.what, start.prefix, later_groups[0].number, "") if later_groups else None
+    return rows, None

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast._util.arguments import metadata_of, prefix_of, reason_of, tree_options_of
-from holdfast._util.wait_for_release import until_let_go
+from holdfast._util.wait_for_release import wait_until_released
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import Listener
 from holdfast.core.lease import GroupClient
@@ -23,7 +23,7 @@ from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, S
 from holdfast.protocol.frames import (
     BY_HOLDER,
     FOR_OTHER,
-    PROCESS_MARK,
+    PROCESS_SEPARATOR,
     Kind,
     LockPage,
     LockView,
@@ -61,12 +61,12 @@ from .requests import (
     Resume,
     lock_state,
 )
-from .resumable import HeldNames, HoldSecrets, ResumableHolding
-from .session_parts import Parts, is_missing, why_over
-from .sessions import check_unsealed, keep_part
+from .resumable import HoldSecrets, ResumableHolding, ResumableHolds
+from .session_parts import SessionParts, is_missing, session_error
+from .sessions import check_unsealed, renew_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
-DRIFT_PART_MAX: Final = 0.05
+DRIFT_FRACTION_MAX: Final = 0.05
 """The largest fraction of a TTL that may be deducted for clock drift after waiting for a lock.
 
 If more would be deducted, the lease is extended before the grant is returned. Otherwise a short lease could already be
@@ -83,8 +83,8 @@ clients release their own lock by LockID and disconnect only after they receive 
 class LockOperations:
     def __init__(
         self,
-        core_of: Callable[[int], ClientCore],
-        holding_core_of: Callable[[int], ClientCore],
+        tenant_core: Callable[[int], ClientCore],
+        holding_core_for: Callable[[int], ClientCore],
         signer: TextSigner,
         secrets: HoldSecrets,
         leaders: Leaders = dict,
@@ -95,48 +95,50 @@ class LockOperations:
         self._conversions = conversions or Conversions()
         self._formed_groups = formed_groups
         self._leaders = leaders
-        self._core_of = core_of
-        self._holding_core_of = holding_core_of
+        self._core_of = tenant_core
+        self._holding_core_of = holding_core_for
         self._signer = signer
         self._secrets = secrets
-        self._held_names = HeldNames(has_alternative)
+        self._resumable_holds = ResumableHolds(has_alternative)
 
-    async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
+    async def acquire(self, caller: Caller, request: Acquire) -> Grant:
         """Acquire a lock, waiting up to ``wait_ms``. Cancelling the call withdraws the request.
 
         Raises ``LockTimeout``, ``AlreadyHeld``, ``CapacityMismatch``, ``QuotaExceeded``, ``SessionLost`` or
         ``Unavailable``. Raises ``LockLost`` if the lock was granted but lost before the response could be sent.
         """
-        check_permission(caller.principal, KeyRole.ADMIN if asked.now else KeyRole.LOCKS, asked.name)
-        check_name(asked.name)
-        session = self._signer.verify(caller.tenant, SESSION, asked.session, SessionKey) if asked.session else None
-        ttl_ms = session.ttl_ms if session is not None else asked.ttl_ms
-        options = _options(asked, caller.request, session.reference if session is not None else b"")
+        check_permission(caller.principal, KeyRole.ADMIN if request.now else KeyRole.LOCKS, request.name)
+        check_name(request.name)
+        session = self._signer.verify(caller.tenant, SESSION, request.session, SessionKey) if request.session else None
+        ttl_ms = session.ttl_ms if session is not None else request.ttl_ms
+        options = _acquire_options(request, caller.request, session.reference if session is not None else b"")
         core = self._core_of(caller.tenant)
-        new_hold = partial(_hold_for, caller, core, asked, ttl_ms, options)
+        new_hold = partial(_new_hold, caller, core, request, ttl_ms, options)
         if session is None:
             parts, hold = None, new_hold()
             until_ms = await acquire_for_caller(hold)
         else:
-            parts = Parts(core, session, self._leaders, self._formed_groups)
-            hold, until_ms = await _had_in_session(parts, new_hold)
-        with after_a_change() if asked.steal else nullcontext():
-            return await self._grant(caller, hold, until_ms, parts, asked.session)
+            parts = SessionParts(core, session, self._leaders, self._formed_groups)
+            hold, until_ms = await _acquire_in_session(parts, new_hold)
+        with after_a_change() if request.steal else nullcontext():
+            return await self._build_grant(caller, hold, until_ms, parts, request.session)
 
-    async def pass_on(self, caller: Caller, hold: Hold) -> Grant:
+    async def grant_to_caller(self, caller: Caller, hold: Hold) -> Grant:
         """Pass a held lock to the caller, as the result of :meth:`acquire` does."""
-        return await self._grant(caller, hold, _let_go(hold), None, "")
+        return await self._build_grant(caller, hold, _disown(hold), None, "")
 
-    async def _grant(self, caller: Caller, hold: Hold, until_ms: float, parts: Parts | None, handle: str) -> Grant:
+    async def _build_grant(
+        self, caller: Caller, hold: Hold, until_ms: float, parts: SessionParts | None, session_handle: str
+    ) -> Grant:
         """Return the grant of a hold that the router no longer manages. Release it if the caller does not get it."""
         core, token, ttl_ms = hold.core, hold.token, hold.ttl_ms
         try:
             if parts is not None:
                 until_ms = await _hand_over(parts, hold)
                 await check_unsealed(parts)
-            more_ms = caller.drift_ms(core.clock())
-            if more_ms > ttl_ms * DRIFT_PART_MAX:
-                until_ms = await _extend(core, hold, parts.key if parts else None, min(ttl_ms + more_ms, TTL_MS_MAX))
+            drift_ms = caller.drift_ms(core.clock())
+            if drift_ms > ttl_ms * DRIFT_FRACTION_MAX:
+                until_ms = await _extend(core, hold, parts.key if parts else None, min(ttl_ms + drift_ms, TTL_MS_MAX))
         except BaseException:
             # The caller never receives this grant, so release it.
             hold.release_grant()
@@ -144,123 +146,125 @@ class LockOperations:
         # At level 1, a group does not track which copies of a request received a grant. The caller of another copy may
         # rely on it, so it must not be undone.
         if not caller.request or is_lifted(token):
-            caller.untold.append(hold.release_grant)
+            caller.undo_callbacks.append(hold.release_grant)
         lock_id = self._lock_id(caller, hold)
         expires_in_ms = caller.expires_in_ms(until_ms)
-        return Grant(name=hold.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=handle)
+        return Grant(name=hold.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=session_handle)
 
-    async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
+    async def hold(self, caller: Caller, request: HoldLock) -> Holding:
         """Acquire a lock like :meth:`acquire`, and keep renewing it for the caller."""
-        check_permission(caller.principal, KeyRole.ADMIN if asked.now else KeyRole.LOCKS, asked.name)
-        check_name(asked.name)
-        if asked.session:
+        check_permission(caller.principal, KeyRole.ADMIN if request.now else KeyRole.LOCKS, request.name)
+        check_name(request.name)
+        if request.session:
             raise InvalidArgument("session cannot be used with /v1/hold: use /v1/acquire for a session lock")
         core = self._holding_core_of(caller.tenant)
-        if asked.resumable and _level_of(core, asked.name) >= HARDENED:
-            return await self._hold_resumably(core, caller, asked)
-        hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, b"", b""))
+        if request.resumable and _level_of(core, request.name) >= HARDENED:
+            return await self._hold_resumably(core, caller, request)
+        hold = _new_hold(caller, core, request, request.ttl_ms, _acquire_options(request, b"", b""))
         holding = ConnectionHolding(hold)
-        await acquired(hold, holding)
+        await acquire_hold(hold, holding)
         holding.lock_id = self._lock_id(caller, hold)
         return holding
 
-    async def _hold_resumably(self, core: ClientCore, caller: Caller, asked: HoldLock) -> Holding:
-        hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, caller.request, b""))
-        until_ms = await acquire_for_caller(hold, ReliedOn())
+    async def _hold_resumably(self, core: ClientCore, caller: Caller, request: HoldLock) -> Holding:
+        hold = _new_hold(caller, core, request, request.ttl_ms, _acquire_options(request, caller.request, b""))
+        until_ms = await acquire_for_caller(hold, InUseListener())
         token = hold.token
-        holding = ResumableHolding(self._held_names, core, caller, asked.name, token, asked.ttl_ms)
-        secret = self._secrets.make(caller.tenant, asked.name, token)
-        holding.granted(self._lock_id(caller, hold), secret, until_ms, hold.release_grant)
+        holding = ResumableHolding(self._resumable_holds, core, caller, request.name, token, request.ttl_ms)
+        secret = self._secrets.make(caller.tenant, request.name, token)
+        holding.set_grant(self._lock_id(caller, hold), secret, until_ms, hold.release_grant)
         return holding
 
-    async def resume(self, caller: Caller, asked: Resume) -> Holding:
+    async def resume(self, caller: Caller, request: Resume) -> Holding:
         """Renew a resumable hold and keep renewing it. If the lock is already lost, the first event reports that."""
-        name, token = self.named(caller, Renew(lock_id=asked.lock_id))
-        self._secrets.check(asked.secret, caller.tenant, name, token)
+        name, token = self.resolve_grant(caller, Renew(lock_id=request.lock_id))
+        self._secrets.check(request.secret, caller.tenant, name, token)
         core = self._holding_core_of(caller.tenant)
-        holding = ResumableHolding(self._held_names, core, caller, name, token, asked.ttl_ms)
+        holding = ResumableHolding(self._resumable_holds, core, caller, name, token, request.ttl_ms)
         await holding.renew()
         return holding
 
-    async def release(self, caller: Caller, asked: Release) -> Done:
+    async def release(self, caller: Caller, request: Release) -> Done:
         """Release a lock. Raises ``NotHeld`` if it is no longer held under this grant."""
-        name, token = self.named(caller, asked)
-        if asked.secret:
-            self._secrets.check(asked.secret, caller.tenant, name, token)
+        name, token = self.resolve_grant(caller, request)
+        if request.secret:
+            self._secrets.check(request.secret, caller.tenant, name, token)
         core = self._core_of(caller.tenant)
         holding_core = self._holding_core_of(caller.tenant)
-        will_hang_up = not asked.secret and bool(Hold.valid_in(holding_core, name, token))
-        is_streamed = will_hang_up or self._held_names.has(holding_core, name, token)
+        will_hang_up = not request.secret and bool(Hold.find_valid(holding_core, name, token))
+        is_streamed = will_hang_up or self._resumable_holds.has(holding_core, name, token)
         # A release without the secret only revokes a hold that a stream relies on. However, it does not wait for lease
         # time that was added only by ``/v1/renew`` on this router, which is how a caller continues after a ``left``
         # event.
-        behalf = BY_HOLDER if asked.secret else FOR_OTHER if is_streamed else 0
-        answer = await ask(core, Kind.RELEASE, name, token, lease=behalf)
+        release_mode = BY_HOLDER if request.secret else FOR_OTHER if is_streamed else 0
+        answer = await ask(core, Kind.RELEASE, name, token, lease=release_mode)
         if answer.status != Status.OK:
-            raise _why_not(answer, name, token)
+            raise _answer_error(answer, name, token)
 
         async def is_held() -> bool:
             return (await ask(core, Kind.CHECK, name, token)).status == Status.OK
 
-        await until_let_go(is_held, HANG_UP_MS if will_hang_up else answer.detail)
+        await wait_until_released(is_held, HANG_UP_MS if will_hang_up else answer.detail)
         return Done()
 
-    async def renew(self, caller: Caller, asked: Renew) -> Renewed:
+    async def renew(self, caller: Caller, request: Renew) -> Renewed:
         """Extend the lease of a plain lock.
 
         Raises ``NotHeld`` if the grant has ended, ``LockLost`` if it is being revoked, and ``InvalidArgument`` if the
         lock belongs to a session.
         """
-        name, token = self.named(caller, asked)
-        answer = await ask(self._core_of(caller.tenant), Kind.RENEW, name, token, ttl_ms=asked.ttl_ms)
+        name, token = self.resolve_grant(caller, request)
+        answer = await ask(self._core_of(caller.tenant), Kind.RENEW, name, token, ttl_ms=request.ttl_ms)
         if answer.status != Status.OK:
-            error = _why_not(answer, name, token)
+            error = _answer_error(answer, name, token)
             error.definite = True  # The request itself changed nothing.
             raise error
         return Renewed(expires_in_ms=caller.expires_in_ms(answer.until_ms))
 
-    async def get(self, caller: Caller, asked: Get) -> LockState:
-        check_permission(caller.principal, KeyRole.READ, asked.name)
-        check_name(asked.name)
-        answer = await ask(self._core_of(caller.tenant), Kind.GET, asked.name)
+    async def get(self, caller: Caller, request: Get) -> LockState:
+        check_permission(caller.principal, KeyRole.READ, request.name)
+        check_name(request.name)
+        answer = await ask(self._core_of(caller.tenant), Kind.GET, request.name)
         if answer.status != Status.OK:
-            raise _why_not(answer, asked.name, 0)
-        return await self._conversions.one(caller.tenant, lock_state, msgspec.convert(answer.detail, LockView))
+            raise _answer_error(answer, request.name, 0)
+        return await self._conversions.convert(caller.tenant, lock_state, msgspec.convert(answer.detail, LockView))
 
-    async def check(self, caller: Caller, asked: Check) -> Checked:
-        name, token = self.named(caller, asked, KeyRole.READ)
+    async def check(self, caller: Caller, request: Check) -> Checked:
+        name, token = self.resolve_grant(caller, request, KeyRole.READ)
         answer = await ask(self._core_of(caller.tenant), Kind.CHECK, name, token)
         if answer.status not in (Status.OK, Status.NOT_HELD):
-            raise _why_not(answer, name, token)
+            raise _answer_error(answer, name, token)
         return Checked(held=answer.status == Status.OK)
 
-    async def list(self, caller: Caller, asked: ListLocks) -> LockList:
+    async def list(self, caller: Caller, request: ListLocks) -> LockList:
         """Return one page of locks. A lock that changes between two pages may be missed or listed twice."""
-        check_permission(caller.principal, KeyRole.READ, prefix_of(asked.prefix))
+        check_permission(caller.principal, KeyRole.READ, prefix_of(request.prefix))
         tenant = caller.tenant
-        start = Cursor("locks", asked.prefix, 0, "")
-        if asked.cursor:
-            start = self._signer.verify(tenant, CURSOR, asked.cursor, Cursor)
-        if (start.what, start.prefix) != ("locks", asked.prefix):
+        start = Cursor("locks", request.prefix, 0, "")
+        if request.cursor:
+            start = self._signer.verify(tenant, CURSOR, request.cursor, Cursor)
+        if (start.what, start.prefix) != ("locks", request.prefix):
             raise InvalidArgument("this cursor belongs to a listing with a different prefix")
-        views, following = await gather_page(
-            self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks, self._leaders
+        views, next_cursor = await gather_page(
+            self._core_of(tenant), Kind.LIST, start, request.limit, LockPage, lambda page: page.locks, self._leaders
         )
-        cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
-        locks = await self._conversions.each(tenant, lock_state, (view for _, view in views))
+        cursor = self._signer.sign(tenant, CURSOR, next_cursor) if next_cursor is not None else ""
+        locks = await self._conversions.convert_all(tenant, lock_state, (view for _, view in views))
         return LockList(locks=locks, cursor=cursor)
 
     def _lock_id(self, caller: Caller, hold: Hold) -> str:
         return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))
 
-    def named(self, caller: Caller, asked: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS) -> tuple[str, int]:
+    def resolve_grant(
+        self, caller: Caller, request: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS
+    ) -> tuple[str, int]:
         """Return the name and token of the grant that a request refers to, after checking the caller's permission."""
-        name, token = asked.name, asked.token
-        if asked.lock_id:
+        name, token = request.name, request.token
+        if request.lock_id:
             if name or token:
                 raise InvalidArgument("pass either lock_id, or name and token, but not both")
-            found = parse_lock_id(asked.lock_id, caller.tenant, self._signer.key(caller.tenant))
-            name, token = found.name, found.token
+            lock_id = parse_lock_id(request.lock_id, caller.tenant, self._signer.key(caller.tenant))
+            name, token = lock_id.name, lock_id.token
         elif not token:
             raise InvalidArgument("token is missing: pass either lock_id, or name and token")
         check_name(name)
@@ -268,7 +272,7 @@ class LockOperations:
         return name, token
 
 
-class ReliedOn:
+class InUseListener:
     """A listener that does nothing. A hold with a listener counts as in use, so a release by LockID revokes the hold
     instead of freeing it immediately."""
 
@@ -277,28 +281,28 @@ class ReliedOn:
 
 def _level_of(core: ClientCore, name: str) -> int:
     group = core.group_of(name)
-    if group.led_ms == -inf:
+    if group.leader_announced_ms == -inf:
         raise Unavailable(f"this router has not heard from the leader of shard group {group.number} yet: try again")
     return group.level
 
 
-def attributed(options: Options, caller: Caller, group: GroupClient) -> Options:
+def add_attribution(options: Options, caller: Caller, group: GroupClient) -> Options:
     """Add the caller's identity to the options of an acquire, if the group can store it."""
     if group.level >= COORDINATING:
         options.change = attribution(caller.principal, caller.address).encode()
         if caller.process and group.level >= HARDENED:
-            options.change += PROCESS_MARK.encode() + caller.process
+            options.change += PROCESS_SEPARATOR.encode() + caller.process
     return options
 
 
-def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, options: Options) -> Hold:
-    options = attributed(options, caller, core.group_of(asked.name))
-    hold = Hold(core, asked.name, ttl_ms, asked.wait_ms, options, None, True)
+def _new_hold(caller: Caller, core: ClientCore, request: Acquire, ttl_ms: int, options: Options) -> Hold:
+    options = add_attribution(options, caller, core.group_of(request.name))
+    hold = Hold(core, request.name, ttl_ms, request.wait_ms, options, None, True)
     hold.trace = trace_context()
     return hold
 
 
-async def acquired(hold: Hold, listener: Listener | None) -> None:
+async def acquire_hold(hold: Hold, listener: Listener | None) -> None:
     """Wait until the lock is granted. Cancelling the call withdraws the request."""
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     hold.core.check_open()
@@ -306,17 +310,17 @@ async def acquired(hold: Hold, listener: Listener | None) -> None:
     try:
         await waiter
     except asyncio.CancelledError:
-        hold.give_up()
+        hold.cancel_or_release()
         raise
 
 
 async def acquire_for_caller(hold: Hold, listener: Listener | None = None) -> float:
     """Acquire the lock, hand the hold over to the caller, and return the lease deadline."""
-    await acquired(hold, listener)
-    return _let_go(hold)
+    await acquire_hold(hold, listener)
+    return _disown(hold)
 
 
-async def _had_in_session(parts: Parts, new_hold: Callable[[], Hold]) -> tuple[Hold, float]:
+async def _acquire_in_session(parts: SessionParts, new_hold: Callable[[], Hold]) -> tuple[Hold, float]:
     """Run :func:`acquire_for_caller`, after opening the session's part in the lock's group if that is missing."""
     await check_unsealed(parts)
     opened: set[int] = set()
@@ -332,21 +336,21 @@ async def _had_in_session(parts: Parts, new_hold: Callable[[], Hold]) -> tuple[H
         await parts.reopen([hold.group.number])
 
 
-def _let_go(hold: Hold) -> float:
+def _disown(hold: Hold) -> float:
     check_held(hold)
     until_ms = hold.until_ms
-    hold.leave_to_its_caller()
+    hold.disown()
     return until_ms
 
 
 def check_held(hold: Hold) -> None:
     """Release a hold that was lost before the request's task resumed, and raise ``LockLost``."""
     if hold.until_ms <= hold.core.clock():
-        hold.give_up()
+        hold.cancel_or_release()
         raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
 
 
-async def _hand_over(parts: Parts, hold: Hold) -> float:
+async def _hand_over(parts: SessionParts, hold: Hold) -> float:
     """Move the hold to a session, and return the session's lease deadline in the lock's shard group."""
     group = hold.group.number
     move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.reference(group)))
@@ -359,15 +363,15 @@ async def _hand_over(parts: Parts, hold: Hold) -> float:
             break
         notes = await parts.announce(hold.group)
         # The move confirms that the part that was extended still has the hold. Its detail proves that it came second.
-        extended, answer = await asyncio.gather(parts.keep(hold.group, notes=notes), move())
+        extended, answer = await asyncio.gather(parts.renew(hold.group, notes=notes), move())
         if extended.status not in (Status.OK, Status.CHANGED):
-            raise why_over(extended)
+            raise session_error(extended)
         if answer.detail is not True:
             answer = await move()
         if not notes or parts.key.home_group in (0, group):
             break
     if answer.status != Status.OK:
-        raise _why_not(answer, hold.name, hold.token)
+        raise _answer_error(answer, hold.name, hold.token)
     return answer.until_ms
 
 
@@ -375,41 +379,41 @@ async def _extend(core: ClientCore, hold: Hold, session: SessionKey | None, ttl_
     """Extend the lease and return its new deadline. For a session, only its lease in the lock's shard group is
     extended."""
     if session is not None:
-        return (await keep_part(core, hold.group, replace(session, ttl_ms=ttl_ms), 0)).until_ms
+        return (await renew_part(core, hold.group, replace(session, ttl_ms=ttl_ms), 0)).until_ms
     answer = await ask(core, Kind.RENEW, hold.name, hold.token, ttl_ms=ttl_ms)
     if answer.status != Status.OK:
-        raise _why_not(answer, hold.name, hold.token)
+        raise _answer_error(answer, hold.name, hold.token)
     return answer.until_ms
 
 
-def _options(asked: Acquire, request: bytes, session: bytes) -> Options:
-    if asked.mode == "permits":
-        if asked.permits > asked.capacity:
-            raise InvalidArgument(f"permits must be at most capacity ({asked.capacity}), got {asked.permits}")
-    elif asked.permits != 1 or asked.capacity != 1:
-        raise InvalidArgument(f"mode must be 'permits' when permits or capacity is set, got {asked.mode!r}")
-    if asked.now and not asked.steal:
+def _acquire_options(request: Acquire, request_id: bytes, session: bytes) -> Options:
+    if request.mode == "permits":
+        if request.permits > request.capacity:
+            raise InvalidArgument(f"permits must be at most capacity ({request.capacity}), got {request.permits}")
+    elif request.permits != 1 or request.capacity != 1:
+        raise InvalidArgument(f"mode must be 'permits' when permits or capacity is set, got {request.mode!r}")
+    if request.now and not request.steal:
         raise InvalidArgument("steal must be true when now is set")
-    if asked.steal and asked.mode != "exclusive":
-        raise InvalidArgument(f"mode must be 'exclusive' when steal is set, got {asked.mode!r}")
-    if asked.tree and (asked.steal or asked.mode == "permits"):
+    if request.steal and request.mode != "exclusive":
+        raise InvalidArgument(f"mode must be 'exclusive' when steal is set, got {request.mode!r}")
+    if request.tree and (request.steal or request.mode == "permits"):
         raise InvalidArgument("a tree lock is exclusive or shared and does not steal: leave these fields out")
     options = Options(
-        mode=MODES[asked.mode],
-        permits=asked.permits,
-        capacity=asked.capacity,
-        metadata=metadata_of(asked.metadata),
-        lock_delay_ms=asked.lock_delay_ms,
-        steal=asked.steal,
-        now=asked.now,
-        reason=reason_of(asked.reason),
+        mode=MODES[request.mode],
+        permits=request.permits,
+        capacity=request.capacity,
+        metadata=metadata_of(request.metadata),
+        lock_delay_ms=request.lock_delay_ms,
+        steal=request.steal,
+        now=request.now,
+        reason=reason_of(request.reason),
         session=session,
-        request=request,
+        request=request_id,
     )
-    return tree_options_of(asked.name, options) if asked.tree else options
+    return tree_options_of(request.name, options) if request.tree else options
 
 
-def _why_not(answer: Answer, name: str, token: int) -> HoldfastError:
+def _answer_error(answer: Answer, name: str, token: int) -> HoldfastError:
     if answer.status == Status.NOT_HELD:
         return NotHeld(f"lock {name!r} is not held{f' under token {token}' if token else ''}")
     if answer.status == Status.CHANGED:

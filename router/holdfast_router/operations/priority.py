@@ -25,60 +25,60 @@ T = TypeVar("T")
 
 WAIT_S_MAX: Final = 4.0
 """The longest time that a request waits for the tenant's priority budget before it is rejected."""
-_RENEWING: Final = (Kind.RENEW, Kind.KEEPALIVE)
-_NAMING_A_LEASE: Final = ("lock_id", "name", "token", "session")
+_RENEWAL_KINDS: Final = (Kind.RENEW, Kind.KEEPALIVE)
+_LEASE_ID_FIELDS: Final = ("lock_id", "name", "token", "session")
 
 
-async def within_budget(
-    budgets: PriorityBudgets, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]
+async def run_within_budget(
+    budgets: PriorityBudgets, caller: Caller, request: Struct, execute: Callable[[], Awaitable[T]]
 ) -> T:
     """Run a request. If it consists of priority operations and the tenant has exceeded its budget for them, wait first.
 
     The wait happens before the request reaches the router's internal client, which all callers of a tenant share.
     Raises :class:`Overloaded` if the request cannot be admitted.
     """
-    count, is_priority = charge_of(asked)
+    count, is_priority = charge_of(request)
     if not is_priority or budgets.admit_unseen(caller.tenant, count):
-        return await carry_out()
+        return await execute()
     loop = asyncio.get_running_loop()
     decision: asyncio.Future[Overloaded | None] = loop.create_future()
-    operations: Sequence[Struct] = asked.operations if isinstance(asked, Batch) else (asked,)
+    operations: Sequence[Struct] = request.operations if isinstance(request, Batch) else (request,)
     # Processes that share an API key and address are indistinguishable. Including the operation type keeps a flood of
     # one type from delaying the others.
-    sender = caller.principal.key, caller.address, type(asked)
-    request = PriorityRequest(
+    sender = caller.principal.key, caller.address, type(request)
+    priority_request = PriorityRequest(
         caller.tenant,
         sender,
-        [_lease_of(operation) for operation in operations],
-        len(msgspec.msgpack.encode(asked)),
+        [_lease_hash(operation) for operation in operations],
+        len(msgspec.msgpack.encode(request)),
         loop.time() + WAIT_S_MAX,
         partial(settle, decision),
     )
     outcomes: Sequence[object] | None = None
     was_sent = False
     try:
-        if budgets.admit(request):
-            budgets.wait(request)
+        if budgets.admit(priority_request):
+            budgets.wait(priority_request)
             if (refusal := await decision) is not None:
                 raise refusal
         was_sent = True
-        result = await carry_out()
+        result = await execute()
         outcomes = result if isinstance(result, list) else (result,)
         return result
     finally:
         if outcomes is None:
-            budgets.unanswered(request, was_sent=was_sent)
+            budgets.on_no_response(priority_request, was_sent=was_sent)
         else:
-            budgets.answered(request, [_result_of(outcome) for outcome in outcomes])
+            budgets.on_response(priority_request, [_budget_result(outcome) for outcome in outcomes])
 
 
-def _lease_of(operation: Struct) -> int:
-    if kind_of(type(operation)) not in _RENEWING:
+def _lease_hash(operation: Struct) -> int:
+    if kind_of(type(operation)) not in _RENEWAL_KINDS:
         return NO_LEASE
-    return hash(tuple(getattr(operation, field, None) for field in _NAMING_A_LEASE))
+    return hash(tuple(getattr(operation, field, None) for field in _LEASE_ID_FIELDS))
 
 
-def _result_of(outcome: object) -> int:
+def _budget_result(outcome: object) -> int:
     if isinstance(outcome, Leased):
         return max(outcome.expires_in_ms, 1)
     if isinstance(outcome, Holding):

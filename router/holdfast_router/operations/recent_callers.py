@@ -14,7 +14,7 @@ from holdfast.protocol.tenants import Principal
 
 from .callers import Caller
 
-KEPT_MS: Final = 60_000
+RETENTION_MS: Final = 60_000
 """The time after its last request for which a caller without requests in flight is listed."""
 PER_TENANT_MAX: Final = 1000
 
@@ -34,7 +34,7 @@ class RecentCaller:
         self.received = self.in_flight = 0
 
     def is_listed(self, now_ms: float) -> bool:
-        return self.in_flight > 0 or now_ms - self.last_ms < KEPT_MS
+        return self.in_flight > 0 or now_ms - self.last_ms < RETENTION_MS
 
     def __enter__(self) -> None:
         self.in_flight += 1
@@ -48,35 +48,35 @@ class RecentCallers:
 
     def __init__(self) -> None:
         self._tenants: dict[int, dict[tuple[str, str, str], RecentCaller]] = {}
-        self._sweep_ms = 0.0
+        self._next_sweep_ms = 0.0
 
-    def note(self, protocol: str, caller: Caller, *, is_new_request: bool = True) -> RecentCaller:
+    def record(self, protocol: str, caller: Caller, *, is_new_request: bool = True) -> RecentCaller:
         """Record a request, and return the record of its caller."""
-        if caller.arrived_ms >= self._sweep_ms:
+        if caller.arrived_ms >= self._next_sweep_ms:
             self._sweep(caller.arrived_ms)
-        known = self._tenants.setdefault(caller.tenant, {})
-        name = (protocol, caller.principal.key, caller.address)
-        found = known.get(name)
-        if found is None:
-            found = RecentCaller(protocol, caller)
-            if len(known) < PER_TENANT_MAX:
-                known[name] = found
-        found.received += is_new_request
-        found.last_ms = caller.arrived_ms
-        found.process = caller.process or found.process
-        return found
+        callers = self._tenants.setdefault(caller.tenant, {})
+        identity = (protocol, caller.principal.key, caller.address)
+        entry = callers.get(identity)
+        if entry is None:
+            entry = RecentCaller(protocol, caller)
+            if len(callers) < PER_TENANT_MAX:
+                callers[identity] = entry
+        entry.received += is_new_request
+        entry.last_ms = caller.arrived_ms
+        entry.process = caller.process or entry.process
+        return entry
 
     def now_ms(self) -> float:
         """Return the current time on the clock of the records."""
         return boottime_ms()
 
     def listed(self, now_ms: float) -> Iterator[RecentCaller]:
-        return (each for known in self._tenants.values() for each in known.values() if each.is_listed(now_ms))
+        return (entry for callers in self._tenants.values() for entry in callers.values() if entry.is_listed(now_ms))
 
     def _sweep(self, now_ms: float) -> None:
-        self._sweep_ms = now_ms + KEPT_MS
+        self._next_sweep_ms = now_ms + RETENTION_MS
         self._tenants = {
-            tenant: kept
-            for tenant, known in self._tenants.items()
-            if (kept := {name: each for name, each in known.items() if each.is_listed(now_ms)})
+            tenant: remaining
+            for tenant, callers in self._tenants.items()
+            if (remaining := {identity: entry for identity, entry in callers.items() if entry.is_listed(now_ms)})
         }

@@ -7,21 +7,21 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from holdfast._steps.gate import GATE_KEPT
+from holdfast._steps.gate import DEFAULT_GATE_KEEP
 from holdfast._util.arguments import EVERY_S_MAX, EVERY_S_MIN
 from holdfast.protocol.limits import CLAIM_NAMES_MAX, MARK_TTL_MS_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX, TOKEN_MAX
 
 from .requests import (
     BATCH_OPERATIONS_MAX,
     TTL_MS,
-    Asked,
+    BaseRequest,
+    BaseResult,
     Grant,
     LockDelay,
     LockIdText,
     Metadata,
     Name,
     Token,
-    Told,
     Ttl,
     Wait,
 )
@@ -39,7 +39,7 @@ ReceiptText = Annotated[
 Names = Annotated[list[Name], Meta(min_length=1, max_length=BATCH_OPERATIONS_MAX)]
 
 
-class RecipeAcquire(Asked, frozen=True, kw_only=True):
+class RecipeAcquire(BaseRequest, frozen=True, kw_only=True):
     """The base class of the requests that return a grant."""
 
     ttl_ms: Ttl = TTL_MS
@@ -94,20 +94,20 @@ class Run(RecipeGrant, frozen=True, kw_only=True):
     receipt: ReceiptText
 
 
-class Offer(Asked, frozen=True, kw_only=True):
+class Offer(BaseRequest, frozen=True, kw_only=True):
     """Offer names to workers. Each name needs a `/` or `:`, and stays offered until its work is done or it is
     withdrawn. Each name counts as one operation. After an error, it is safe to offer all the names again."""
 
     names: Names
 
 
-class Withdraw(Asked, frozen=True, kw_only=True):
+class Withdraw(BaseRequest, frozen=True, kw_only=True):
     """Withdraw offers. A worker that has already claimed one of the names keeps its lock."""
 
     names: Names
 
 
-class Counted(Told, frozen=True, kw_only=True):
+class Counted(BaseResult, frozen=True, kw_only=True):
     count: Annotated[int, Meta(description="The number of names that were newly offered, or that were withdrawn.")]
 
 
@@ -133,7 +133,7 @@ class Claimed(RecipeGrant, frozen=True, kw_only=True):
     receipt: ReceiptText
 
 
-class Finish(Asked, frozen=True, kw_only=True):
+class Finish(BaseRequest, frozen=True, kw_only=True):
     """Record that a job or a claimed name is done, and release its lock, in one step. After an error, the work may run
     again."""
 
@@ -151,7 +151,7 @@ class Campaign(RecipeAcquire, frozen=True, kw_only=True):
     ttl_ms: Ttl = LEADER_TTL_MS
 
 
-class Proclaim(Asked, frozen=True, kw_only=True):
+class Proclaim(BaseRequest, frozen=True, kw_only=True):
     """Change the leader's value without a new election. Identify the grant by ``lock_id`` or by ``name`` and
     ``token``."""
 
@@ -161,19 +161,19 @@ class Proclaim(Asked, frozen=True, kw_only=True):
     lock_id: LockIdText = ""
 
 
-class GetElection(Asked, frozen=True, kw_only=True):
+class GetElection(BaseRequest, frozen=True, kw_only=True):
     """Get the leader of an election and its waiting candidates."""
 
     name: Name
 
 
-class Observe(Asked, frozen=True, kw_only=True):
+class Observe(BaseRequest, frozen=True, kw_only=True):
     """Follow the leader of an election."""
 
     name: Name
 
 
-class Candidate(Told, frozen=True, kw_only=True):
+class Candidate(BaseResult, frozen=True, kw_only=True):
     value: str
     value_base64: Annotated[str, Meta(description="The value in base64, if it is not valid UTF-8.")]
 
@@ -182,7 +182,7 @@ class Leader(Candidate, frozen=True, kw_only=True):
     token: Annotated[int, Meta(description="The fencing token of the term. Every later leader has a higher one.")]
 
 
-class Observed(Told, frozen=True, kw_only=True):
+class Observed(BaseResult, frozen=True, kw_only=True):
     """The leader of an election, or null while there is none."""
 
     leader: Leader | None
@@ -198,7 +198,7 @@ class ElectionState(Observed, frozen=True, kw_only=True):
 # Gates.
 
 
-class PassGate(Asked, frozen=True, kw_only=True):
+class PassGate(BaseRequest, frozen=True, kw_only=True):
     """Present a fencing token to the gate of a resource. The gate accepts it unless it has accepted a higher one. Act
     only after a success. Every retry is checked again, whatever its Idempotency-Key."""
 
@@ -207,10 +207,10 @@ class PassGate(Asked, frozen=True, kw_only=True):
     keep_ms: Annotated[
         int, Meta(ge=0, le=MARK_TTL_MS_MAX, description="The time for which the gate remembers the token, in"
                   " milliseconds. It lasts at least 1 s. With 0, it never expires."),
-    ] = GATE_KEPT // timedelta(milliseconds=1)  # fmt: skip
+    ] = DEFAULT_GATE_KEEP // timedelta(milliseconds=1)  # fmt: skip
 
 
-def can_be_taken_back(asked: object) -> bool:
+def cancels_cleanly(request: object) -> bool:
     """Return whether cancelling a recipe's request certainly leaves no effect. A job without ``retry`` may have used up
     its window."""
-    return asked.retry if isinstance(asked, Once) else isinstance(asked, RecipeAcquire)
+    return request.retry if isinstance(request, Once) else isinstance(request, RecipeAcquire)

@@ -18,12 +18,12 @@ from msgspec.structs import asdict
 from holdfast._steps import claims, election
 from holdfast._steps.base import Recipe, WaitLimit
 from holdfast._steps.gate import pass_gate
-from holdfast._steps.once import Starting
-from holdfast._steps.parallel import ask_each
+from holdfast._steps.once import JobStart
+from holdfast._steps.parallel import request_each
 from holdfast._steps.windows import windows_of
 from holdfast._util.arguments import metadata_of
 from holdfast.core.client import ClientCore
-from holdfast.core.finish import Finish, Record, Work
+from holdfast.core.finish import Finish, Record, WorkGrant
 from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, LockLost, NotHeld, Unavailable, after_a_change
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
@@ -36,20 +36,20 @@ from holdfast.protocol.text.metadata import metadata_fields
 from . import recipe_requests as op
 from .callers import Caller
 from .local_link import TIMEOUT_MS, trace_context
-from .locks import LockOperations, ReliedOn, acquired, attributed, check_held
+from .locks import InUseListener, LockOperations, acquire_hold, add_attribution, check_held
 from .requests import Done, Release
 from .resumable import HoldSecrets
 from .signed_text import RECEIPT, Receipt, TextSigner
 from .streams import leader_of
 
-HISTORIES_KEPT: Final = 32
+HISTORY_CACHE_SIZE: Final = 32
 """The number of tenants for which the router remembers which groups had no offers or were slow."""
 
 log = logging.getLogger("holdfast.router")
 
 
 class _Link:
-    """The transport through which one request runs its steps (see :class:`holdfast._steps.base.StepLink`)."""
+    """The transport through which one request runs its steps (see :class:`holdfast._steps.base.StepTransport`)."""
 
     reporter = None
 
@@ -73,41 +73,41 @@ class _Link:
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def log(self, level: int, text: str, /, *what: object) -> None:
-        log.debug(text, *what)  # The text concerns one tenant's request, not the operator.
+    def log(self, level: int, text: str, /, *args: object) -> None:
+        log.debug(text, *args)  # The text concerns one tenant's request, not the operator.
 
 
-class _Taking(Recipe):
+class _Acquisition(Recipe):
     """Runs the steps of one request that acquires a lock."""
 
-    def __init__(self, core: ClientCore, name: str, asked: op.RecipeAcquire, options: Options) -> None:
+    def __init__(self, core: ClientCore, name: str, request: op.RecipeAcquire, options: Options) -> None:
         self._link = _Link(core)
-        self._name, self._ttl_ms, self._wait_ms, self._options = name, asked.ttl_ms, asked.wait_ms, options
-        self._hold = self._new_hold(name, asked.wait_ms)
+        self._name, self._ttl_ms, self._wait_ms, self._options = name, request.ttl_ms, request.wait_ms, options
+        self._hold = self._new_hold(name, request.wait_ms)
         # Below level 5, a holder cannot prove that a release is its own.
-        self._is_relied_on = asked.resumable and any(group.level >= HARDENED for group in core.all_groups())
+        self._is_relied_on = request.resumable and any(group.level >= HARDENED for group in core.all_groups())
 
     @property
-    def _step_link(self) -> _Link:
+    def _step_transport(self) -> _Link:
         return self._link
 
     @property
     def is_resumable(self) -> bool:
         return self._is_relied_on
 
-    async def take(self) -> Hold:
+    async def acquire(self) -> Hold:
         """Run the steps and return the held lock. After an error or a cancellation, nothing is held or awaited."""
         try:
-            await self._obtain(WaitLimit(self._link, self._wait_ms))
+            await self._run_steps(WaitLimit(self._link, self._wait_ms))
         except BaseException:
-            self._hold.give_up()
+            self._hold.cancel_or_release()
             raise
         return self._hold
 
-    async def _take_by_name(self, limit: WaitLimit) -> None:
+    async def _acquire_by_name(self, limit: WaitLimit) -> None:
         self._hold = self._new_hold(self._name, limit.left_ms)
         self._hold.trace = self._link.trace
-        await acquired(self._hold, ReliedOn() if self._is_relied_on else None)
+        await acquire_hold(self._hold, InUseListener() if self._is_relied_on else None)
         self._check_held()
 
     def _adopt(self, hold: Hold) -> None:
@@ -117,12 +117,12 @@ class _Taking(Recipe):
         check_held(self._hold)
 
 
-class _Start(Starting, _Taking):
-    def __init__(self, core: ClientCore, asked: op.Once, options: Options) -> None:
-        super().__init__(core, asked.name, asked, options)
-        self._retry = asked.retry
+class _JobStart(JobStart, _Acquisition):
+    def __init__(self, core: ClientCore, request: op.Once, options: Options) -> None:
+        super().__init__(core, request.name, request, options)
+        self._retry = request.retry
         self._windows = windows_of(
-            asked.every_ms / 1000, asked.timezone or None, asked.offset_ms / 1000, asked.tolerance_ms / 1000
+            request.every_ms / 1000, request.timezone or None, request.offset_ms / 1000, request.tolerance_ms / 1000
         )
         self.has_used_window = False
 
@@ -131,7 +131,7 @@ class _Start(Starting, _Taking):
         return self._window_ms
 
     @property
-    def unrecorded(self) -> Record | None:
+    def pending_record(self) -> Record | None:
         """The record that a successful run still needs."""
         return self._record if self._retry else None
 
@@ -140,81 +140,83 @@ class _Start(Starting, _Taking):
         self.has_used_window = window_ms > 0
 
 
-class _Claim(claims.Claiming, _Taking):
+class _Claim(claims.Claiming, _Acquisition):
     def __init__(
-        self, core: ClientCore, choice: claims.Choice, asked: op.Claim, options: Options, history: claims.History
+        self, core: ClientCore, choice: claims.Choice, request: op.Claim, options: Options, history: claims.History
     ) -> None:
-        super().__init__(core, choice.title, asked, options)
+        super().__init__(core, choice.title, request, options)
         self._choice, self._history = choice, history
 
 
-class _Campaign(election.Campaigning, _Taking):
+class _Campaign(election.Campaigning, _Acquisition):
     pass
 
 
 class RecipeOperations:
     def __init__(
         self,
-        core_of: Callable[[int], ClientCore],
-        holding_core_of: Callable[[int], ClientCore],
+        tenant_core: Callable[[int], ClientCore],
+        holding_core_for: Callable[[int], ClientCore],
         locks: LockOperations,
         signer: TextSigner,
         secrets: HoldSecrets,
     ) -> None:
-        self._core_of = core_of
-        self._holding_core_of = holding_core_of
+        self._core_of = tenant_core
+        self._holding_core_of = holding_core_for
         self._locks = locks
         self._signer = signer
         self._secrets = secrets
-        self._history_of = lru_cache(HISTORIES_KEPT)(_new_history)
+        self._history_of = lru_cache(HISTORY_CACHE_SIZE)(_new_history)
 
-    async def once(self, caller: Caller, asked: op.Once) -> op.Run:
+    async def once(self, caller: Caller, request: op.Once) -> op.Run:
         """Start a run of a job. Raises ``NotDue``, ``Conflict`` if a clock is wrong, or any error of an acquire."""
-        core = self._core_for(caller, asked, asked.name)
-        options = Options(metadata=metadata_of(asked.metadata), request=caller.request)
-        start = _Start(core, asked, attributed(options, caller, core.group_of(asked.name)))
+        core = self._authorized_core(caller, request, request.name)
+        options = Options(metadata=metadata_of(request.metadata), request=caller.request)
+        start = _JobStart(core, request, add_attribution(options, caller, core.group_of(request.name)))
         try:
-            grant = await self._granted(caller, start)
+            grant = await self._acquire_grant(caller, start)
         except HoldfastError:
             with after_a_change() if start.has_used_window else nullcontext():
                 raise
         return op.Run(
-            **asdict(grant), window_ms=start.window_ms, receipt=self._receipt(caller, grant, start.unrecorded)
+            **asdict(grant), window_ms=start.window_ms, receipt=self._sign_receipt(caller, grant, start.pending_record)
         )
 
-    async def claim(self, caller: Caller, asked: op.Claim) -> op.Claimed:
+    async def claim(self, caller: Caller, request: op.Claim) -> op.Claimed:
         """Acquire one of the candidates. Raises ``LockTimeout`` if none is free within ``wait_ms``.
 
         The groups do not know the request id, because a retry may find its name in a different group.
         """
-        choice = claims.choice_of(asked.names, asked.prefix)
-        core = self._core_for(caller, asked, *choice.names or [choice.prefix])
-        options = Options(metadata=metadata_of(asked.metadata), lock_delay_ms=asked.lock_delay_ms)
-        options = attributed(options, caller, max(core.all_groups(), key=lambda group: group.level))
-        grant = await self._granted(caller, _Claim(core, choice, asked, options, self._history_of(caller.tenant)))
-        return op.Claimed(**asdict(grant), receipt=self._receipt(caller, grant, claims.WITHDRAWAL))
+        choice = claims.choice_of(request.names, request.prefix)
+        core = self._authorized_core(caller, request, *choice.names or [choice.prefix])
+        options = Options(metadata=metadata_of(request.metadata), lock_delay_ms=request.lock_delay_ms)
+        options = add_attribution(options, caller, max(core.all_groups(), key=lambda group: group.level))
+        grant = await self._acquire_grant(
+            caller, _Claim(core, choice, request, options, self._history_of(caller.tenant))
+        )
+        return op.Claimed(**asdict(grant), receipt=self._sign_receipt(caller, grant, claims.WITHDRAWAL))
 
-    async def campaign(self, caller: Caller, asked: op.Campaign) -> op.RecipeGrant:
+    async def campaign(self, caller: Caller, request: op.Campaign) -> op.RecipeGrant:
         """Wait for the leadership. Raises ``LockTimeout`` if another candidate still leads after ``wait_ms``."""
-        core = self._core_for(caller, asked, asked.name)
-        options = Options(metadata=metadata_of(asked.value), request=caller.request)
-        options = attributed(options, caller, core.group_of(asked.name))
-        return await self._granted(caller, _Campaign(core, asked.name, asked, options))
+        core = self._authorized_core(caller, request, request.name)
+        options = Options(metadata=metadata_of(request.value), request=caller.request)
+        options = add_attribution(options, caller, core.group_of(request.name))
+        return await self._acquire_grant(caller, _Campaign(core, request.name, request, options))
 
-    async def finish(self, caller: Caller, asked: op.Finish) -> Done:
+    async def finish(self, caller: Caller, request: op.Finish) -> Done:
         """Record the work as done and release its lock. Raises ``LockLost`` if the grant has ended."""
-        receipt = self._signer.verify(caller.tenant, RECEIPT, asked.receipt, Receipt)
-        link = self._link_for(caller, KeyRole.LOCKS, receipt.name)
+        receipt = self._signer.verify(caller.tenant, RECEIPT, request.receipt, Receipt)
+        transport = self._authorized_transport(caller, KeyRole.LOCKS, receipt.name)
         release = Release(name=receipt.name, token=receipt.token, secret=receipt.secret)
         if receipt.kind is None:
             try:
                 return await self._locks.release(caller, release)
             except NotHeld:
                 raise LockLost(receipt.name, receipt.token, Reason.EXPIRED, "its window stays used") from None
-        work = Work(receipt.name, receipt.token, link.core.clock() + TIMEOUT_MS, request=caller.request)
-        record, waiter = Record(receipt.kind, receipt.value, receipt.ttl_ms), link.waiter()
-        link.core.check_open()
-        Finish(link.core, work, record, waiter, link.trace, patient=False)
+        work = WorkGrant(receipt.name, receipt.token, transport.core.clock() + TIMEOUT_MS, request=caller.request)
+        record, waiter = Record(receipt.kind, receipt.value, receipt.ttl_ms), transport.waiter()
+        transport.core.check_open()
+        Finish(transport.core, work, record, waiter, transport.trace, patient=False)
         with after_a_change():  # A rejected attempt is repeated in the background.
             await waiter
         if receipt.secret:
@@ -223,60 +225,64 @@ class RecipeOperations:
                 await self._locks.release(caller, release)
         return Done()
 
-    async def offer(self, caller: Caller, asked: op.Offer) -> op.Counted:
-        link = self._link_for(caller, KeyRole.LOCKS, *asked.names)
-        return op.Counted(count=await claims.offer(link, tuple(asked.names), caller.request))
+    async def offer(self, caller: Caller, request: op.Offer) -> op.Counted:
+        transport = self._authorized_transport(caller, KeyRole.LOCKS, *request.names)
+        return op.Counted(count=await claims.offer(transport, tuple(request.names), caller.request))
 
-    async def withdraw(self, caller: Caller, asked: op.Withdraw) -> op.Counted:
-        link = self._link_for(caller, KeyRole.LOCKS, *asked.names)
-        return op.Counted(count=await claims.withdraw(link, tuple(asked.names), caller.request))
+    async def withdraw(self, caller: Caller, request: op.Withdraw) -> op.Counted:
+        transport = self._authorized_transport(caller, KeyRole.LOCKS, *request.names)
+        return op.Counted(count=await claims.withdraw(transport, tuple(request.names), caller.request))
 
-    async def proclaim(self, caller: Caller, asked: op.Proclaim) -> Done:
+    async def proclaim(self, caller: Caller, request: op.Proclaim) -> Done:
         """Change the leader's value. Raises ``LockLost`` if the grant has ended or is being revoked."""
-        name, token = self._locks.named(caller, Release(name=asked.name, token=asked.token, lock_id=asked.lock_id))
-        if not await election.proclaim(_Link(self._core_of(caller.tenant)), name, token, asked.value, caller.request):
-            error = LockLost(name, token, Reason.EXPIRED, election.DEPOSED)
+        name, token = self._locks.resolve_grant(
+            caller, Release(name=request.name, token=request.token, lock_id=request.lock_id)
+        )
+        if not await election.proclaim(_Link(self._core_of(caller.tenant)), name, token, request.value, caller.request):
+            error = LockLost(name, token, Reason.EXPIRED, election.DEPOSED_MESSAGE)
             error.definite = True  # The request itself changed nothing.
             raise error
         return Done()
 
-    async def election(self, caller: Caller, asked: op.GetElection) -> op.ElectionState:
-        link = self._link_for(caller, KeyRole.READ, asked.name)
-        [(_, _, view)] = await ask_each(link, Kind.GET, [asked.name])
-        values = map(metadata_fields, await election.candidates(link, asked.name))
+    async def election(self, caller: Caller, request: op.GetElection) -> op.ElectionState:
+        transport = self._authorized_transport(caller, KeyRole.READ, request.name)
+        [(_, _, view)] = await request_each(transport, Kind.GET, [request.name])
+        values = map(metadata_fields, await election.candidates(transport, request.name))
         return op.ElectionState(
             leader=leader_of(election.leader_in(msgspec.convert(view, LockView).holders)),
             candidates=[op.Candidate(value=text, value_base64=encoded) for text, encoded in values],
         )
 
-    async def gate(self, caller: Caller, asked: op.PassGate) -> Done:
+    async def gate(self, caller: Caller, request: op.PassGate) -> Done:
         """Pass a gate. Raises ``TokenTooOld`` if it has accepted a higher token."""
-        keep_s = max(asked.keep_ms / 1000, 1) if asked.keep_ms else None
-        await pass_gate(self._link_for(caller, KeyRole.LOCKS, asked.name), asked.name, asked.token, keep_s)
+        keep_s = max(request.keep_ms / 1000, 1) if request.keep_ms else None
+        await pass_gate(
+            self._authorized_transport(caller, KeyRole.LOCKS, request.name), request.name, request.token, keep_s
+        )
         return Done()
 
-    def _link_for(self, caller: Caller, role: KeyRole, *names: str) -> _Link:
-        _check(caller, role, *names)
+    def _authorized_transport(self, caller: Caller, role: KeyRole, *names: str) -> _Link:
+        _check_access(caller, role, *names)
         return _Link(self._core_of(caller.tenant))
 
-    def _core_for(self, caller: Caller, asked: op.RecipeAcquire, *names: str) -> ClientCore:
+    def _authorized_core(self, caller: Caller, request: op.RecipeAcquire, *names: str) -> ClientCore:
         """Return the client that acquires for the caller. As for ``/v1/hold``, a resumable grant does not belong to the
         client that sends releases."""
-        _check(caller, KeyRole.LOCKS, *names)
-        return (self._holding_core_of if asked.resumable else self._core_of)(caller.tenant)
+        _check_access(caller, KeyRole.LOCKS, *names)
+        return (self._holding_core_of if request.resumable else self._core_of)(caller.tenant)
 
-    async def _granted(self, caller: Caller, taking: _Taking) -> op.RecipeGrant:
-        grant = await self._locks.pass_on(caller, await taking.take())
-        secret = self._secrets.make(caller.tenant, grant.name, grant.token) if taking.is_resumable else ""
+    async def _acquire_grant(self, caller: Caller, acquisition: _Acquisition) -> op.RecipeGrant:
+        grant = await self._locks.grant_to_caller(caller, await acquisition.acquire())
+        secret = self._secrets.make(caller.tenant, grant.name, grant.token) if acquisition.is_resumable else ""
         return op.RecipeGrant(**asdict(grant), secret=secret)
 
-    def _receipt(self, caller: Caller, grant: op.RecipeGrant, record: Record | None) -> str:
+    def _sign_receipt(self, caller: Caller, grant: op.RecipeGrant, record: Record | None) -> str:
         kind, value, ttl_ms = record or (None, 0, 0)
         receipt = Receipt(grant.name, grant.token, grant.secret, kind, value, ttl_ms)
         return self._signer.sign(caller.tenant, RECEIPT, receipt)
 
 
-def _check(caller: Caller, role: KeyRole, *names: str) -> None:
+def _check_access(caller: Caller, role: KeyRole, *names: str) -> None:
     check_permission(caller.principal, role, *names)
     for name in names:
         check_name(name)

@@ -70,20 +70,20 @@ _KINDS: Final[dict[type[Struct], Kind]] = {
     Proclaim: Kind.PROCLAIM,
     GetElection: Kind.WAITERS,
 }
-_STEPS: Final[dict[type[Struct], int]] = {Once: 3, GetElection: 2}
+_OPERATION_COUNTS: Final[dict[type[Struct], int]] = {Once: 3, GetElection: 2}
 """The number of operations to charge for a request that usually takes several."""
 
 
-class _Admitted:
+class _InFlightRequest:
     """An admitted request that counts as in flight. It is a single operation or a batch."""
 
-    __slots__ = ("began", "lane", "operations", "tenant")
+    __slots__ = ("lane", "operations", "started_at", "tenant")
 
-    def __init__(self, tenant: int, operations: int, lane: int, began: float) -> None:
+    def __init__(self, tenant: int, operations: int, lane: int, started_at: float) -> None:
         self.tenant = tenant
         self.lane = lane
         self.operations = operations
-        self.began = began
+        self.started_at = started_at
 
 
 class AdmissionGuard:
@@ -92,77 +92,77 @@ class AdmissionGuard:
 
     def __init__(self, limiter: RateLimiter) -> None:
         self._limiter = limiter
-        self._in_flight: OrderedDict[_Admitted, None] = OrderedDict()
+        self._in_flight: OrderedDict[_InFlightRequest, None] = OrderedDict()
         """The requests in flight, oldest first. They share one timer, because most finish long before it fires."""
         self._timer: asyncio.TimerHandle | None = None
 
-    async def admitted(
-        self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int = NO_GROUP
+    async def admit_and_run(
+        self, tenant: int, request: Struct, execute: Callable[[], Awaitable[T]], lane: int = NO_GROUP
     ) -> T:
-        """Admit the request and return the result of ``carry_out``. Raises ``Throttled`` if a rate limit is
+        """Admit the request and return the result of ``execute``. Raises ``Throttled`` if a rate limit is
         exceeded."""
-        operations, priority = charge_of(asked)
-        denied = await self._limiter.admit(tenant, operations, lane, priority=priority)
-        if denied is not None:
-            raise denied.error()
-        admitted = self._begin(tenant, operations, lane)
+        operations, priority = charge_of(request)
+        denial = await self._limiter.admit(tenant, operations, lane, priority=priority)
+        if denial is not None:
+            raise denial.error()
+        entry = self._start_tracking(tenant, operations, lane)
         try:
-            return await carry_out()
+            return await execute()
         finally:
-            self._end(admitted)
+            self._stop_tracking(entry)
 
-    def admit_unpaid(self, tenant: int, asked: Struct, lane: int) -> bool:
-        """Admit a request for a stalled group if its lane has room. If the result is True, call :meth:`unpaid`."""
-        operations, priority = charge_of(asked)
+    def admit_unpaid(self, tenant: int, request: Struct, lane: int) -> bool:
+        """Admit a request for a stalled group if its lane has room. If the result is True, call :meth:`run_then_charge`."""
+        operations, priority = charge_of(request)
         return self._limiter.admit_unpaid(tenant, operations, lane, priority=priority)
 
-    async def unpaid(self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int) -> T:
-        """Return the result of ``carry_out``, and then charge the operations to which the group has responded."""
-        admitted = self._begin(tenant, charge_of(asked)[0], lane)
+    async def run_then_charge(self, tenant: int, request: Struct, execute: Callable[[], Awaitable[T]], lane: int) -> T:
+        """Return the result of ``execute``, and then charge the operations to which the group has responded."""
+        entry = self._start_tracking(tenant, charge_of(request)[0], lane)
         outcome: object = None
         try:
-            outcome = result = await carry_out()
+            outcome = result = await execute()
             return result
         except HoldfastError as error:
             outcome = error
             raise
         finally:
-            self._end(admitted)
+            self._stop_tracking(entry)
             outcomes = outcome if isinstance(outcome, list) else [outcome]
             if answered := sum(not isinstance(each, Unavailable | OutcomeUnknown | None) for each in outcomes):
                 self._limiter.charge_unpaid(tenant, answered)
 
-    def _begin(self, tenant: int, operations: int, lane: int) -> _Admitted:
+    def _start_tracking(self, tenant: int, operations: int, lane: int) -> _InFlightRequest:
         loop = asyncio.get_running_loop()
-        admitted = _Admitted(tenant, operations, lane, loop.time())
-        self._in_flight[admitted] = None
+        entry = _InFlightRequest(tenant, operations, lane, loop.time())
+        self._in_flight[entry] = None
         if self._timer is None:
-            self._timer = loop.call_later(IN_FLIGHT_S, self._end_overdue, loop)
-        return admitted
+            self._timer = loop.call_later(IN_FLIGHT_S, self._stop_tracking_overdue, loop)
+        return entry
 
-    def _end(self, admitted: _Admitted) -> None:
-        if admitted in self._in_flight:
-            del self._in_flight[admitted]
-            took_s = asyncio.get_running_loop().time() - admitted.began
-            self._limiter.ended(admitted.tenant, admitted.operations, took_s, admitted.lane)
+    def _stop_tracking(self, entry: _InFlightRequest) -> None:
+        if entry in self._in_flight:
+            del self._in_flight[entry]
+            elapsed_s = asyncio.get_running_loop().time() - entry.started_at
+            self._limiter.ended(entry.tenant, entry.operations, elapsed_s, entry.lane)
 
-    def _end_overdue(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _stop_tracking_overdue(self, loop: asyncio.AbstractEventLoop) -> None:
         """Stop counting the requests that have been in flight for longer than ``IN_FLIGHT_S``."""
         self._timer = None
         now = loop.time()
         while self._in_flight:
-            first = next(iter(self._in_flight))
-            left_s = first.began + IN_FLIGHT_S - now
+            oldest = next(iter(self._in_flight))
+            left_s = oldest.started_at + IN_FLIGHT_S - now
             if left_s > 0:
-                self._timer = loop.call_later(left_s, self._end_overdue, loop)
+                self._timer = loop.call_later(left_s, self._stop_tracking_overdue, loop)
                 return
-            self._end(first)
+            self._stop_tracking(oldest)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def told(self, tenant: int) -> None:
+    def charge_watch_event(self, tenant: int) -> None:
         """Charge the tenant for one lock state that was sent to a watcher."""
         self._limiter.told(tenant, 1)
 
@@ -170,46 +170,46 @@ class AdmissionGuard:
         return self._limiter.rate_limit_status(tenant)
 
 
-def has_priority(asked: Any) -> bool:
+def has_priority(request_type: Any) -> bool:
     """Return whether every request of this type is a priority operation. For a batch this depends on its contents, so
     the result is False."""
-    return _KINDS.get(asked, Kind.GET) in frames.PRIORITY
+    return _KINDS.get(request_type, Kind.GET) in frames.PRIORITY
 
 
-def is_read(asked: Struct) -> bool:
+def is_read(request: Struct) -> bool:
     """Return whether a request is read-only."""
-    if isinstance(asked, Batch):
-        return all(map(is_read, asked.operations))
-    return kind_of(type(asked)) >= frames.FIRST_READ
+    if isinstance(request, Batch):
+        return all(map(is_read, request.operations))
+    return kind_of(type(request)) >= frames.FIRST_READ
 
 
-def charge_of(asked: Struct) -> tuple[int, bool]:
+def charge_of(request: Struct) -> tuple[int, bool]:
     """Return the number of operations to charge for a request, and whether all of them are priority operations."""
-    if isinstance(asked, (Offer, Withdraw)):
-        return len(asked.names), False
-    if not isinstance(asked, Batch):
-        return _charge_of_one(type(asked))
-    charges = [_charge_of_one(type(one)) for one in asked.operations]
+    if isinstance(request, (Offer, Withdraw)):
+        return len(request.names), False
+    if not isinstance(request, Batch):
+        return _charge_of_one(type(request))
+    charges = [_charge_of_one(type(one)) for one in request.operations]
     return len(charges), all(one for _, one in charges)
 
 
 @cache
-def _charge_of_one(asked: type[Struct]) -> tuple[int, bool]:
+def _charge_of_one(request_type: type[Struct]) -> tuple[int, bool]:
     # Session handles are signed, so the caller is known to own the session.
-    return _STEPS.get(asked, 1), frames.is_priority(kind_of(asked), None, vouched=True)
+    return _OPERATION_COUNTS.get(request_type, 1), frames.is_priority(kind_of(request_type), None, vouched=True)
 
 
 @cache
-def kind_of(asked: type[Struct]) -> Kind:
-    return next(_KINDS[base] for base in asked.__mro__ if base in _KINDS)
+def kind_of(request_type: type[Struct]) -> Kind:
+    return next(_KINDS[base] for base in request_type.__mro__ if base in _KINDS)
 
 
-RESERVE_PART: Final = 8
+RESERVE_DIVISOR: Final = 8
 """One in this many slots for concurrent calls is reserved for priority operations (see
 ``holdfast.protocol.frames``)."""
 
 
-class _Slots:
+class _SlotPool:
     """A pool of slots for concurrent calls, which tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
 
     A tenant may take a slot only while it uses fewer slots than are free. A single tenant can therefore take half of
@@ -218,25 +218,25 @@ class _Slots:
 
     def __init__(self, slots: int) -> None:
         self._free = slots
-        self._of: dict[int, int] = {}
+        self._used_by_tenant: dict[int, int] = {}
         """The number of slots in use, by tenant."""
 
     def enter(self, tenant: int) -> bool:
         """Take a slot until :meth:`leave` is called. Return False if the tenant may not take another one."""
-        mine = self._of.get(tenant, 0)
-        if mine >= self._free:
+        used = self._used_by_tenant.get(tenant, 0)
+        if used >= self._free:
             return False
         self._free -= 1
-        self._of[tenant] = mine + 1
+        self._used_by_tenant[tenant] = used + 1
         return True
 
     def leave(self, tenant: int) -> None:
         self._free += 1
-        mine = self._of[tenant] - 1
-        if mine:
-            self._of[tenant] = mine
+        used = self._used_by_tenant[tenant] - 1
+        if used:
+            self._used_by_tenant[tenant] = used
         else:
-            del self._of[tenant]
+            del self._used_by_tenant[tenant]
 
 
 class CallLimit:
@@ -249,20 +249,20 @@ class CallLimit:
 
     def __init__(self, total_max: int, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
         self._on_refused = on_refused
-        reserved = total_max // RESERVE_PART
-        self._open = _Slots(total_max - reserved)
-        self._reserve = _Slots(reserved)
-        self._stream_reserve = _Slots(reserved)
+        reserved = total_max // RESERVE_DIVISOR
+        self._general_pool = _SlotPool(total_max - reserved)
+        self._reserve = _SlotPool(reserved)
+        self._stream_reserve = _SlotPool(reserved)
         """Additional slots for holders' streams, which would occupy the reserve for as long as their locks are held."""
 
-    def of(self, tenant: int, *, priority: bool, is_stream: bool = False) -> CallSlot:
+    def acquire_slot(self, tenant: int, *, priority: bool, is_stream: bool = False) -> CallSlot:
         """Take a slot for one call, and return a context manager that frees it. The result must be entered immediately.
 
         A call that may consist of priority operations may use the reserve. Raises :class:`Overloaded` if no slot is
         available.
         """
-        if self._open.enter(tenant):
-            return CallSlot(self._open, tenant)
+        if self._general_pool.enter(tenant):
+            return CallSlot(self._general_pool, tenant)
         reserve = self._stream_reserve if is_stream else self._reserve
         if priority and reserve.enter(tenant):
             return CallSlot(reserve, tenant, is_reserved=True)
@@ -279,7 +279,7 @@ class CallSlot:
 
     __slots__ = ("_is_reserved", "_slots", "_tenant")
 
-    def __init__(self, slots: _Slots, tenant: int, *, is_reserved: bool = False) -> None:
+    def __init__(self, slots: _SlotPool, tenant: int, *, is_reserved: bool = False) -> None:
         self._slots = slots
         self._tenant = tenant
         self._is_reserved = is_reserved

@@ -60,7 +60,7 @@ Metadata = Annotated[
     str, Meta(max_length=METADATA_BYTES_MAX, description="Up to 1 KiB of text that inspection and listings show.",
               examples=["host-1"]),
 ]  # fmt: skip
-Why = Annotated[
+ReasonText = Annotated[
     str, Meta(max_length=REASON_BYTES_MAX, description="An explanation that is sent to the holder that loses the lock.")
 ]
 LockDelay = Annotated[
@@ -74,23 +74,23 @@ Cursor = Annotated[
 ]
 
 
-def complaint(error: ValidationError) -> str:
+def validation_message(error: ValidationError) -> str:
     """Return the message of a validation error, with the lock name pattern replaced by a readable description."""
     return str(error).replace(f"matching regex {_NAME_PATTERN!r}", "without control characters")
 
 
-class Asked(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
+class BaseRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
     """The base class of requests. Unknown fields are rejected."""
 
 
-class Told(Struct, frozen=True, kw_only=True):
+class BaseResult(Struct, frozen=True, kw_only=True):
     """The base class of results. Later releases may add fields."""
 
 
 # Locks.
 
 
-class AcquireOptions(Asked, frozen=True, kw_only=True):
+class AcquireOptions(BaseRequest, frozen=True, kw_only=True):
     """The options for acquiring a lock."""
 
     ttl_ms: Ttl = TTL_MS
@@ -109,7 +109,7 @@ class AcquireOptions(Asked, frozen=True, kw_only=True):
     now: Annotated[
         bool, Meta(description="Steal without waiting for the holder's lease to end. Requires the admin role.")
     ] = False
-    reason: Why = ""
+    reason: ReasonText = ""
 
 
 class Acquire(AcquireOptions, frozen=True, kw_only=True):
@@ -128,7 +128,7 @@ class HoldLock(Acquire, frozen=True, kw_only=True):
     ] = False  # fmt: skip
 
 
-class Resume(Asked, frozen=True, kw_only=True):
+class Resume(BaseRequest, frozen=True, kw_only=True):
     """Continue a resumable hold on a new connection to any router."""
 
     lock_id: LockIdText
@@ -136,7 +136,7 @@ class Resume(Asked, frozen=True, kw_only=True):
     ttl_ms: Ttl = TTL_MS
 
 
-class Release(Asked, frozen=True, kw_only=True):
+class Release(BaseRequest, frozen=True, kw_only=True):
     """Release a lock, identified by ``lock_id`` or by ``name`` and ``token``. The lock is free immediately if it came
     from ``acquire`` or if ``secret`` is given. If an SDK lock object or a ``/v1/hold`` caller holds it, the lock
     becomes free when that holder stops or its lease expires."""
@@ -147,7 +147,7 @@ class Release(Asked, frozen=True, kw_only=True):
     secret: Secret = ""
 
 
-class Renew(Asked, frozen=True, kw_only=True):
+class Renew(BaseRequest, frozen=True, kw_only=True):
     """Extend the lease of a grant, identified by ``lock_id`` or by ``name`` and ``token``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
@@ -156,13 +156,13 @@ class Renew(Asked, frozen=True, kw_only=True):
     ttl_ms: Ttl = TTL_MS
 
 
-class Get(Asked, frozen=True, kw_only=True):
+class Get(BaseRequest, frozen=True, kw_only=True):
     """Get the holders of a lock and the number of its waiters."""
 
     name: Name
 
 
-class Check(Asked, frozen=True, kw_only=True):
+class Check(BaseRequest, frozen=True, kw_only=True):
     """Check whether a grant is still valid. Identify it by ``lock_id`` or by ``name`` and ``token``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
@@ -170,13 +170,13 @@ class Check(Asked, frozen=True, kw_only=True):
     lock_id: LockIdText = ""
 
 
-class BreakBody(Asked, frozen=True, kw_only=True):
+class BreakBody(BaseRequest, frozen=True, kw_only=True):
     """The options for breaking a lock."""
 
     token: Annotated[
         int, Meta(ge=0, le=TOKEN_MAX, description="The token of the holder to remove, or 0 to remove all holders.")
     ] = 0
-    reason: Why = ""
+    reason: ReasonText = ""
     now: Annotated[bool, Meta(description="Do not wait for the holder's lease to end.")] = False
 
 
@@ -186,7 +186,7 @@ class Break(BreakBody, frozen=True, kw_only=True):
     name: Name
 
 
-class ListLocks(Asked, frozen=True, kw_only=True):
+class ListLocks(BaseRequest, frozen=True, kw_only=True):
     """List the locks that are held, have waiters, or are in a lock delay."""
 
     prefix: Prefix = ""
@@ -194,14 +194,14 @@ class ListLocks(Asked, frozen=True, kw_only=True):
     cursor: Cursor = ""
 
 
-class Watch(Asked, frozen=True, kw_only=True):
+class Watch(BaseRequest, frozen=True, kw_only=True):
     """Watch one lock or all locks under a prefix. Pass exactly one of ``name`` and ``prefix``."""
 
     name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] | None = None
     prefix: Prefix | None = None
 
 
-class Leased(Told, frozen=True, kw_only=True):
+class Leased(BaseResult, frozen=True, kw_only=True):
     expires_in_ms: Annotated[
         int, Meta(ge=0, description="The time until the lease expires, counted from when you sent the request.")
     ]
@@ -235,17 +235,17 @@ class Renewed(Leased, frozen=True, kw_only=True):
     """The lease was extended."""
 
 
-class Done(Told, frozen=True, kw_only=True):
+class Done(BaseResult, frozen=True, kw_only=True):
     """The operation succeeded."""
 
     ok: bool = True
 
 
-class Checked(Told, frozen=True, kw_only=True):
+class Checked(BaseResult, frozen=True, kw_only=True):
     held: bool
 
 
-class Holder(Told, frozen=True, kw_only=True):
+class Holder(BaseResult, frozen=True, kw_only=True):
     token: int
     mode: Literal["exclusive", "shared", "permits"]
     permits: int
@@ -276,7 +276,7 @@ class Holder(Told, frozen=True, kw_only=True):
     ] = False
 
 
-class Mark(Told, frozen=True, kw_only=True):
+class Mark(BaseResult, frozen=True, kw_only=True):
     """A number that the service stores under a lock name, whether or not the lock is held."""
 
     kind: Annotated[str, Meta(description="One of `gate`, `window` or `offer`.")]
@@ -284,7 +284,7 @@ class Mark(Told, frozen=True, kw_only=True):
     remaining_ms: Annotated[int, Meta(description="The time until the mark expires, or 0 if it never expires.")]
 
 
-class LockState(Told, frozen=True, kw_only=True):
+class LockState(BaseResult, frozen=True, kw_only=True):
     """The current state of a lock. ``holders`` lists at most the first 256 of the ``holder_count`` holders."""
 
     name: str
@@ -297,7 +297,7 @@ class LockState(Told, frozen=True, kw_only=True):
     marks: list[Mark] = []
 
 
-class LockList(Told, frozen=True, kw_only=True):
+class LockList(BaseResult, frozen=True, kw_only=True):
     locks: list[LockState]
     cursor: Annotated[str, Meta(description="The cursor of the next page, or empty on the last page.")]
 
@@ -305,14 +305,14 @@ class LockList(Told, frozen=True, kw_only=True):
 # Sessions.
 
 
-class CreateSession(Asked, frozen=True, kw_only=True):
+class CreateSession(BaseRequest, frozen=True, kw_only=True):
     """Create a session. A session is one lease that covers many locks, so that one keepalive renews them all."""
 
     ttl_ms: Ttl = TTL_MS
     metadata: Metadata = ""
 
 
-class KeepSessionOptions(Asked, frozen=True, kw_only=True):
+class KeepSessionOptions(BaseRequest, frozen=True, kw_only=True):
     """The options for a session keepalive."""
 
     seen: Annotated[
@@ -334,13 +334,13 @@ class KeepSession(KeepSessionOptions, frozen=True, kw_only=True):
     session: SessionText
 
 
-class EndSession(Asked, frozen=True, kw_only=True):
+class EndSession(BaseRequest, frozen=True, kw_only=True):
     """End a session and release all locks held in it."""
 
     session: SessionText
 
 
-class ListSessions(Asked, frozen=True, kw_only=True):
+class ListSessions(BaseRequest, frozen=True, kw_only=True):
     """List the sessions. A session has one entry for each shard group."""
 
     limit: Limit = 100
@@ -357,7 +357,7 @@ class SessionGrant(Leased, frozen=True, kw_only=True):
     ]  # fmt: skip
 
 
-class HeldLock(Told, frozen=True, kw_only=True):
+class HeldLock(BaseResult, frozen=True, kw_only=True):
     name: str
     token: int
 
@@ -392,7 +392,7 @@ class SessionKept(SessionGrant, frozen=True, kw_only=True):
     ] = False  # fmt: skip
 
 
-class SessionState(Told, frozen=True, kw_only=True):
+class SessionState(BaseResult, frozen=True, kw_only=True):
     """The state of a session in one shard group."""
 
     id: Annotated[str, Meta(description="The session id, which administrators use to end the session.")]
@@ -408,7 +408,7 @@ class SessionState(Told, frozen=True, kw_only=True):
     ] = None
 
 
-class SessionList(Told, frozen=True, kw_only=True):
+class SessionList(BaseResult, frozen=True, kw_only=True):
     sessions: list[SessionState]
     cursor: Annotated[str, Meta(description="The cursor of the next page, or empty on the last page.")]
 
@@ -447,21 +447,21 @@ class KeepOne(KeepSession, frozen=True, kw_only=True, tag="keep_session", tag_fi
 Operation = AcquireOne | ReleaseOne | RenewOne | GetOne | CheckOne | BreakOne | KeepOne
 
 
-class Batch(Asked, frozen=True, kw_only=True):
+class Batch(BaseRequest, frozen=True, kw_only=True):
     """Run several independent operations concurrently. The results are in the same order as the operations."""
 
     operations: Annotated[list[Operation], Meta(min_length=1, max_length=BATCH_OPERATIONS_MAX)]
 
 
-def takes_from_holder(asked: object) -> bool:
+def takes_from_holder(request: object) -> bool:
     """Return whether a request steals or breaks a lock.
 
     If such a request has a request id, no error can promise that nothing changed, because an earlier attempt may have
     taken the lock through another router.
     """
-    if isinstance(asked, Batch):
-        return any(map(takes_from_holder, asked.operations))
-    return isinstance(asked, Break) or (isinstance(asked, Acquire) and asked.steal)
+    if isinstance(request, Batch):
+        return any(map(takes_from_holder, request.operations))
+    return isinstance(request, Break) or (isinstance(request, Acquire) and request.steal)
 
 
 ModeName = Literal["exclusive", "shared", "permits"]
@@ -483,7 +483,7 @@ def lock_state(view: LockView) -> LockState:
         waiters=view.waiters,
         capacity=view.capacity,
         closed_ms=view.closed_ms,
-        holders=[_holder(holder) for holder in view.holders],
+        holders=[_holder_from_view(holder) for holder in view.holders],
         marks=[
             Mark(kind=MarkKind(mark.kind).name.lower(), value=mark.value, remaining_ms=mark.remaining_ms)
             for mark in view.marks
@@ -491,7 +491,7 @@ def lock_state(view: LockView) -> LockState:
     )
 
 
-def _holder(view: HolderView) -> Holder:
+def _holder_from_view(view: HolderView) -> Holder:
     text, encoded = metadata_fields(view.metadata)
     key, _, address = view.caller.partition(" ")
     return Holder(

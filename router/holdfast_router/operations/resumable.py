@@ -25,7 +25,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind, LockView, Options, PastHold, Reason, Status, encode
 
 from .callers import Caller
-from .holdings import Holding, Lost, renewal_patience_s, renewal_timeout
+from .holdings import Holding, Lost, renewal_timeout, renewal_timeout_s
 from .local_link import ask
 from .requests import Renewed, ResumableGrant
 
@@ -58,24 +58,24 @@ class ResumableHolding(Holding):
     from the caller's request."""
 
     def __init__(
-        self, streams: HeldNames, core: ClientCore, caller: Caller, name: str, token: int, ttl_ms: int
+        self, registry: ResumableHolds, core: ClientCore, caller: Caller, name: str, token: int, ttl_ms: int
     ) -> None:
         super().__init__(ttl_ms)
         self.core, self.name, self.token = core, name, token
-        self._streams = streams
+        self._registry = registry
         self._caller = caller
         self._grant: ResumableGrant | None = None
-        self._give_back: Callable[[], None] | None = None
+        self._release_grant: Callable[[], None] | None = None
         self._until_ms = 0.0
-        self._renewal_ms = 0.0
+        self._renew_at_ms = 0.0
         """The time at which the next renewal is due."""
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
 
-    def granted(self, lock_id: str, secret: str, until_ms: float, give_back: Callable[[], None]) -> None:
-        """Initialize the holding from a new grant. ``give_back`` is called if the grant never reaches the caller."""
-        self._give_back = give_back
+    def set_grant(self, lock_id: str, secret: str, until_ms: float, release_grant: Callable[[], None]) -> None:
+        """Initialize the holding from a new grant. ``release_grant`` is called if the grant never reaches the caller."""
+        self._release_grant = release_grant
         self._until_ms = until_ms
-        self._renewal_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL
+        self._renew_at_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL
         expires_in_ms = self._caller.expires_in_ms(until_ms)
         self._grant = ResumableGrant(
             name=self.name, token=self.token, lock_id=lock_id, secret=secret, expires_in_ms=expires_in_ms
@@ -87,17 +87,17 @@ class ResumableHolding(Holding):
         if answer.status == Status.OK:
             now_ms = self.core.clock()
             self._until_ms = answer.until_ms
-            self._renewal_ms = now_ms + min(answer.until_ms - now_ms, self.ttl_ms) / RENEWALS_PER_TTL
+            self._renew_at_ms = now_ms + min(answer.until_ms - now_ms, self.ttl_ms) / RENEWALS_PER_TTL
         elif answer.status == Status.CHANGED:
             reason, text = answer.detail
-            self._lose(Reason(reason).name.lower(), text)
+            self._set_lost(Reason(reason).name.lower(), text)
         elif answer.status == Status.NOT_HELD:
-            reason, text = await self._why_ended()
-            self._lose(reason.name.lower(), text)
+            reason, text = await self._read_end_reason()
+            self._set_lost(reason.name.lower(), text)
         else:
             raise refusal(answer.status, answer.detail, self.name, None)
 
-    async def _why_ended(self) -> tuple[Reason, str]:
+    async def _read_end_reason(self) -> tuple[Reason, str]:
         """Return why the hold ended, according to the lock's history. A hold that is not found there counts as
         expired."""
         with suppress(HoldfastError):
@@ -107,29 +107,31 @@ class ResumableHolding(Holding):
                     return Reason(past.reason), past.text
         return Reason.EXPIRED, ""
 
-    def tell(self) -> ResumableGrant | Renewed | Lost:
+    def first_event(self) -> ResumableGrant | Renewed | Lost:
         if self._lost.done():
             if self._grant is not None:
                 raise LockLost(self.name, self.token, Reason.RELEASED, self._lost.result().text)
             return self._lost.result()
-        self._is_told = True
-        self._streams.add(self)
-        return self._grant or self._renewed()
+        self._is_grant_sent = True
+        self._registry.add(self)
+        return self._grant or self._renewed_event()
 
-    def _renewed(self) -> Renewed:
+    def _renewed_event(self) -> Renewed:
         return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
 
-    async def news(self) -> Renewed | Lost:
+    async def next_event(self) -> Renewed | Lost:
         if not self._lost.done():
-            await self._pause(self._renewal_ms - self.core.clock())
-        patience_s = renewal_patience_s(self._until_ms - self.core.clock(), self.ttl_ms)
+            await self._pause(self._renew_at_ms - self.core.clock())
+        timeout_s = renewal_timeout_s(self._until_ms - self.core.clock(), self.ttl_ms)
         try:
-            async with renewal_timeout(asyncio.get_running_loop().time() + patience_s, self._streams.has_alternative):
+            async with renewal_timeout(asyncio.get_running_loop().time() + timeout_s, self._registry.has_alternative):
                 await self._renew_with_retries()
         except TimeoutError:
             # Only the group can report a loss, because the clock of an unreachable group may be stopped.
-            self._lose("left", "this router cannot renew the lock: resume the hold, on another router if there is one")
-        return self._lost.result() if self._lost.done() else self._renewed()
+            self._set_lost(
+                "left", "this router cannot renew the lock: resume the hold, on another router if there is one"
+            )
+        return self._lost.result() if self._lost.done() else self._renewed_event()
 
     async def _renew_with_retries(self) -> None:
         while not self._lost.done():
@@ -145,57 +147,57 @@ class ResumableHolding(Holding):
     async def _pause(self, pause_ms: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_ms / 1000):
-                await self._woken.wait()
-        self._woken.clear()
+                await self._wakeup.wait()
+        self._wakeup.clear()
 
-    def doubt(self) -> None:
+    def renew_now(self) -> None:
         """Trigger a renewal now. Its response shows whether the lock is lost, and why."""
-        self._woken.set()
+        self._wakeup.set()
 
-    async def over(self) -> None:
+    async def linger(self) -> None:
         """Return immediately, because the caller releases the lock with a separate request."""
 
     def end(self, *, hung_up: bool) -> None:
-        self._streams.discard(self)
-        give_back, self._give_back = self._give_back, None
-        if give_back is not None and not self._is_told:
-            give_back()
-        self._lose("left", "this router no longer renews the lock: resume the hold on any router")
-        self._woken.set()
+        self._registry.discard(self)
+        release_grant, self._release_grant = self._release_grant, None
+        if release_grant is not None and not self._is_grant_sent:
+            release_grant()
+        self._set_lost("left", "this router no longer renews the lock: resume the hold on any router")
+        self._wakeup.set()
 
 
-class HeldNames:
+class ResumableHolds:
     """The resumable holds that this router renews. There is at most one stream per grant and one watch per lock
     name."""
 
     def __init__(self, has_alternative: Callable[[], bool] = lambda: False) -> None:
         self.has_alternative = has_alternative
-        self._names: dict[tuple[ClientCore, str], _HeldName] = {}
+        self._watchers: dict[tuple[ClientCore, str], _LockWatcher] = {}
 
     def add(self, holding: ResumableHolding) -> None:
         """Add a holding. If this router already has a holding for the same grant, end the older one."""
         key = (holding.core, holding.name)
-        if key not in self._names:
-            self._names[key] = _HeldName(*key)
-        holdings = self._names[key].holdings
+        if key not in self._watchers:
+            self._watchers[key] = _LockWatcher(*key)
+        holdings = self._watchers[key].holdings
         older, holdings[holding.token] = holdings.get(holding.token), holding
         if older is not None:
             older.end(hung_up=False)
 
     def has(self, core: ClientCore, name: str, token: int) -> bool:
-        held = self._names.get((core, name))
-        return held is not None and token in held.holdings
+        watcher = self._watchers.get((core, name))
+        return watcher is not None and token in watcher.holdings
 
     def discard(self, holding: ResumableHolding) -> None:
         key = (holding.core, holding.name)
-        name = self._names.get(key)
-        if name is not None and name.holdings.get(holding.token) is holding:
-            del name.holdings[holding.token]
-            if not name.holdings:
-                self._names.pop(key).close()
+        watcher = self._watchers.get(key)
+        if watcher is not None and watcher.holdings.get(holding.token) is holding:
+            del watcher.holdings[holding.token]
+            if not watcher.holdings:
+                self._watchers.pop(key).close()
 
 
-class _HeldName:
+class _LockWatcher:
     """Watches one lock on behalf of its resumable holds. If the watch misses the loss of a hold, the next renewal
     detects it."""
 
@@ -220,15 +222,15 @@ class _HeldName:
     def _on_change(self, changed: asyncio.Future[None]) -> None:
         watch = self._watch
         if changed.exception() is None and watch is not None and watch.lives:
-            self._check(watch.changed.pop(self._name))
+            self._check_holders(watch.changed.pop(self._name))
             self._wait(watch)
 
-    def _check(self, view: LockView) -> None:
-        leaving = {holder.token: holder.leaving for holder in view.holders}
-        lists_all = len(view.holders) >= view.held
-        for token in self.holdings if lists_all else self.holdings.keys() & leaving.keys():
-            if leaving.get(token, True):
-                self.holdings[token].doubt()
+    def _check_holders(self, view: LockView) -> None:
+        revocations = {holder.token: holder.leaving for holder in view.holders}
+        is_complete = len(view.holders) >= view.held
+        for token in self.holdings if is_complete else self.holdings.keys() & revocations.keys():
+            if revocations.get(token, True):
+                self.holdings[token].renew_now()
 
     def close(self) -> None:
         self._timer.cancel()

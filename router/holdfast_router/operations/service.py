@@ -18,7 +18,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import HoldfastError, NotHeld, after_a_change
-from holdfast.protocol.admin.requests import LOOKS, AdminRequest, AdminResult, BreakLock
+from holdfast.protocol.admin.requests import READ_REQUESTS, AdminRequest, AdminResult, BreakLock
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
 from holdfast.protocol.frames import encode
@@ -39,7 +39,7 @@ from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
 from .keys import KEY_TIMEOUT_MS, KeyOperations
-from .local_link import Leaders, Links, Use, Uses
+from .local_link import Leaders, LocalTransports, TenantPin, TenantPins
 from .locks import LockOperations
 from .recent_callers import RecentCallers
 from .recipes import RecipeOperations
@@ -75,18 +75,18 @@ from .requests import (
 from .resumable import HoldSecrets
 from .sessions import SessionOperations
 from .signed_text import TextSigner
-from .streams import Observing, Shown, begin_watch
+from .streams import LeaderStream, WatchStream, start_watch
 
 Result = Grant | Renewed | Done | LockState | Checked | SessionKept
 
-Note = Callable[[Principal, str, str, str, str], Awaitable[Callable[[str], object]]]
+AuditWriter = Callable[[Principal, str, str, str, str], Awaitable[Callable[[str], object]]]
 """A function that writes an audit record from (principal, address, action, target, reason). It returns another
 function, which records the outcome."""
 
 A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
 T = TypeVar("T")
-Taking = TypeVar("Taking", bound=Acquire)
+AcquireT = TypeVar("AcquireT", bound=Acquire)
 
 
 class Operations:
@@ -105,7 +105,7 @@ class Operations:
         budgets: PriorityBudgets,
         groups: Groups,
         read_refusal: Callable[[int], HoldfastError | None],
-        note: Note,
+        write_audit: AuditWriter,
         administration: Administration,
         authenticate: Callable[[str, str], Principal],
         table: Callable[[], SlotTable | None],
@@ -118,25 +118,25 @@ class Operations:
         self.has_alternative = has_alternative
         """Returns whether another router may serve a holder that this one cannot."""
         self._authenticate = authenticate
-        self._note = note
+        self._write_audit = write_audit
         self._administration = administration
         self._meters = administration.meters
         self.recent_callers = RecentCallers()
-        self._uses = Uses()
-        self._holdings: WeakKeyDictionary[Holding, Use] = WeakKeyDictionary()
+        self._pins = TenantPins()
+        self._holdings: WeakKeyDictionary[Holding, TenantPin] = WeakKeyDictionary()
         """The holdings that still exist. Each of them keeps its tenant's links."""
-        self._links = Links(listener, table, roles, self._uses)
-        self._holding_links = Links(listener, table, roles, self._uses)
+        self._links = LocalTransports(listener, table, roles, self._pins)
+        self._holding_transports = LocalTransports(listener, table, roles, self._pins)
         """The internal clients for ``/v1/hold``.
 
         A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
         as a revocation and does not free the lock immediately.
         """
-        self._key_links = Links(listener, table, roles, self._uses, KEY_TIMEOUT_MS)
+        self._key_transports = LocalTransports(listener, table, roles, self._pins, KEY_TIMEOUT_MS)
         """The internal clients for Redis commands, which have a shorter deadline."""
-        self._watch_links = Links(listener, table, roles, self._uses)
+        self._watch_transports = LocalTransports(listener, table, roles, self._pins)
         """The internal clients for watches, so that a backlog of changes delays no other response."""
-        self._all_links = (self._links, self._holding_links, self._key_links, self._watch_links)
+        self._all_links = (self._links, self._holding_transports, self._key_transports, self._watch_transports)
         self._admission = AdmissionGuard(limiter)
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
@@ -151,14 +151,14 @@ class Operations:
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
         self.keys = KeyOperations(
-            core_of=self._key_core_of,
-            admitted=self._admitted,
+            tenant_core=self._key_core,
+            admit_and_run=self._admit_and_run,
             charge=limiter.charge_unpaid,
-            audited=self._audited,
+            audit=self._audit,
             watch=self.watch,
             quotas_of=quotas_of,
-            admitted_batch=self._admitted_batch,
-            count=self._count,
+            run_batch=self._run_batch,
+            record_usage=self._record_usage,
             accepts_new_work=accepts_new_work,
         )
 
@@ -175,148 +175,152 @@ class Operations:
 
     def _holding_core_of(self, tenant: int) -> ClientCore:
         check_tenant(tenant)
-        return self._holding_links.core(tenant)
+        return self._holding_transports.core(tenant)
 
-    def _key_core_of(self, tenant: int) -> ClientCore:
+    def _key_core(self, tenant: int) -> ClientCore:
         check_tenant(tenant)
-        return self._key_links.core(tenant)
+        return self._key_transports.core(tenant)
 
     def rate_limit_status(self, caller: Caller) -> RateLimitStatus:
         """Return how much of its rate limit the caller's tenant has left."""
         return self._admission.rate_limit_status(caller.tenant)
 
-    async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
+    async def _admit_and_run(self, caller: Caller, request: A, execute: Callable[[Caller, A], Awaitable[R]]) -> R:
         outcome: object = None
-        use = self._uses.of(caller.tenant)
+        pin = self._pins.pin(caller.tenant)
         try:
-            if caller.is_in_reserve and not charge_of(asked)[1]:
+            if caller.is_in_reserve and not charge_of(request)[1]:
                 raise too_many_calls()
-            if is_read(asked) and (throttled := self._read_refusal(caller.tenant)) is not None:
+            if is_read(request) and (throttled := self._read_refusal(caller.tenant)) is not None:
                 raise throttled
-            outcome = result = await self._bulkheads.admitted(caller, asked, partial(carry_out, caller, asked))
+            outcome = result = await self._bulkheads.admit_and_run(caller, request, partial(execute, caller, request))
             if isinstance(result, Holding):
-                self._holdings[result] = use
+                self._holdings[result] = pin
             return result
         except HoldfastError as error:
             outcome = refusal_of(error)
             raise
         finally:
-            if caller.untold:
-                caller.untold.append(use)  # Undoing a grant needs the link that acquired it.
-            del use  # The traceback of an error keeps this frame.
-            self._count(caller, asked, outcome)
+            if caller.undo_callbacks:
+                caller.undo_callbacks.append(pin)  # Undoing a grant needs the link that acquired it.
+            del pin  # The traceback of an error keeps this frame.
+            self._record_usage(caller, request, outcome)
 
     def count_refused(self, caller: Caller, error: HoldfastError) -> None:
         """Count a request that was rejected before it could be run as an operation."""
-        self._meters.use(caller.principal, caller.address).refused(refusal_of(error))
+        self._meters.use(caller.principal, caller.address).count_refusal(refusal_of(error))
 
     def count_overloaded(self, tenant: int) -> None:
         """Count a tenant's request for which an interface had no room."""
-        self._meters.refused(tenant, "overloaded")
+        self._meters.count_refusal(tenant, "overloaded")
 
-    def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:
+    def _record_usage(self, caller: Caller, request: Struct, outcome: object) -> None:
         """Add a finished or rejected request to the usage counters of the caller's API key."""
         meter = self._meters.use(caller.principal, caller.address)
-        if isinstance(outcome, Refusal) and meter.refused(outcome, charge_of(asked)[0]):
+        if isinstance(outcome, Refusal) and meter.count_refusal(outcome, charge_of(request)[0]):
             return
-        if isinstance(asked, Batch):
-            for one, result in zip_longest(asked.operations, outcome if isinstance(outcome, list) else ()):
-                self._count(caller, one, refusal_of(result) if isinstance(result, HoldfastError) else result)
-        elif is_read(asked):
-            meter.reads += charge_of(asked)[0]
+        if isinstance(request, Batch):
+            for operation, result in zip_longest(request.operations, outcome if isinstance(outcome, list) else ()):
+                self._record_usage(
+                    caller, operation, refusal_of(result) if isinstance(result, HoldfastError) else result
+                )
+        elif is_read(request):
+            meter.reads += charge_of(request)[0]
         else:
-            meter.writes += charge_of(asked)[0]
+            meter.writes += charge_of(request)[0]
 
     # Locks.
 
-    async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
-        return await self._admitted(caller, asked, self._acquire)
+    async def acquire(self, caller: Caller, request: Acquire) -> Grant:
+        return await self._admit_and_run(caller, request, self._acquire)
 
-    async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
+    async def hold(self, caller: Caller, request: HoldLock) -> Holding:
         """Acquire a lock, and keep renewing it until the returned holding is ended."""
-        return await self._admitted(caller, asked, self._hold)
+        return await self._admit_and_run(caller, request, self._hold)
 
-    async def resume(self, caller: Caller, asked: Resume) -> Holding:
+    async def resume(self, caller: Caller, request: Resume) -> Holding:
         """Keep renewing a resumable hold until the returned holding is ended."""
-        return await self._admitted(caller, asked, self._locks.resume)
+        return await self._admit_and_run(caller, request, self._locks.resume)
 
-    async def release(self, caller: Caller, asked: Release) -> Done:
-        return await self._admitted(caller, asked, self._locks.release)
+    async def release(self, caller: Caller, request: Release) -> Done:
+        return await self._admit_and_run(caller, request, self._locks.release)
 
-    async def renew(self, caller: Caller, asked: Renew) -> Renewed:
-        return await self._admitted(caller, asked, self._locks.renew)
+    async def renew(self, caller: Caller, request: Renew) -> Renewed:
+        return await self._admit_and_run(caller, request, self._locks.renew)
 
-    async def get(self, caller: Caller, asked: Get) -> LockState:
-        return await self._admitted(caller, asked, self._locks.get)
+    async def get(self, caller: Caller, request: Get) -> LockState:
+        return await self._admit_and_run(caller, request, self._locks.get)
 
-    async def check(self, caller: Caller, asked: Check) -> Checked:
-        return await self._admitted(caller, asked, self._locks.check)
+    async def check(self, caller: Caller, request: Check) -> Checked:
+        return await self._admit_and_run(caller, request, self._locks.check)
 
-    async def list_locks(self, caller: Caller, asked: ListLocks) -> LockList:
-        return await self._admitted(caller, asked, self._locks.list)
+    async def list_locks(self, caller: Caller, request: ListLocks) -> LockList:
+        return await self._admit_and_run(caller, request, self._locks.list)
 
-    async def break_lock(self, caller: Caller, asked: Break) -> Done:
-        return await self._admitted(caller, asked, self._break)
+    async def break_lock(self, caller: Caller, request: Break) -> Done:
+        return await self._admit_and_run(caller, request, self._break)
 
-    async def watch(self, caller: Caller, asked: Watch) -> Shown:
+    async def watch(self, caller: Caller, request: Watch) -> WatchStream:
         """Start a watch. Starting it is charged as one read."""
-        watch = await self._admitted(caller, asked, self._begin_watch)
-        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders, self.conversions)
+        watch = await self._admit_and_run(caller, request, self._start_watch)
+        return WatchStream(
+            watch, partial(self._admission.charge_watch_event, caller.tenant), self._leaders, self.conversions
+        )
 
-    async def _begin_watch(self, caller: Caller, asked: Watch) -> CoreWatch:
+    async def _start_watch(self, caller: Caller, request: Watch) -> CoreWatch:
         check_tenant(caller.tenant)
-        return begin_watch(self._watch_links.core(caller.tenant), caller, asked)
+        return start_watch(self._watch_transports.core(caller.tenant), caller, request)
 
     # Recipes.
 
-    async def once(self, caller: Caller, asked: recipe.Once) -> recipe.Run:
-        return await self._admitted(caller, asked, self._recipes.once)
+    async def once(self, caller: Caller, request: recipe.Once) -> recipe.Run:
+        return await self._admit_and_run(caller, request, self._recipes.once)
 
-    async def offer(self, caller: Caller, asked: recipe.Offer) -> recipe.Counted:
-        return await self._admitted(caller, asked, self._recipes.offer)
+    async def offer(self, caller: Caller, request: recipe.Offer) -> recipe.Counted:
+        return await self._admit_and_run(caller, request, self._recipes.offer)
 
-    async def withdraw(self, caller: Caller, asked: recipe.Withdraw) -> recipe.Counted:
-        return await self._admitted(caller, asked, self._recipes.withdraw)
+    async def withdraw(self, caller: Caller, request: recipe.Withdraw) -> recipe.Counted:
+        return await self._admit_and_run(caller, request, self._recipes.withdraw)
 
-    async def claim(self, caller: Caller, asked: recipe.Claim) -> recipe.Claimed:
-        return await self._admitted(caller, asked, self._recipes.claim)
+    async def claim(self, caller: Caller, request: recipe.Claim) -> recipe.Claimed:
+        return await self._admit_and_run(caller, request, self._recipes.claim)
 
-    async def finish(self, caller: Caller, asked: recipe.Finish) -> Done:
-        return await self._admitted(caller, asked, self._recipes.finish)
+    async def finish(self, caller: Caller, request: recipe.Finish) -> Done:
+        return await self._admit_and_run(caller, request, self._recipes.finish)
 
-    async def campaign(self, caller: Caller, asked: recipe.Campaign) -> recipe.RecipeGrant:
-        return await self._admitted(caller, asked, self._recipes.campaign)
+    async def campaign(self, caller: Caller, request: recipe.Campaign) -> recipe.RecipeGrant:
+        return await self._admit_and_run(caller, request, self._recipes.campaign)
 
-    async def proclaim(self, caller: Caller, asked: recipe.Proclaim) -> Done:
-        return await self._admitted(caller, asked, self._recipes.proclaim)
+    async def proclaim(self, caller: Caller, request: recipe.Proclaim) -> Done:
+        return await self._admit_and_run(caller, request, self._recipes.proclaim)
 
-    async def election(self, caller: Caller, asked: recipe.GetElection) -> recipe.ElectionState:
-        return await self._admitted(caller, asked, self._recipes.election)
+    async def election(self, caller: Caller, request: recipe.GetElection) -> recipe.ElectionState:
+        return await self._admit_and_run(caller, request, self._recipes.election)
 
-    async def gate(self, caller: Caller, asked: recipe.PassGate) -> Done:
-        return await self._admitted(caller, asked, self._recipes.gate)
+    async def gate(self, caller: Caller, request: recipe.PassGate) -> Done:
+        return await self._admit_and_run(caller, request, self._recipes.gate)
 
-    async def observe(self, caller: Caller, asked: recipe.Observe) -> Observing:
+    async def observe(self, caller: Caller, request: recipe.Observe) -> LeaderStream:
         """Start following an election. It is charged like a watch of its lock."""
-        return Observing(await self.watch(caller, Watch(name=asked.name)))
+        return LeaderStream(await self.watch(caller, Watch(name=request.name)))
 
     # Sessions.
 
-    async def create_session(self, caller: Caller, asked: CreateSession) -> SessionGrant:
-        return await self._admitted(caller, asked, self._sessions.create)
+    async def create_session(self, caller: Caller, request: CreateSession) -> SessionGrant:
+        return await self._admit_and_run(caller, request, self._sessions.create)
 
-    async def keep_session(self, caller: Caller, asked: KeepSession) -> SessionKept:
-        return await self._admitted(caller, asked, self._sessions.keep)
+    async def keep_session(self, caller: Caller, request: KeepSession) -> SessionKept:
+        return await self._admit_and_run(caller, request, self._sessions.keep_alive)
 
-    async def end_session(self, caller: Caller, asked: EndSession) -> Done:
-        return await self._admitted(caller, asked, self._sessions.end)
+    async def end_session(self, caller: Caller, request: EndSession) -> Done:
+        return await self._admit_and_run(caller, request, self._sessions.end)
 
-    async def list_sessions(self, caller: Caller, asked: ListSessions) -> SessionList:
-        return await self._admitted(caller, asked, self._sessions.list)
+    async def list_sessions(self, caller: Caller, request: ListSessions) -> SessionList:
+        return await self._admit_and_run(caller, request, self._sessions.list)
 
     # Administration.
 
-    async def administer(self, caller: Caller, asked: AdminRequest) -> AdminResult:
+    async def administer(self, caller: Caller, request: AdminRequest) -> AdminResult:
         """Run an administration request. ``Administration`` checks its permissions and rate limits.
 
         A retry with the same request id runs only once, but a different request that reuses the id runs as a new
@@ -324,40 +328,42 @@ class Operations:
         itself may have revoked the caller's API key.
         """
         with self._meters.administration(caller.principal, caller.address):
-            return await self._administer(caller, asked)
+            return await self._administer(caller, request)
 
-    async def _administer(self, caller: Caller, asked: AdminRequest) -> AdminResult:
-        number = caller.request and blake2b(caller.request + encode(asked), digest_size=CHANGE_ID_BYTES).digest()
-        executing = asyncio.ensure_future(self._administration.execute(caller.principal, asked, caller.address, number))
+    async def _administer(self, caller: Caller, request: AdminRequest) -> AdminResult:
+        request_id = caller.request and blake2b(caller.request + encode(request), digest_size=CHANGE_ID_BYTES).digest()
+        task = asyncio.ensure_future(
+            self._administration.execute(caller.principal, request, caller.address, request_id)
+        )
         try:
-            return await asyncio.shield(executing)
+            return await asyncio.shield(task)
         except asyncio.CancelledError:
-            if isinstance(asked, LOOKS):
-                executing.cancel()
+            if isinstance(request, READ_REQUESTS):
+                task.cancel()
                 raise
             uncancel()
-            return await executing
+            return await task
 
-    async def _acquire(self, caller: Caller, asked: Acquire) -> Grant:
-        return await self._audit_if_immediate_steal(caller, asked, self._locks.acquire)
+    async def _acquire(self, caller: Caller, request: Acquire) -> Grant:
+        return await self._audit_if_immediate_steal(caller, request, self._locks.acquire)
 
-    async def _hold(self, caller: Caller, asked: HoldLock) -> Holding:
-        return await self._audit_if_immediate_steal(caller, asked, self._locks.hold)
+    async def _hold(self, caller: Caller, request: HoldLock) -> Holding:
+        return await self._audit_if_immediate_steal(caller, request, self._locks.hold)
 
     async def _audit_if_immediate_steal(
-        self, caller: Caller, asked: Taking, acquire: Callable[[Caller, Taking], Awaitable[R]]
+        self, caller: Caller, request: AcquireT, acquire: Callable[[Caller, AcquireT], Awaitable[R]]
     ) -> R:
         """Run an acquire. Audit it if it steals the lock without waiting for the holder to stop."""
-        if not asked.now:
-            return await acquire(caller, asked)
-        check_permission(caller.principal, KeyRole.ADMIN, asked.name)
-        async with self._audited(caller, "lock.steal", asked.name, asked.reason):
-            return await acquire(caller, asked)
+        if not request.now:
+            return await acquire(caller, request)
+        check_permission(caller.principal, KeyRole.ADMIN, request.name)
+        async with self._audit(caller, "lock.steal", request.name, request.reason):
+            return await acquire(caller, request)
 
     @asynccontextmanager
-    async def _audited(self, caller: Caller, action: str, target: str, reason: str = "") -> AsyncIterator[None]:
+    async def _audit(self, caller: Caller, action: str, target: str, reason: str = "") -> AsyncIterator[None]:
         """Write an audit record before the block runs, and record its outcome afterwards."""
-        ended = await self._note(caller.principal, caller.address, action, target, reason)
+        record_outcome = await self._write_audit(caller.principal, caller.address, action, target, reason)
         outcome = "unknown"
         try:
             yield
@@ -366,102 +372,106 @@ class Operations:
             outcome = problem_of(error).slug
             raise
         finally:
-            ended(outcome)
+            record_outcome(outcome)
 
-    async def _break(self, caller: Caller, asked: Break) -> Done:
+    async def _break(self, caller: Caller, request: Break) -> Done:
         """Break a lock by running an administration request, so that a retry cannot take the lock from the next holder.
 
         Without a request id the outcome cannot be retrieved later, so the request is cancelled together with its call.
         """
         check_tenant(caller.tenant)
-        request = BreakLock(asked.name, token=asked.token, reason=asked.reason, now=asked.now)
+        admin_request = BreakLock(request.name, token=request.token, reason=request.reason, now=request.now)
         try:
             if caller.request:
-                await self._administer(caller, request)
+                await self._administer(caller, admin_request)
             else:
-                await self._administration.execute(caller.principal, request, caller.address)
+                await self._administration.execute(caller.principal, admin_request, caller.address)
         except NotFound as error:
             raise NotHeld(str(error)) from None
         return Done()
 
     # Batches.
 
-    async def _carry_out(self, caller: Caller, asked: Operation) -> Result:
-        with after_a_change() if caller.request and takes_from_holder(asked) else nullcontext():
-            match asked:
+    async def _execute(self, caller: Caller, request: Operation) -> Result:
+        with after_a_change() if caller.request and takes_from_holder(request) else nullcontext():
+            match request:
                 case Acquire():
-                    return await self._acquire(caller, asked)
+                    return await self._acquire(caller, request)
                 case Release():
-                    return await self._locks.release(caller, asked)
+                    return await self._locks.release(caller, request)
                 case Renew():
-                    return await self._locks.renew(caller, asked)
+                    return await self._locks.renew(caller, request)
                 case Get():
-                    return await self._locks.get(caller, asked)
+                    return await self._locks.get(caller, request)
                 case Check():
-                    return await self._locks.check(caller, asked)
+                    return await self._locks.check(caller, request)
                 case Break():
-                    return await self._break(caller, asked)
+                    return await self._break(caller, request)
                 case KeepSession():
-                    return await self._sessions.keep(caller, asked)
+                    return await self._sessions.keep_alive(caller, request)
 
-    async def batch(self, caller: Caller, asked: Batch, requests: Sequence[bytes] = ()) -> list[Result | HoldfastError]:
+    async def batch(
+        self, caller: Caller, request: Batch, request_ids: Sequence[bytes] = ()
+    ) -> list[Result | HoldfastError]:
         """Run operations concurrently, and return their results in the same order.
 
         The error of an operation is returned in place of its result. A rejection by the rate limiter applies to the
-        whole batch and is raised. ``requests`` gives each operation a request id (:attr:`Caller.request`). By default
+        whole batch and is raised. ``request_ids`` gives each operation a request id (:attr:`Caller.request`). By default
         the ids are derived from the caller's request id.
         """
-        callers = [caller.part(at) for at in range(len(asked.operations))]
-        if requests:
-            callers = [replace(caller, request=request) for request in requests]
-        return await self._admitted_batch(caller, asked, lambda at: self._carry_out(callers[at], asked.operations[at]))
+        callers = [caller.for_operation(index) for index in range(len(request.operations))]
+        if request_ids:
+            callers = [replace(caller, request=request_id) for request_id in request_ids]
+        return await self._run_batch(
+            caller, request, lambda index: self._execute(callers[index], request.operations[index])
+        )
 
-    async def _admitted_batch(
+    async def _run_batch(
         self, caller: Caller, batch: Batch, run: Callable[[int], Awaitable[R]]
     ) -> list[R | HoldfastError]:
         """Admit a batch, and call ``run`` with the position of each operation whose group is not down."""
         refused = self._bulkheads.refusals(caller.tenant, batch)
-        positions = [at for at in range(len(batch.operations)) if at not in refused]
+        positions = [index for index in range(len(batch.operations)) if index not in refused]
         if refused:
-            batch = replace(batch, operations=[batch.operations[at] for at in positions])
-        results = await self._admitted(caller, batch, lambda *_: self._gather(caller, map(run, positions)))
-        for at, error in refused.items():
+            batch = replace(batch, operations=[batch.operations[index] for index in positions])
+        results = await self._admit_and_run(caller, batch, lambda *_: self._gather(caller, map(run, positions)))
+        for index, error in refused.items():
             self.count_refused(caller, error)
-            results.insert(at, error)
+            results.insert(index, error)
         return results
 
     async def _gather(self, caller: Caller, operations: Iterable[Awaitable[R]]) -> list[R | HoldfastError]:
         try:
-            ended = await asyncio.gather(*operations, return_exceptions=True)
+            outcomes = await asyncio.gather(*operations, return_exceptions=True)
         except asyncio.CancelledError:
-            caller.told(False)
+            caller.record_delivery(False)
             raise
         results: list[R | HoldfastError] = []
-        for result in ended:
+        for result in outcomes:
             if isinstance(result, BaseException) and not isinstance(result, HoldfastError):
                 raise result
             results.append(result)
         return results
 
-    async def converted(self, caller: Caller, convert: Callable[[T], R], results: Iterable[T]) -> list[R]:
+    async def convert_results(self, caller: Caller, convert: Callable[[T], R], results: Iterable[T]) -> list[R]:
         """Convert the results of a batch or a listing for an interface, without stalling other requests.
 
         Cancelling the call undoes the caller's grants.
         """
         try:
-            return await self.conversions.each(caller.tenant, convert, results)
+            return await self.conversions.convert_all(caller.tenant, convert, results)
         except asyncio.CancelledError:
-            caller.told(False)
+            caller.record_delivery(False)
             raise
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the internal clients of tenants that were deleted."""
         deleted = list(tenants)
         self.keys.holders.forget(deleted)
-        for links in self._all_links:
-            links.forget(deleted)
+        for transports in self._all_links:
+            transports.forget(deleted)
 
     async def close(self) -> None:
         """Cancel the requests that are still waiting, and close the internal clients."""
-        await asyncio.gather(*(links.close() for links in self._all_links))
+        await asyncio.gather(*(transports.close() for transports in self._all_links))
         self._admission.close()

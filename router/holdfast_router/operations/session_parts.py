@@ -34,8 +34,8 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
-from holdfast.protocol.frames import PROCESS_MARK, Kind, Options, Reason, Status
-from holdfast.protocol.session_notes import AS_PART, OWN, Note, PartView, later_note, pack_notes, unpack_notes
+from holdfast.protocol.frames import PROCESS_SEPARATOR, Kind, Options, Reason, Status
+from holdfast.protocol.session_notes import AS_PART, OWN_PART, Note, PartView, later_note, pack_notes, unpack_notes
 
 from .local_link import Answer, Leaders, ask
 from .signed_text import SessionKey
@@ -46,8 +46,8 @@ OPENING_MS: Final = 5_000
 The TTL is longer than a leader election. It is kept short because a session that one group rejects still counts against
 the quota in the other groups until it expires.
 """
-PATIENCE_PART: Final = 8
-PATIENCE_MS_MIN: Final = 250
+STRAGGLER_WAIT_DIVISOR: Final = 8
+STRAGGLER_WAIT_MS_MIN: Final = 250
 PATIENCE_MS_MAX: Final = 1_000
 """After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
 limits."""
@@ -62,106 +62,108 @@ class Responses:
         self.answers: dict[int, Answer] = {}
         """The responses of the groups that did not report a missing part."""
         self.missing: set[int] = set()
-        self.silent: dict[int, HoldfastError] = {}
+        self.unreachable: dict[int, HoldfastError] = {}
         """The errors of the groups that did not respond."""
 
     def require(self, groups: Iterable[int]) -> None:
         """Raise the error of the first of these groups that did not respond."""
-        for number in groups:
-            if number in self.silent:
-                raise self.silent[number]
+        for group_id in groups:
+            if group_id in self.unreachable:
+                raise self.unreachable[group_id]
 
-    def check(self, *fine: Status) -> None:
+    def check(self, *accepted: Status) -> None:
         """Raise the first rejection, which is a response with any other status."""
         for answer in self.answers.values():
-            if answer.status not in fine:
-                raise why_over(answer)
+            if answer.status not in accepted:
+                raise session_error(answer)
 
-    def as_change(self) -> AbstractContextManager[None]:
+    def indefinite_if_applied(self) -> AbstractContextManager[None]:
         """Return a context manager that marks errors as not definite if any group has applied the operation."""
         is_applied = any(answer.status in (Status.OK, Status.CHANGED) for answer in self.answers.values())
         return after_a_change() if is_applied else nullcontext()
 
 
-class Survey:
+class PartsSurvey:
     """The state of all parts of a session, as reported by the parts that could be reached."""
 
-    def __init__(self, key: SessionKey, first_groups: int, read: Responses) -> None:
+    def __init__(self, key: SessionKey, first_groups: int, reads: Responses) -> None:
         self._key = key
         self._first_groups = first_groups
-        self.parts = {number: msgspec.convert(answer.detail, PartView) for number, answer in read.answers.items()}
-        self.missing = read.missing
-        self.silent = read.silent
-        self._stored = {number: unpack_notes(part.notes) for number, part in self.parts.items()}
+        self.parts = {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in reads.answers.items()}
+        self.missing = reads.missing
+        self.unreachable = reads.unreachable
+        self._notes_by_part = {group_id: unpack_notes(part.notes) for group_id, part in self.parts.items()}
         self._notes: dict[int, Note] = {}
-        for notes in self._stored.values():
-            for number, note in notes.items():
-                other = self._notes.get(number, note)
-                self._notes[number] = later_note(note, other, is_excused=note.is_excused or other.is_excused)
-        for number, note in self._notes.items():
-            if note.holds and number not in self.parts and number not in self.missing:
+        for notes in self._notes_by_part.values():
+            for group_id, note in notes.items():
+                other = self._notes.get(group_id, note)
+                self._notes[group_id] = later_note(note, other, is_excused=note.is_excused or other.is_excused)
+        for group_id, note in self._notes.items():
+            if note.holds and group_id not in self.parts and group_id not in self.missing:
                 # The session has gained this part since the other parts were extended.
-                self.silent.setdefault(number, _no_response(number))
+                self.unreachable.setdefault(group_id, _no_response_error(group_id))
 
     def note(self, group: int) -> Note:
         """Return the note about a group. A group that was added after the session was created starts out excused."""
-        if self._is_unnoted(group):
+        if self._keeps_no_note(group):
             return Note(holds=True)
         return self._notes.get(group, Note(is_excused=group > self._first_groups))
 
-    def _is_unnoted(self, group: int) -> bool:
+    def _keeps_no_note(self, group: int) -> bool:
         return not self._key.has_notes and group <= self._first_groups
 
     @property
     def groups(self) -> set[int]:
-        return {*self.parts, *self.missing, *self.silent}
+        return {*self.parts, *self.missing, *self.unreachable}
 
     def check_alive(self) -> None:
         """Raise ``SessionLost`` if the session has ended, or a group's error if no part could be reached."""
         if self.parts:
-            if not all(self.note(number).is_excused for number in self.missing):
-                raise ended()
-        elif not self.silent or any(map(self._key.was_opened_in, self.missing)):
-            raise ended()
+            if not all(self.note(group_id).is_excused for group_id in self.missing):
+                raise session_ended_error()
+        elif not self.unreachable or any(map(self._key.was_opened_in, self.missing)):
+            raise session_ended_error()
         else:
-            raise next(iter(self.silent.values()))
+            raise next(iter(self.unreachable.values()))
 
-    def may_hold(self, group: int, known: Mapping[int, int] | None) -> bool:
+    def may_hold(self, group: int, seen_changes: Mapping[int, int] | None) -> bool:
         """Return whether a caller that has seen these change numbers may rely on a lock in this group."""
         if group == self._key.home_group and not any(part.is_announced for part in self.parts.values()):
             return True
         if self._may_have_lost_note(group):
             return True
         note = self.note(group)
-        return note.holds or (known is not None and known.get(group, 0) != note.change)
+        return note.holds or (seen_changes is not None and seen_changes.get(group, 0) != note.change)
 
     def _may_have_lost_note(self, group: int) -> bool:
         """Return whether this part is missing together with another that may have had the only note about its locks."""
         return group in self.missing and len(self.missing) > 1 and min(self.missing) <= self._first_groups
 
-    def current(self) -> dict[int, Note]:
+    def current_notes(self) -> dict[int, Note]:
         """Return an up-to-date note about every part. The notes excuse exactly the parts that were not reached."""
-        notes = {number: self.note(number)._replace(is_excused=True) for number in (*self.missing, *self.silent)}
-        for number, part in self.parts.items():
-            note = self.note(number)
-            now = note if note.holds and part.holds else Note(part.change, part.holds)
-            notes[number] = later_note(note, now, is_excused=False)
-        return {number: note for number, note in notes.items() if not self._is_unnoted(number)}
+        notes = {
+            group_id: self.note(group_id)._replace(is_excused=True) for group_id in (*self.missing, *self.unreachable)
+        }
+        for group_id, part in self.parts.items():
+            note = self.note(group_id)
+            observed = note if note.holds and part.holds else Note(part.change, part.holds)
+            notes[group_id] = later_note(note, observed, is_excused=False)
+        return {group_id: note for group_id, note in notes.items() if not self._keeps_no_note(group_id)}
 
-    def news(self) -> dict[int, Note]:
+    def unsynced_notes(self) -> dict[int, Note]:
         """Return the current notes that some reachable part lacks."""
         return {
-            about: note
-            for about, note in self.current().items()
+            noted_group: note
+            for noted_group, note in self.current_notes().items()
             if any(
-                stored.get(about, Note(is_excused=about > self._first_groups)) != note
-                for number, stored in self._stored.items()
-                if number != about
+                stored.get(noted_group, Note(is_excused=noted_group > self._first_groups)) != note
+                for group_id, stored in self._notes_by_part.items()
+                if group_id != noted_group
             )
         }
 
 
-class Parts:
+class SessionParts:
     """Sends operations to the parts of one session.
 
     ``formed_groups`` is the number of lock groups with which the cluster was formed, in which a session without notes
@@ -173,8 +175,10 @@ class Parts:
         self.key = key
         self.formed_groups = formed_groups or max(group.number for group in core.all_groups())
         self._leaders = leaders
-        self._last_seen = 0
-        self.patience_s = min(max(key.ttl_ms / PATIENCE_PART, PATIENCE_MS_MIN), PATIENCE_MS_MAX) / 1000
+        self._highest_seen_group = 0
+        self.straggler_wait_s = (
+            min(max(key.ttl_ms / STRAGGLER_WAIT_DIVISOR, STRAGGLER_WAIT_MS_MIN), PATIENCE_MS_MAX) / 1000
+        )
 
     @property
     def first_groups(self) -> int:
@@ -184,7 +188,7 @@ class Parts:
     @property
     def last_group(self) -> int:
         """The session's highest group, according to the responses so far."""
-        return max(self.first_groups, self._last_seen)
+        return max(self.first_groups, self._highest_seen_group)
 
     @property
     def highest_known_group(self) -> int:
@@ -207,97 +211,107 @@ class Parts:
     def is_down(self, group: int) -> bool:
         return self._leaders().get(group) == 0
 
-    async def everywhere(
-        self, call: _Call, highest_noted: Callable[[Answer], int] = lambda _: 0, *, insist: bool = False
+    async def call_all_groups(
+        self, call: _Call, highest_noted: Callable[[Answer], int] = lambda _: 0, *, wait_longer: bool = False
     ) -> Responses:
-        """Run ``call`` like :meth:`each` for all groups of the session, including those that the responses name.
+        """Run ``call`` like :meth:`call_groups` for all groups of the session, including those that the responses name.
 
         ``highest_noted`` returns the highest group about which the part that gave a successful response has a note.
         """
         while True:
             # The slot table is only a guess, which usually saves a second round.
-            asked = max(self.last_group, len(serving_groups(self.core)))
-            found = await self.each(call, range(1, asked + 1), insist=insist)
-            noted = (highest_noted(one) for one in found.answers.values() if one.status in (Status.OK, Status.CHANGED))
-            self._last_seen = max([self._last_seen, *found.answers, *noted])
-            if self.last_group <= asked:
-                found.missing = {number for number in found.missing if number <= self.last_group}
-                found.silent = {number: error for number, error in found.silent.items() if number <= self.last_group}
-                return found
+            last_queried = max(self.last_group, len(serving_groups(self.core)))
+            responses = await self.call_groups(call, range(1, last_queried + 1), wait_longer=wait_longer)
+            noted = (
+                highest_noted(answer)
+                for answer in responses.answers.values()
+                if answer.status in (Status.OK, Status.CHANGED)
+            )
+            self._highest_seen_group = max([self._highest_seen_group, *responses.answers, *noted])
+            if self.last_group <= last_queried:
+                responses.missing = {group_id for group_id in responses.missing if group_id <= self.last_group}
+                responses.unreachable = {
+                    group_id: error for group_id, error in responses.unreachable.items() if group_id <= self.last_group
+                }
+                return responses
 
-    async def each(self, call: _Call, groups: Iterable[int], *, insist: bool = False) -> Responses:
+    async def call_groups(self, call: _Call, groups: Iterable[int], *, wait_longer: bool = False) -> Responses:
         """Run ``call`` for these groups, and return the responses.
 
         Once one group has responded, a group without a leader is not waited for, and any other group only briefly. With
-        ``insist``, a group without a leader is waited for briefly, and any other group until its operation times out.
+        ``wait_longer``, a group without a leader is waited for briefly, and any other group until its operation times out.
         """
-        tasks = {number: asyncio.ensure_future(call(self.core.group(number))) for number in groups}
+        tasks = {group_id: asyncio.ensure_future(call(self.core.group(group_id))) for group_id in groups}
         try:
-            await self._wait(tasks, insist=insist)
+            await self._wait(tasks, wait_longer=wait_longer)
         finally:
-            late = {number for number, task in tasks.items() if task.cancel()}
-            failures = {number: task.exception() for number, task in tasks.items() if number not in late}
-        found = Responses()
-        for number, task in tasks.items():
-            error = _no_response(number) if number in late else failures[number]
+            late = {group_id for group_id, task in tasks.items() if task.cancel()}
+            failures = {group_id: task.exception() for group_id, task in tasks.items() if group_id not in late}
+        responses = Responses()
+        for group_id, task in tasks.items():
+            error = _no_response_error(group_id) if group_id in late else failures[group_id]
             if isinstance(error, HoldfastError):
-                found.silent[number] = error
+                responses.unreachable[group_id] = error
             elif is_missing(task.result()):
-                found.missing.add(number)
+                responses.missing.add(group_id)
             else:
-                found.answers[number] = task.result()
-        return found
+                responses.answers[group_id] = task.result()
+        return responses
 
-    async def _wait(self, tasks: Mapping[int, asyncio.Future[Answer]], *, insist: bool) -> None:
+    async def _wait(self, tasks: Mapping[int, asyncio.Future[Answer]], *, wait_longer: bool) -> None:
         def pending(*, with_leader: bool = False) -> list[asyncio.Future[Answer]]:
             leaders = self._leaders() if with_leader else {}
-            return [task for number, task in tasks.items() if not task.done() and leaders.get(number) != 0]
+            return [task for group_id, task in tasks.items() if not task.done() and leaders.get(group_id) != 0]
 
-        def has_responded(number: int) -> bool:
-            task = tasks[number]
+        def has_responded(group_id: int) -> bool:
+            task = tasks[group_id]
             if not task.done() or task.exception() is not None:
                 return False
-            return number <= self.last_group or not is_missing(task.result())  # The session may not be in that group.
+            return group_id <= self.last_group or not is_missing(task.result())  # The session may not be in that group.
 
         while pending() and not any(map(has_responded, tasks)):
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
-        awaited = pending(with_leader=not insist)
+        awaited = pending(with_leader=not wait_longer)
         while awaited:
-            await asyncio.wait(awaited, timeout=self.patience_s if insist else self._patience_left_s(tasks))
-            awaited = pending(with_leader=True) if insist else []
+            await asyncio.wait(
+                awaited, timeout=self.straggler_wait_s if wait_longer else self._straggler_wait_left_s(tasks)
+            )
+            awaited = pending(with_leader=True) if wait_longer else []
 
-    def _patience_left_s(self, tasks: Mapping[int, asyncio.Future[Answer]]) -> float:
+    def _straggler_wait_left_s(self, tasks: Mapping[int, asyncio.Future[Answer]]) -> float:
         """Return how long to wait for the remaining groups after the first response.
 
         The two round trips of a keepalive count against the patience, so that its caller gets a response in time. A
         group that is farther away than those that have responded gets at least the difference.
         """
-        far_s = {number: self.core.group(number).writes.round_trip_s for number in tasks}
-        spent_s = max(far_s[number] for number, task in tasks.items() if task.done())
-        least_s = PATIENCE_MS_MIN / 1000 + max(far_s.values()) - spent_s
-        return min(max(self.patience_s - 2 * spent_s, least_s), PATIENCE_MS_MAX / 1000)
+        round_trips_s = {group_id: self.core.group(group_id).writes.round_trip_s for group_id in tasks}
+        spent_s = max(round_trips_s[group_id] for group_id, task in tasks.items() if task.done())
+        minimum_s = STRAGGLER_WAIT_MS_MIN / 1000 + max(round_trips_s.values()) - spent_s
+        return min(max(self.straggler_wait_s - 2 * spent_s, minimum_s), PATIENCE_MS_MAX / 1000)
 
-    async def keep(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
+    async def renew(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
         """Extend the part in one group, acknowledge its losses up to ``change``, and store notes in it."""
-        options = Options(session=self.reference(group.number), metadata=_notes_for(group, notes))
+        options = Options(session=self.reference(group.number), metadata=_pack_notes_for(group, notes))
         return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=self.key.ttl_ms)
 
-    async def keep_all(self, known: Mapping[int, int], *, insist: bool) -> Responses:
-        """Extend every part, and acknowledge its losses up to its change number in ``known``."""
-        return await self.everywhere(
-            lambda group: self.keep(group, known.get(group.number, 0)), _noted_in_keepalive, insist=insist
+    async def renew_all(self, seen_changes: Mapping[int, int], *, wait_longer: bool) -> Responses:
+        """Extend every part, and acknowledge its losses up to its change number in ``seen_changes``."""
+        return await self.call_all_groups(
+            lambda group: self.renew(group, seen_changes.get(group.number, 0)),
+            _highest_noted_in_keepalive,
+            wait_longer=wait_longer,
         )
 
     async def open(self, group: GroupClient, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
         options = Options(
-            session=self.key.session, metadata=metadata, change=process and PROCESS_MARK.encode() + process
+            session=self.key.session, metadata=metadata, change=process and PROCESS_SEPARATOR.encode() + process
         )
         return await ask(self.core, Kind.OPEN, options=options, group=group, ttl_ms=ttl_ms)
 
     async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
         """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it."""
         client, lease = part.opened_by
-        options = Options(session=self.reference(group.number), metadata=_notes_for(group, notes))
+        options = Options(session=self.reference(group.number), metadata=_pack_notes_for(group, notes))
         return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
 
     async def read(self, group: GroupClient) -> Answer:
@@ -317,24 +331,24 @@ class Parts:
                 raise Unavailable(f"shard group {group.number} is below level 5: run 'holdfast upgrade'") from None
         return answer
 
-    async def survey(self, after: Responses | None = None, *, insist: bool = False) -> Survey:
-        """Read the notes of all reachable parts, or of those that responded in ``after``.
+    async def survey(self, previous: Responses | None = None, *, wait_longer: bool = False) -> PartsSurvey:
+        """Read the notes of all reachable parts, or of those that responded in ``previous``.
 
         Raises ``SessionLost`` if the session has ended.
         """
-        if after is None:
-            read = await self.everywhere(self.read, _noted_in_view, insist=insist)
+        if previous is None:
+            reads = await self.call_all_groups(self.read, _highest_noted_in_view, wait_longer=wait_longer)
         else:
-            read = await self.each(self.read, after.answers, insist=insist)
-            read.missing |= after.missing
-            read.silent |= after.silent
-        read.check(Status.OK)
-        survey = Survey(self.key, self.first_groups, read)
+            reads = await self.call_groups(self.read, previous.answers, wait_longer=wait_longer)
+            reads.missing |= previous.missing
+            reads.unreachable |= previous.unreachable
+        reads.check(Status.OK)
+        survey = PartsSurvey(self.key, self.first_groups, reads)
         survey.check_alive()
         return survey
 
-    async def write(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
-        return await self.each(lambda group: self.keep(group, notes=notes), groups)
+    async def write_notes(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
+        return await self.call_groups(lambda group: self.renew(group, notes=notes), groups)
 
     async def announce(self, group: GroupClient) -> dict[int, Note]:
         """Note in the other parts that the part in ``group`` holds locks, and return the notes for that part.
@@ -344,33 +358,35 @@ class Parts:
         """
         home = self.key.home_group
         survey = await self.survey()
-        if group.number in survey.silent or home in survey.silent or len(survey.silent) > 1:
-            survey = await self.survey(insist=True)
+        if group.number in survey.unreachable or home in survey.unreachable or len(survey.unreachable) > 1:
+            survey = await self.survey(wait_longer=True)
         if group.number not in survey.parts:
-            raise survey.silent.get(group.number) or ended()
+            raise survey.unreachable.get(group.number) or session_ended_error()
         note = Note(survey.parts[group.number].change, holds=True)
-        written = await self.write({group.number: note}, survey.parts.keys() - {group.number})
+        written = await self.write_notes({group.number: note}, survey.parts.keys() - {group.number})
         written.check(Status.OK, Status.CHANGED)
         if not self._has_witness(group.number, written):
-            raise _cannot_note(home or 1)
-        notes = {OWN: note}
+            raise _note_failed_error(home or 1)
+        notes = {OWN_PART: note}
         if home not in (0, group.number):
             # From now on the home part grants nothing without a note. Copy what it has granted so far.
-            read = await self.each(self.read, [home], insist=True) if home in written.answers else Responses()
-            read.check(Status.OK)
-            if home not in read.answers:
-                raise _cannot_note(home)
-            view = msgspec.convert(read.answers[home].detail, PartView)
+            reads = (
+                await self.call_groups(self.read, [home], wait_longer=True) if home in written.answers else Responses()
+            )
+            reads.check(Status.OK)
+            if home not in reads.answers:
+                raise _note_failed_error(home)
+            view = msgspec.convert(reads.answers[home].detail, PartView)
             notes[home] = Note(view.change, view.holds)
         elif not written.answers and (others := survey.groups - {group.number}):
-            if not home or any(survey.note(number).holds for number in others):
-                raise _cannot_note(min(others))
+            if not home or any(survey.note(group_id).holds for group_id in others):
+                raise _note_failed_error(min(others))
             notes = {}
         return notes
 
     def _has_witness(self, group: int, written: Responses) -> bool:
         """Return False if a group that was added later has been announced in none of the session's first groups."""
-        return group <= self.first_groups or any(number <= self.first_groups for number in written.answers)
+        return group <= self.first_groups or any(group_id <= self.first_groups for group_id in written.answers)
 
     async def reopen(self, groups: Collection[int]) -> None:
         """Open the parts in groups that the session has continued without, or that were added after its creation.
@@ -378,75 +394,87 @@ class Parts:
         Raises ``SessionLost`` if the session has ended, or if it has lost locks in one of these groups.
         """
         survey = await self._survey_for_opening(groups)
-        if max(groups) > self.first_groups and (first := [n for n in survey.missing if n <= self.first_groups]):
+        if max(groups) > self.first_groups and (missing_first := [n for n in survey.missing if n <= self.first_groups]):
             # Later parts count as missing until they are sealed, which would end a session that lacks a first part.
-            await self.reopen(first)
+            await self.reopen(missing_first)
             survey = await self._survey_for_opening(groups)
         wanted = {*groups, *range(self.last_group + 1, max(groups))} - survey.parts.keys()
         if wanted.isdisjoint(groups):
             return
-        other, ttl_ms = next(iter(survey.parts.values())), min(self.key.ttl_ms, OPENING_MS)
-        opened = await self.each(
-            lambda group: self.open(group, other.metadata, other.process.encode(), ttl_ms), sorted(wanted), insist=True
+        existing, ttl_ms = next(iter(survey.parts.values())), min(self.key.ttl_ms, OPENING_MS)
+        opened = await self.call_groups(
+            lambda group: self.open(group, existing.metadata, existing.process.encode(), ttl_ms),
+            sorted(wanted),
+            wait_longer=True,
         )
-        opened.require(opened.silent)
-        ready = [number for number, answer in opened.answers.items() if answer.status in (Status.OK, Status.INVALID)]
+        opened.require(opened.unreachable)
+        ready = [
+            group_id for group_id, answer in opened.answers.items() if answer.status in (Status.OK, Status.INVALID)
+        ]
         if set(ready).isdisjoint(groups):
             opened.check(Status.OK, Status.INVALID)
-        read = await self.each(self.read_any, ready, insist=True)
-        found = {n: msgspec.convert(one.detail, PartView) for n, one in read.answers.items() if one.status == Status.OK}
-        if found and max(found) > self.first_groups:
-            await self._introduce(max(found), survey)
+        reads = await self.call_groups(self.read_any, ready, wait_longer=True)
+        views = {
+            n: msgspec.convert(answer.detail, PartView)
+            for n, answer in reads.answers.items()
+            if answer.status == Status.OK
+        }
+        if views and max(views) > self.first_groups:
+            await self._note_new_group(max(views), survey)
         # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.
-        notes = {**(await self._survey_for_opening(found)).current(), OWN: Note()}
-        sealed = await self.each(lambda group: self.seal(group, found[group.number], notes), found, insist=True)
-        if not any(n in groups and one.status in (Status.OK, Status.CHANGED) for n, one in sealed.answers.items()):
+        notes = {**(await self._survey_for_opening(views)).current_notes(), OWN_PART: Note()}
+        sealed = await self.call_groups(
+            lambda group: self.seal(group, views[group.number], notes), views, wait_longer=True
+        )
+        if not any(
+            n in groups and answer.status in (Status.OK, Status.CHANGED) for n, answer in sealed.answers.items()
+        ):
             raise Unavailable(f"the session could not be opened in shard group {min(groups)}: try again")
 
-    async def _introduce(self, group: int, survey: Survey) -> None:
+    async def _note_new_group(self, group: int, survey: PartsSurvey) -> None:
         """Give every part a note about a group that was added later.
 
         Another router may be opening a part at the same time. Either its OPEN comes first and the part gets the note
         in the second round, or that router finds the note of the first round when it checks before sealing.
         """
         notes = {group: Note(is_excused=True)}
-        written = await self.each(lambda each: self.keep(each, notes=notes), survey.parts, insist=True)
+        written = await self.call_groups(lambda target: self.renew(target, notes=notes), survey.parts, wait_longer=True)
         written.check(Status.OK, Status.CHANGED)
-        written.require(written.silent)
+        written.require(written.unreachable)
         options = Options(session=self.key.session, metadata=pack_notes(notes))
         ttl_ms = min(self.key.ttl_ms, OPENING_MS)
-        unsealed = await self.each(
-            lambda each: ask(self.core, Kind.KEEPALIVE, options=options, group=each, ttl_ms=ttl_ms),
-            [number for number in range(1, group) if number not in written.answers],
-            insist=True,
+        unsealed = await self.call_groups(
+            lambda target: ask(self.core, Kind.KEEPALIVE, options=options, group=target, ttl_ms=ttl_ms),
+            [group_id for group_id in range(1, group) if group_id not in written.answers],
+            wait_longer=True,
         )
-        unsealed.require(unsealed.silent)
+        unsealed.require(unsealed.unreachable)
 
-    async def _survey_for_opening(self, groups: Iterable[int]) -> Survey:
+    async def _survey_for_opening(self, groups: Iterable[int]) -> PartsSurvey:
         survey = await self.survey()
-        if survey.silent:  # The new part would lack the notes that only its predecessor had about that group.
-            raise next(iter(survey.silent.values()))
+        if survey.unreachable:  # The new part would lack the notes that only its predecessor had about that group.
+            raise next(iter(survey.unreachable.values()))
         if any(group not in survey.parts and survey.may_hold(group, None) for group in groups):
-            raise ended()
+            raise session_ended_error()
         return survey
 
 
 def serving_groups(core: ClientCore) -> range:
     """Return the groups in which a session should have parts: those with slots, up to the first that has none."""
     owners = core.all_groups()
-    return range(1, 1 + sum(group.number == at for at, group in enumerate(owners, 1)))
+    return range(1, 1 + sum(group.number == index for index, group in enumerate(owners, 1)))
 
 
-def _noted_in_keepalive(answer: Answer) -> int:
+def _highest_noted_in_keepalive(answer: Answer) -> int:
     return int(answer.detail[1]) if answer.detail else 0
 
 
-def _noted_in_view(answer: Answer) -> int:
+def _highest_noted_in_view(answer: Answer) -> int:
     return max(unpack_notes(msgspec.convert(answer.detail, PartView).notes), default=0)
 
 
-def _notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
-    others = {number: note for number, note in (notes or {}).items() if number != group.number}
+def _pack_notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
+    others = {group_id: note for group_id, note in (notes or {}).items() if group_id != group.number}
     return pack_notes(others) if others else b""
 
 
@@ -454,24 +482,24 @@ def is_missing(answer: Answer) -> bool:
     return answer.status == Status.LEASE_ENDED and not answer.detail[0]
 
 
-def _no_response(group: int) -> HoldfastError:
+def _no_response_error(group: int) -> HoldfastError:
     error = Unavailable(f"shard group {group} does not respond: try again")
     error.definite = False  # The operation may still be applied.
     return error
 
 
-def _cannot_note(group: int) -> HoldfastError:
+def _note_failed_error(group: int) -> HoldfastError:
     return Unavailable(
         f"this session needs shard group {group} for its first lock in another group: try again, or use a new session"
     )
 
 
-def ended() -> SessionLost:
+def session_ended_error() -> SessionLost:
     """Return the error for a missing part. A group does not record why a part has ended."""
     return SessionLost(Reason.EXPIRED)
 
 
-def why_over(answer: Answer) -> HoldfastError:
+def session_error(answer: Answer) -> HoldfastError:
     if answer.status == Status.LEASE_ENDED:
         reason, text = reason_of(answer.detail)
         return SessionLost(reason, (), text)

@@ -16,7 +16,7 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from holdfast._util.arguments import metadata_of
-from holdfast.core.batch import NOBODY
+from holdfast.core.batch import NO_CALLER
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
@@ -44,7 +44,15 @@ from .requests import (
     SessionList,
     session_state,
 )
-from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, serving_groups, why_over
+from .session_parts import (
+    OPENING_MS,
+    PartsSurvey,
+    Responses,
+    SessionParts,
+    serving_groups,
+    session_ended_error,
+    session_error,
+)
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner, last_group_in, sealed_incarnation
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
@@ -53,172 +61,178 @@ _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 class SessionOperations:
     def __init__(
         self,
-        core_of: Callable[[int], ClientCore],
+        tenant_core: Callable[[int], ClientCore],
         signer: TextSigner,
         quotas_of: Callable[[int], Quotas],
         leaders: Leaders = dict,
         formed_groups: int = 0,
     ) -> None:
         """Create the operations. ``quotas_of`` returns a tenant's quotas, as last known to this router."""
-        self._core_of = core_of
+        self._core_of = tenant_core
         self._signer = signer
         self._quotas_of = quotas_of
         self._leaders = leaders
         self._formed_groups = formed_groups
 
-    async def create(self, caller: Caller, asked: CreateSession) -> SessionGrant:
+    async def create(self, caller: Caller, request: CreateSession) -> SessionGrant:
         """Create a session in all serving groups, or from level 5 on in all of them but one.
 
         Raises ``QuotaExceeded``, or ``Unavailable`` if too few groups responded. In both cases no session is created.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
         core = self._core_of(caller.tenant)
-        number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
-        parts = Parts(core, SessionKey(number, asked.ttl_ms), self._leaders, self._formed_groups)
+        session_id = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
+        parts = SessionParts(core, SessionKey(session_id, request.ttl_ms), self._leaders, self._formed_groups)
         groups = serving_groups(core)
-        metadata = metadata_of(asked.metadata)
+        metadata = metadata_of(request.metadata)
         if caller.request:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
-            if asked.ttl_ms > (longest_ms := self._quotas_of(caller.tenant).ttl_ms):
-                raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
+            if request.ttl_ms > (max_ttl_ms := self._quotas_of(caller.tenant).ttl_ms):
+                raise refusal(Status.QUOTA_TTL, max_ttl_ms, "", None)
             until_ms = await _open(parts, groups, metadata, caller.process, is_shared=True)
         else:
             try:
                 until_ms = await _open(parts, groups, metadata, caller.process, is_shared=False)
             except BaseException:
-                _take_back(core, groups, number)
+                _undo_create(core, groups, session_id)
                 raise
-            caller.untold.append(partial(_take_back, core, groups, number))
+            caller.undo_callbacks.append(partial(_undo_create, core, groups, session_id))
         return SessionGrant(
             session=self._signer.sign(caller.tenant, SESSION, parts.key),
-            id=number.hex(),
-            ttl_ms=asked.ttl_ms,
+            id=session_id.hex(),
+            ttl_ms=request.ttl_ms,
             expires_in_ms=caller.expires_in_ms(until_ms),
-            seen=_seen(dict.fromkeys(groups, 0)),
+            seen=_format_seen(dict.fromkeys(groups, 0)),
         )
 
-    async def keep(self, caller: Caller, asked: KeepSession) -> SessionKept:
+    async def keep_alive(self, caller: Caller, request: KeepSession) -> SessionKept:
         """Extend a session in every reachable group, and report its held and lost locks.
 
         Raises ``SessionLost`` if the session has ended. Unless ``allow_partial`` is set, raises ``Unavailable`` if the
         session may hold a lock in a group that did not respond.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
-        known = _changes_of(asked.seen)
-        parts = self._parts(caller, asked.session)
+        seen_changes = _changes_of(request.seen)
+        parts = self._parts(caller, request.session)
         key = parts.key
         await check_unsealed(parts)
-        kept, listed = await _keep_parts(parts, asked, known)
-        is_whole = not (kept.silent or kept.missing)
+        renewals, listings = await _renew_parts(parts, request, seen_changes)
+        reached_all = not (renewals.unreachable or renewals.missing)
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
         more_lost = False
-        has_news = _has_news(asked, kept)
+        must_list = _must_list_locks(request, renewals)
         with after_a_change():
-            views = await _views(parts, kept.answers, 0, listed) if has_news else {}
+            views = await _read_views(parts, renewals.answers, 0, listings) if must_list else {}
             await check_unsealed(parts)
-        if has_news:
+        if must_list:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
             locks = [HeldLock(name=row.name, token=row.token) for row in held if row.name.startswith(prefix)]
-            shown = {number: _lost(view, prefix) for number, view in views.items()}
-            lost = [row for rows in shown.values() for row in rows]
-            names_all = all(_names_all_lost(view, known.get(number, 0)) for number, view in views.items())
-            more_lost = not asked.seen or not names_all
+            visible_losses = {group_id: _lost_locks(view, prefix) for group_id, view in views.items()}
+            lost = [row for rows in visible_losses.values() for row in rows]
+            lists_all_lost = all(
+                _lists_all_lost(view, seen_changes.get(group_id, 0)) for group_id, view in views.items()
+            )
+            more_lost = not request.seen or not lists_all_lost
             # Do not acknowledge losses that this API key may not see, because they must still be reported to another
             # key.
-            known |= {number: view.change for number, view in views.items() if len(shown[number]) == len(view.lost)}
+            seen_changes |= {
+                group_id: view.change
+                for group_id, view in views.items()
+                if len(visible_losses[group_id]) == len(view.lost)
+            }
         # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
-        until_ms = min(answer.until_ms for answer in kept.answers.values())
+        until_ms = min(answer.until_ms for answer in renewals.answers.values())
         return SessionKept(
-            session=asked.session,
+            session=request.session,
             id=key.session.hex(),
             ttl_ms=key.ttl_ms,
             expires_in_ms=caller.expires_in_ms(until_ms),
-            seen=_seen(known),
+            seen=_format_seen(seen_changes),
             locks=locks,
             lost=lost,
             more_lost=more_lost,
-            partial=asked.allow_partial and not is_whole,
+            partial=request.allow_partial and not reached_all,
         )
 
-    async def end(self, caller: Caller, asked: EndSession) -> Done:
+    async def end(self, caller: Caller, request: EndSession) -> Done:
         """End a session in every reachable group.
 
         Raises ``SessionLost`` if it had already ended, and ``OutcomeUnknown`` if it may still hold a lock in a group
         that did not respond.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
-        parts = self._parts(caller, asked.session)
+        parts = self._parts(caller, request.session)
         core, key = parts.core, parts.key
-        survey: Survey | None = None
+        survey: PartsSurvey | None = None
         reads_notes = key.has_notes or parts.may_have_grown
         with suppress(SessionLost):  # The session has ended in one group, but its other parts must still be ended.
             survey = await parts.survey() if reads_notes else None
         if key.incarnation and not key.is_sealed:
             try:
-                views = await _first_views(parts)
+                views = await _read_initial_views(parts)
             except SessionLost:
                 pass
             else:
                 _check_incarnation(key, views)
-        empty: set[int] = set()
-        if survey is not None and len(survey.silent) == 1 and not survey.missing:
-            empty = {number for number in survey.silent if not survey.may_hold(number, None)}
-        done = await parts.everywhere(
-            lambda group: ask(core, Kind.END, options=_ending(parts.reference(group.number)), group=group),
-            insist=not empty,
+        empty_groups: set[int] = set()
+        if survey is not None and len(survey.unreachable) == 1 and not survey.missing:
+            empty_groups = {group_id for group_id in survey.unreachable if not survey.may_hold(group_id, None)}
+        responses = await parts.call_all_groups(
+            lambda group: ask(core, Kind.END, options=_end_options(parts.reference(group.number)), group=group),
+            wait_longer=not empty_groups,
         )
-        errors = [error for number, error in done.silent.items() if number not in empty]
-        if not any(answer.status == Status.OK for answer in done.answers.values()):
-            done.check()
-            if done.silent and not (reads_notes and survey is None):
-                raise next(iter(done.silent.values()))
-            raise ended()
+        errors = [error for group_id, error in responses.unreachable.items() if group_id not in empty_groups]
+        if not any(answer.status == Status.OK for answer in responses.answers.values()):
+            responses.check()
+            if responses.unreachable and not (reads_notes and survey is None):
+                raise next(iter(responses.unreachable.values()))
+            raise session_ended_error()
         if errors:
             raise OutcomeUnknown(
                 f"the session was ended in some groups, and its locks in the others stay until it expires: {errors[0]}"
             )
         return Done()
 
-    async def list(self, caller: Caller, asked: ListSessions) -> SessionList:
+    async def list(self, caller: Caller, request: ListSessions) -> SessionList:
         check_permission(caller.principal, KeyRole.READ, "")
         tenant = caller.tenant
         start = Cursor("sessions", "", 0, "")
-        if asked.cursor:
-            start = self._signer.verify(tenant, CURSOR, asked.cursor, Cursor)
+        if request.cursor:
+            start = self._signer.verify(tenant, CURSOR, request.cursor, Cursor)
         if start.what != "sessions":
             raise InvalidArgument("this cursor belongs to a different listing")
-        views, following = await gather_page(
+        views, next_cursor = await gather_page(
             self._core_of(tenant),
             Kind.SESSIONS,
             start,
-            asked.limit,
+            request.limit,
             SessionPage,
             lambda page: page.sessions,
             self._leaders,
         )
-        cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
+        cursor = self._signer.sign(tenant, CURSOR, next_cursor) if next_cursor is not None else ""
         # List only ids. A session handle would let the reader use and end the session.
         return SessionList(sessions=[session_state(view, group) for group, view in views], cursor=cursor)
 
-    def _parts(self, caller: Caller, text: str) -> Parts:
-        key = self._signer.verify(caller.tenant, SESSION, text, SessionKey)
-        return Parts(self._core_of(caller.tenant), key, self._leaders, self._formed_groups)
+    def _parts(self, caller: Caller, handle: str) -> SessionParts:
+        key = self._signer.verify(caller.tenant, SESSION, handle, SessionKey)
+        return SessionParts(self._core_of(caller.tenant), key, self._leaders, self._formed_groups)
 
 
-def _ending(session: bytes) -> Options:
+def _end_options(session: bytes) -> Options:
     return Options(session=session, now=True)
 
 
-def _take_back(core: ClientCore, groups: range, number: bytes) -> None:
+def _undo_create(core: ClientCore, groups: range, session_id: bytes) -> None:
     """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
     expire."""
     for group in groups:
-        core.group(group).writes.call(NOBODY, int(Kind.END), options=_ending(number))
+        core.group(group).writes.call(NO_CALLER, int(Kind.END), options=_end_options(session_id))
 
 
-async def _open(parts: Parts, groups: range, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
+async def _open(parts: SessionParts, groups: range, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
     """Open a session, complete ``parts.key``, and return the lease deadline.
 
     ``is_shared`` means that all attempts of the request open the same session. A failure is then not rolled back,
@@ -226,118 +240,124 @@ async def _open(parts: Parts, groups: range, metadata: bytes, process: bytes, *,
     short TTL. If one group rejects the session, it soon expires in the others.
     """
     ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_shared else parts.key.ttl_ms
-    opened = await parts.each(lambda group: parts.open(group, metadata, process, ttl_ms), groups)
+    opened = await parts.call_groups(lambda group: parts.open(group, metadata, process, ttl_ms), groups)
     can_seal = _can_seal(parts, groups, opened)
-    with opened.as_change():
-        if opened.answers and len(opened.silent) > (1 if can_seal else 0):
-            again = await parts.each(
-                lambda group: parts.open(group, metadata, process, ttl_ms), opened.silent, insist=True
+    with opened.indefinite_if_applied():
+        if opened.answers and len(opened.unreachable) > (1 if can_seal else 0):
+            retried = await parts.call_groups(
+                lambda group: parts.open(group, metadata, process, ttl_ms), opened.unreachable, wait_longer=True
             )
-            opened.answers |= again.answers
-            opened.silent = again.silent
+            opened.answers |= retried.answers
+            opened.unreachable = retried.unreachable
             can_seal = _can_seal(parts, groups, opened)
         opened.check(Status.OK, Status.INVALID)  # INVALID means that an earlier attempt has opened the part.
-        if not opened.answers or len(opened.silent) > (1 if can_seal else 0):
-            opened.require(opened.silent)
+        if not opened.answers or len(opened.unreachable) > (1 if can_seal else 0):
+            opened.require(opened.unreachable)
     try:
         with after_a_change():
             if can_seal:
-                kept = await _seal(parts, groups[-1], opened, is_shared=is_shared)
+                renewals = await _seal(parts, groups[-1], opened, is_shared=is_shared)
             else:
                 if is_shared:
-                    incarnation = _incarnation(await _first_views(parts))
+                    incarnation = _compute_incarnation(await _read_initial_views(parts))
                     parts.key = replace(parts.key, incarnation=incarnation)
-                kept = _whole(await parts.each(parts.keep, groups, insist=True))
+                renewals = _require_all(await parts.call_groups(parts.renew, groups, wait_longer=True))
     except SessionLost:
         if any(answer.status == Status.OK for answer in opened.answers.values()):
             raise Unavailable("part of the session ended before it was open in all groups: try again") from None
         raise
-    return min(answer.until_ms for answer in kept.answers.values())
+    return min(answer.until_ms for answer in renewals.answers.values())
 
 
-def _can_seal(parts: Parts, groups: range, opened: Responses) -> bool:
+def _can_seal(parts: SessionParts, groups: range, opened: Responses) -> bool:
     """Return whether the parts are at level 5. They must be if the groups have changed, even before they say so."""
-    return len(groups) != parts.formed_groups or all(parts.core.group(at).level >= HARDENED for at in opened.answers)
+    return len(groups) != parts.formed_groups or all(
+        parts.core.group(group_id).level >= HARDENED for group_id in opened.answers
+    )
 
 
-async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: bool) -> Responses:
+async def _seal(parts: SessionParts, last_group: int, opened: Responses, *, is_shared: bool) -> Responses:
     """Store the session's incarnation in the parts that were opened, and extend them to the full TTL."""
     views = await _opened_parts(parts, opened)
-    incarnation = _incarnation(views) if is_shared else b""
+    incarnation = _compute_incarnation(views) if is_shared else b""
     if is_shared or last_group <= 2:
         incarnation = sealed_incarnation(incarnation, last_group, min(views) if last_group <= 2 else 0)
-    earlier = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
-    if earlier != incarnation:
+    stored_incarnation = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
+    if stored_incarnation != incarnation:
         # The cluster may have had other groups during that attempt. All handles must agree on the first groups.
-        known, last_group = max(last_group, parts.highest_known_group), last_group_in(earlier)
-        if not 0 < last_group <= known:
+        highest_known, last_group = max(last_group, parts.highest_known_group), last_group_in(stored_incarnation)
+        if not 0 < last_group <= highest_known:
             raise Unavailable("an earlier attempt opened the session in groups unknown to this router: try again")
     parts.key = SessionKey(
-        parts.key.session, parts.key.ttl_ms, earlier, True, last_group, max(opened.silent, default=0)
+        parts.key.session, parts.key.ttl_ms, stored_incarnation, True, last_group, max(opened.unreachable, default=0)
     )
-    if earlier != incarnation:
+    if stored_incarnation != incarnation:
         # An earlier attempt created the session with other parts. The new parts must not replace any that have ended.
-        kept, _ = await _keep_parts(parts, KeepSession(session=""), {})
-        parts.key = replace(parts.key, absent_group=max((*kept.silent, *kept.missing), default=0))
-        return kept
-    notes = dict.fromkeys(opened.silent, Note(is_excused=True))
-    return _whole(await parts.each(lambda group: parts.seal(group, views[group.number], notes), views, insist=True))
+        renewals, _ = await _renew_parts(parts, KeepSession(session=""), {})
+        parts.key = replace(parts.key, absent_group=max((*renewals.unreachable, *renewals.missing), default=0))
+        return renewals
+    notes = dict.fromkeys(opened.unreachable, Note(is_excused=True))
+    return _require_all(
+        await parts.call_groups(lambda group: parts.seal(group, views[group.number], notes), views, wait_longer=True)
+    )
 
 
-async def _opened_parts(parts: Parts, opened: Responses) -> dict[int, PartView]:
+async def _opened_parts(parts: SessionParts, opened: Responses) -> dict[int, PartView]:
     """Return the opener and incarnation of each part. They need no read if this attempt has opened all of them."""
-    answers = {parts.core.group(number): answer for number, answer in sorted(opened.answers.items())}
+    answers = {parts.core.group(group_id): answer for group_id, answer in sorted(opened.answers.items())}
     if all(answer.status == Status.OK and group.level >= HARDENED for group, answer in answers.items()):
         return {
             group.number: PartView(0, False, (group.writes.client, answer.seq), b"", b"", b"", False)
             for group, answer in answers.items()
         }
-    read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
-    return {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
+    reads = _require_all(await parts.call_groups(parts.read_any, opened.answers, wait_longer=True))
+    return {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in sorted(reads.answers.items())}
 
 
-def _whole(responses: Responses) -> Responses:
+def _require_all(responses: Responses) -> Responses:
     """Return the responses if every group has responded and has the part, and raise an error otherwise."""
     responses.check(Status.OK, Status.CHANGED)
     if responses.missing:
-        raise ended()
-    responses.require(responses.silent)
+        raise session_ended_error()
+    responses.require(responses.unreachable)
     return responses
 
 
-async def _keep_parts(parts: Parts, asked: KeepSession, known: Mapping[int, int]) -> tuple[Responses, Responses]:
+async def _renew_parts(
+    parts: SessionParts, request: KeepSession, seen_changes: Mapping[int, int]
+) -> tuple[Responses, Responses]:
     """Extend the reachable parts, and update their notes. Raise an error unless the caller can do without the rest.
 
     Return the responses to the keepalives and, if they had news, the lists of locks that were read after them.
     """
-    seen = known if asked.seen else None
-    respond_at = asyncio.get_running_loop().time() + parts.patience_s
+    seen = seen_changes if request.seen else None
+    respond_at = asyncio.get_running_loop().time() + parts.straggler_wait_s
 
-    async def attempt(*, insist: bool) -> tuple[Responses, Responses, Survey | None, list[int]]:
-        kept = await parts.keep_all(known, insist=insist)
-        with kept.as_change():
-            if _has_news(asked, kept):
-                listing = parts.each(partial(_list_locks, parts, 0), list(kept.answers))
-                survey, listed = await asyncio.gather(_survey_if_needed(parts, kept), listing)
+    async def attempt(*, wait_longer: bool) -> tuple[Responses, Responses, PartsSurvey | None, list[int]]:
+        renewals = await parts.renew_all(seen_changes, wait_longer=wait_longer)
+        with renewals.indefinite_if_applied():
+            if _must_list_locks(request, renewals):
+                listing = parts.call_groups(partial(_list_locks, parts, 0), list(renewals.answers))
+                survey, listings = await asyncio.gather(_survey_if_needed(parts, renewals), listing)
             else:
-                survey, listed = await _survey_if_needed(parts, kept), Responses()
-            return kept, listed, survey, [] if asked.allow_partial else _needed(kept, survey, seen)
+                survey, listings = await _survey_if_needed(parts, renewals), Responses()
+            return renewals, listings, survey, [] if request.allow_partial else _needed_groups(renewals, survey, seen)
 
-    kept, listed, survey, needed = await attempt(insist=False)
-    if needed or await _reopen(parts, survey, seen, respond_at):
-        with kept.as_change():
-            kept, listed, survey, needed = await attempt(insist=bool(needed))
-    with kept.as_change():
-        kept.require(needed)
-    if survey is not None and (news := survey.news()):
-        await _run_upkeep(partial(parts.write, news, survey.parts), respond_at)
-    return kept, listed
+    renewals, listings, survey, needed_groups = await attempt(wait_longer=False)
+    if needed_groups or await _reopen(parts, survey, seen, respond_at):
+        with renewals.indefinite_if_applied():
+            renewals, listings, survey, needed_groups = await attempt(wait_longer=bool(needed_groups))
+    with renewals.indefinite_if_applied():
+        renewals.require(needed_groups)
+    if survey is not None and (notes := survey.unsynced_notes()):
+        await _run_upkeep(partial(parts.write_notes, notes, survey.parts), respond_at)
+    return renewals, listings
 
 
-def _has_news(asked: KeepSession, kept: Responses) -> bool:
+def _must_list_locks(request: KeepSession, renewals: Responses) -> bool:
     """Return whether the response to a keepalive must list the session's locks."""
-    is_changed = any(answer.status == Status.CHANGED for answer in kept.answers.values())
-    return bool(is_changed or kept.silent or kept.missing) or not asked.seen
+    is_changed = any(answer.status == Status.CHANGED for answer in renewals.answers.values())
+    return bool(is_changed or renewals.unreachable or renewals.missing) or not request.seen
 
 
 async def _run_upkeep(work: Callable[[], Awaitable[object]], respond_at: float) -> bool:
@@ -358,83 +378,89 @@ async def _run_upkeep(work: Callable[[], Awaitable[object]], respond_at: float) 
     return task.done() and task.result()
 
 
-async def _survey_if_needed(parts: Parts, kept: Responses) -> Survey | None:
+async def _survey_if_needed(parts: SessionParts, renewals: Responses) -> PartsSurvey | None:
     """Check the responses to a keepalive, and read the notes unless every part was extended and nothing has changed.
 
-    Parts that fail in the meantime are moved out of ``kept.answers``.
+    Parts that fail in the meantime are moved out of ``renewals.answers``.
     """
-    kept.check(Status.OK, Status.CHANGED)
+    renewals.check(Status.OK, Status.CHANGED)
     if not parts.is_noted(parts.last_group):
-        if kept.missing:
-            raise ended()
-        kept.require(() if kept.answers else kept.silent)
+        if renewals.missing:
+            raise session_ended_error()
+        renewals.require(() if renewals.answers else renewals.unreachable)
         return None
     # The detail says whether the part excuses another, and names the highest group that it has a note about.
-    if not (kept.missing or kept.silent) and all(
+    if not (renewals.missing or renewals.unreachable) and all(
         answer.status == Status.OK
-        and not (answer.detail and (answer.detail[0] or answer.detail[1] not in kept.answers))
-        for answer in kept.answers.values()
+        and not (answer.detail and (answer.detail[0] or answer.detail[1] not in renewals.answers))
+        for answer in renewals.answers.values()
     ):
         return None
-    survey = await parts.survey(kept)
-    kept.answers = {number: kept.answers[number] for number in survey.parts}
-    kept.missing, kept.silent = survey.missing, survey.silent
+    survey = await parts.survey(renewals)
+    renewals.answers = {group_id: renewals.answers[group_id] for group_id in survey.parts}
+    renewals.missing, renewals.unreachable = survey.missing, survey.unreachable
     return survey
 
 
-def _needed(kept: Responses, survey: Survey | None, seen: Mapping[int, int] | None) -> list[int]:
+def _needed_groups(renewals: Responses, survey: PartsSurvey | None, seen: Mapping[int, int] | None) -> list[int]:
     """Return the groups that did not respond, and in which the caller may rely on a lock.
 
     Raises ``SessionLost`` if the caller may rely on a lock of a missing part.
     """
-    if survey is not None and any(survey.may_hold(number, seen) for number in kept.missing):
-        raise ended()
+    if survey is not None and any(survey.may_hold(group_id, seen) for group_id in renewals.missing):
+        raise session_ended_error()
     # The notes about one group may all be in another part that is down or has expired.
-    if survey is None or len(kept.silent) + len(kept.missing) > 1:
-        return list(kept.silent)
-    return [number for number in kept.silent if survey.may_hold(number, seen)]
+    if survey is None or len(renewals.unreachable) + len(renewals.missing) > 1:
+        return list(renewals.unreachable)
+    return [group_id for group_id in renewals.unreachable if survey.may_hold(group_id, seen)]
 
 
-async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] | None, respond_at: float) -> bool:
+async def _reopen(
+    parts: SessionParts, survey: PartsSurvey | None, seen: Mapping[int, int] | None, respond_at: float
+) -> bool:
     """Try to open the missing parts and those in new groups, so that the session survives the next outage.
 
     Return whether any was opened by ``respond_at``.
     """
-    numbers = [*serving_groups(parts.core)[parts.last_group :]]
+    group_ids = [*serving_groups(parts.core)[parts.last_group :]]
     if survey is not None:
-        numbers += [number for number in survey.missing if not survey.may_hold(number, seen)]
+        group_ids += [group_id for group_id in survey.missing if not survey.may_hold(group_id, seen)]
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
-    if not numbers or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *numbers) + 1))):
+    if not group_ids or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *group_ids) + 1))):
         return False
-    return await _run_upkeep(partial(parts.reopen, numbers), respond_at)
+    return await _run_upkeep(partial(parts.reopen, group_ids), respond_at)
 
 
-class Kept(Struct, frozen=True):
+class PartRenewal(Struct, frozen=True):
     until_ms: float
     changed: bool
     """True if the session's locks in this group have changed since the change number that the caller sent."""
 
 
-async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> Kept:
+async def renew_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> PartRenewal:
     """Extend a session by its TTL in one group. ``change`` is the last change number that the session's owner has
     seen."""
-    answer = await Parts(core, key, dict).keep(group, change)
+    answer = await SessionParts(core, key, dict).renew(group, change)
     if answer.status not in (Status.OK, Status.CHANGED):
-        raise why_over(answer)
-    return Kept(answer.until_ms, answer.status == Status.CHANGED)
+        raise session_error(answer)
+    return PartRenewal(answer.until_ms, answer.status == Status.CHANGED)
 
 
-async def _first_views(parts: Parts) -> dict[int, HoldsView]:
+async def _read_initial_views(parts: SessionParts) -> dict[int, HoldsView]:
     """Return the state of the parts with which a session without notes was created, without their locks."""
-    return await _views(parts, range(1, parts.formed_groups + 1), WITHOUT_ROWS, Responses())
+    return await _read_views(parts, range(1, parts.formed_groups + 1), WITHOUT_ROWS, Responses())
 
 
-async def _views(parts: Parts, groups: Iterable[int], token: int, listed: Responses) -> dict[int, HoldsView]:
-    """Return the session's state in these groups, by group number. Read it unless ``listed`` has it.
+async def _read_views(
+    parts: SessionParts, groups: Iterable[int], token: int, listings: Responses
+) -> dict[int, HoldsView]:
+    """Return the session's state in these groups, by group number. Read it unless ``listings`` has it.
 
     If any read fails, the first error is raised after all have finished.
     """
-    reads = (_holds(parts, parts.core.group(number), token, listed.answers.get(number)) for number in groups)
+    reads = (
+        _read_holds(parts, parts.core.group(group_id), token, listings.answers.get(group_id)) for group_id in groups
+    )
     views: dict[int, HoldsView] = {}
     for result in await asyncio.gather(*reads, return_exceptions=True):
         if isinstance(result, BaseException):
@@ -443,33 +469,35 @@ async def _views(parts: Parts, groups: Iterable[int], token: int, listed: Respon
     return views
 
 
-def _incarnation(views: Mapping[int, HoldsView | PartView]) -> bytes:
+def _compute_incarnation(views: Mapping[int, HoldsView | PartView]) -> bytes:
     """Compute :attr:`SessionKey.incarnation` from the parts with which the session was created."""
     parts = [view.opened_by for view in views.values()]
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
 
-async def check_unsealed(parts: Parts) -> None:
+async def check_unsealed(parts: SessionParts) -> None:
     """Raise ``SessionLost`` if this session was opened below level 5 and a later session has taken over its id.
 
     The groups cannot tell the two sessions apart. Call this before an operation, to protect the later session. Call it
     again afterwards: if the id still belongs to the original session, it also did when the operation was applied.
     """
     if parts.key.incarnation and not parts.key.is_sealed:
-        _check_incarnation(parts.key, await _first_views(parts))
+        _check_incarnation(parts.key, await _read_initial_views(parts))
 
 
 def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
-    if _incarnation(views) not in (key.incarnation, b""):
+    if _compute_incarnation(views) not in (key.incarnation, b""):
         raise SessionLost(Reason.EXPIRED, (), "a retry of the request that created it has opened a new session")
 
 
-async def _list_locks(parts: Parts, token: int, group: GroupClient) -> Answer:
+async def _list_locks(parts: SessionParts, token: int, group: GroupClient) -> Answer:
     return await ask(parts.core, Kind.HOLDS, "", token, Options(session=parts.reference(group.number)), group=group)
 
 
-async def _holds(parts: Parts, group: GroupClient, token: int, listed: Answer | None) -> tuple[int, HoldsView]:
-    answer = listed or await _list_locks(parts, token, group)
+async def _read_holds(
+    parts: SessionParts, group: GroupClient, token: int, listings: Answer | None
+) -> tuple[int, HoldsView]:
+    answer = listings or await _list_locks(parts, token, group)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, "", None)
     view = msgspec.convert(answer.detail, HoldsView)
@@ -478,35 +506,35 @@ async def _holds(parts: Parts, group: GroupClient, token: int, listed: Answer | 
     return group.number, view
 
 
-def _lost(view: HoldsView, prefix: str) -> list[LostLock]:
+def _lost_locks(view: HoldsView, prefix: str) -> list[LostLock]:
     return [
-        LostLock(name=name, token=token, reason=Reason(why).name.lower())
-        for name, token, why in view.lost
+        LostLock(name=name, token=token, reason=Reason(reason).name.lower())
+        for name, token, reason in view.lost
         if name.startswith(prefix)
     ]
 
 
-def _names_all_lost(view: HoldsView, known: int) -> bool:
-    """Return whether ``view.lost`` lists every lock that the session has lost since the change number ``known``.
+def _lists_all_lost(view: HoldsView, seen_change: int) -> bool:
+    """Return whether ``view.lost`` lists every lock that the session has lost since the change number ``seen_change``.
 
     Another keepalive may have acknowledged some losses, for example one from a stream whose responses never arrived.
     """
     if view.forgotten is not None:
-        return view.forgotten <= known <= view.change
+        return view.forgotten <= seen_change <= view.change
     # Below level 5, the list is known to be complete only if it accounts for every change. At level 1 it also contains
     # older losses.
     are_recent = all(is_lifted(token) for _, token, _ in view.lost)
-    return view.change == known or (are_recent and len(view.lost) == view.change - known)
+    return view.change == seen_change or (are_recent and len(view.lost) == view.change - seen_change)
 
 
-def _seen(changes: dict[int, int]) -> str:
+def _format_seen(changes: dict[int, int]) -> str:
     return ",".join(f"{group}:{change}" for group, change in sorted(changes.items()))
 
 
 def _changes_of(seen: str) -> dict[int, int]:
     """Parse a ``seen`` value into the change number for each group."""
     pairs = [part.partition(":") for part in seen.split(",")] if seen else []
-    for number in (number for group, _, change in pairs for number in (group, change)):
-        if not (number.isascii() and number.isdecimal() and len(number) <= _DIGITS_MAX):
+    for digits in (digits for group, _, change in pairs for digits in (group, change)):
+        if not (digits.isascii() and digits.isdecimal() and len(digits) <= _DIGITS_MAX):
             raise InvalidArgument("seen is malformed: pass it exactly as you got it")
     return {int(group): min(int(change), TOKEN_MAX) for group, _, change in pairs}

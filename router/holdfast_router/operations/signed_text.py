@@ -10,12 +10,12 @@ import msgspec
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import MarkKind, decoder, encode
 from holdfast.protocol.limits import INCARNATION_BYTES, MARK_TTL_MS_MAX, TOKEN_MAX
-from holdfast.protocol.security.signing import signed, signing_key, verified
+from holdfast.protocol.security.signing import sign, signing_key, verify_signed
 
 T = TypeVar("T", bound=msgspec.Struct)
 _Number = Annotated[int, msgspec.Meta(ge=0, le=TOKEN_MAX)]
 
-TENANTS_KEPT: Final = 1024
+KEY_CACHE_SIZE: Final = 1024
 """The number of signing keys to cache. Deriving a key costs as much as signing with it."""
 
 
@@ -63,8 +63,8 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
 
 def sealed_incarnation(digest: bytes, last_group: int, home_group: int) -> bytes:
     """Return an incarnation that ends with the values on which all attempts to create a session must agree."""
-    ending = last_group.to_bytes(2, "big") + bytes([home_group])
-    return digest.ljust(INCARNATION_BYTES, b"\0")[len(ending) :] + ending
+    suffix = last_group.to_bytes(2, "big") + bytes([home_group])
+    return digest.ljust(INCARNATION_BYTES, b"\0")[len(suffix) :] + suffix
 
 
 def last_group_in(incarnation: bytes) -> int:
@@ -99,23 +99,23 @@ class TextSigner:
     """Signs and verifies values with a per-tenant key that is derived from the cluster secret."""
 
     def __init__(self, secret: str) -> None:
-        self.key = lru_cache(TENANTS_KEPT)(partial(signing_key, secret))
+        self.key = lru_cache(KEY_CACHE_SIZE)(partial(signing_key, secret))
 
     def sign(self, tenant: int, kind: str, value: msgspec.Struct) -> str:
-        return f"{kind}_{signed(self.key(tenant), _PURPOSES[kind], encode(value))}"
+        return f"{kind}_{sign(self.key(tenant), _PURPOSES[kind], encode(value))}"
 
-    def verify(self, tenant: int, kind: str, text: str, shape: type[T]) -> T:
+    def verify(self, tenant: int, kind: str, text: str, value_type: type[T]) -> T:
         """Return the signed value. Raises :class:`InvalidArgument` unless :meth:`sign` created ``text`` for this
         tenant."""
-        head, _, rest = text.partition("_")
+        prefix, _, payload = text.partition("_")
         try:
-            if head != kind:
+            if prefix != kind:
                 raise ValueError("wrong prefix")
-            return decoder(shape)(verified(self.key(tenant), _PURPOSES[kind], rest))
+            return decoder(value_type)(verify_signed(self.key(tenant), _PURPOSES[kind], payload))
         except ValueError:
-            what = _PURPOSES[kind].decode()
+            purpose = _PURPOSES[kind].decode()
             raise InvalidArgument(
-                f"this {what} was not issued by this service: pass it exactly as you got it"
+                f"this {purpose} was not issued by this service: pass it exactly as you got it"
             ) from None
 
 

@@ -36,19 +36,19 @@ class Coverage(Struct, frozen=True):
     missing_groups: list[int]
 
 
-def begin_watch(core: ClientCore, caller: Caller, asked: Watch) -> CoreWatch:
+def start_watch(core: ClientCore, caller: Caller, request: Watch) -> CoreWatch:
     """Validate a watch request and start the watch. Raises ``InvalidArgument``, ``InvalidName`` or ``Forbidden``."""
-    if (asked.name is None) == (asked.prefix is None):
+    if (request.name is None) == (request.prefix is None):
         raise InvalidArgument("a watch must have exactly one of name and prefix")
-    target = asked.name if asked.name is not None else prefix_of(asked.prefix or "")
+    target = request.name if request.name is not None else prefix_of(request.prefix or "")
     check_permission(caller.principal, KeyRole.READ, target)
-    if asked.name is not None:
+    if request.name is not None:
         check_name(target)
     core.check_open()
-    return CoreWatch(core, target, prefix=asked.prefix is not None, patient=False)
+    return CoreWatch(core, target, prefix=request.prefix is not None, patient=False)
 
 
-class Shown:
+class WatchStream:
     """An async iterator over the states of the watched locks, now and after each change. Rapid changes may be merged.
 
     A prefix watch that cannot read a group because it is down also yields a :class:`Coverage`, and another one once it
@@ -62,19 +62,19 @@ class Shown:
     def __init__(
         self,
         watch: CoreWatch,
-        told: Callable[[], None],
+        on_event: Callable[[], None],
         leaders: Leaders = dict,
         conversions: Conversions | None = None,
     ) -> None:
         self._watch = watch
-        self._told = told
+        self._on_event = on_event
         self._leaders = leaders
         self._conversions = conversions or Conversions()
-        self._missing: list[int] = []
+        self._missing_groups: list[int] = []
         self._unconverted: LockView | None = None
         """The state that waits for its conversion. It is kept for the next call if this one is cancelled."""
 
-    def __aiter__(self) -> Shown:
+    def __aiter__(self) -> WatchStream:
         return self
 
     async def __anext__(self) -> LockState | Coverage:
@@ -82,34 +82,34 @@ class Shown:
         if isinstance(item, Coverage):
             return item
         self._unconverted = item
-        state = await self._conversions.one(self._watch.core.tenant, lock_state, item)
+        state = await self._conversions.convert(self._watch.core.tenant, lock_state, item)
         self._unconverted = None
         return state
 
     async def next_view(self) -> LockView | Coverage:
         watch = self._watch
         while True:
-            unread = watch.unread_groups if watch.prefix else []
-            if watch.lives and (coverage := self._new_coverage(unread)):
+            unread_groups = watch.unread_groups if watch.prefix else []
+            if watch.lives and (coverage := self._new_coverage(unread_groups)):
                 return coverage
             if watch.changed:
                 break
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             watch.wait(waiter)
             with suppress(TimeoutError):
-                async with asyncio.timeout(COVERAGE_POLL_S if unread else None):
+                async with asyncio.timeout(COVERAGE_POLL_S if unread_groups else None):
                     await waiter
                 if not watch.changed:
                     raise StopAsyncIteration  # The watch was closed in the meantime.
-        self._told()
-        return watch.take()
+        self._on_event()
+        return watch.pop_change()
 
-    def _new_coverage(self, unread: list[int]) -> Coverage | None:
-        leaders = self._leaders() if unread else {}
-        missing = [group for group in unread if group in self._missing or leaders.get(group) == 0]
-        if missing == self._missing or (self._watch.changed and set(missing) <= set(self._missing)):
+    def _new_coverage(self, unread_groups: list[int]) -> Coverage | None:
+        leaders = self._leaders() if unread_groups else {}
+        missing = [group for group in unread_groups if group in self._missing_groups or leaders.get(group) == 0]
+        if missing == self._missing_groups or (self._watch.changed and set(missing) <= set(self._missing_groups)):
             return None
-        self._missing = missing
+        self._missing_groups = missing
         return Coverage(missing)
 
     def end(self) -> None:
@@ -120,20 +120,20 @@ class Shown:
         self.end()
 
 
-class Observing:
-    """An async iterator over the leaders of an election. Like :class:`Shown`, it must be closed."""
+class LeaderStream:
+    """An async iterator over the leaders of an election. Like :class:`WatchStream`, it must be closed."""
 
-    def __init__(self, states: Shown) -> None:
+    def __init__(self, states: WatchStream) -> None:
         self._states = states
         self._succession = election.Succession()
 
-    def __aiter__(self) -> Observing:
+    def __aiter__(self) -> LeaderStream:
         return self
 
     async def __anext__(self) -> Observed:
         while True:
             view = await self._states.next_view()
-            if isinstance(view, LockView) and self._succession.is_news(view.holders):
+            if isinstance(view, LockView) and self._succession.update(view.holders):
                 return Observed(leader=leader_of(self._succession.leader))
 
     def end(self) -> None:

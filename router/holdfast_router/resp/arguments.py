@@ -13,7 +13,7 @@ INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 SYNTAX: Final = "ERR syntax error"
 
-_SHOWN_BYTES_MAX: Final = 128
+_EXCERPT_BYTES_MAX: Final = 128
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _FLOAT: Final = re.compile(
     rb"\s*+[-+]?(?:0x(?P<hex>[\da-f]++\.?[\da-f]*+|\.[\da-f]++)(?:p[-+]?\d++)?"
@@ -60,9 +60,9 @@ def is_flush_mode(options: Sequence[bytes]) -> bool:
     return [option.lower() for option in options] in ([], [b"sync"], [b"async"])
 
 
-def shown(argument: bytes) -> str:
+def excerpt(argument: bytes) -> str:
     """Return the start of an argument for an error message."""
-    return argument[:_SHOWN_BYTES_MAX].decode(errors="replace")
+    return argument[:_EXCERPT_BYTES_MAX].decode(errors="replace")
 
 
 def wrong_arity(name: bytes) -> Error:
@@ -74,8 +74,8 @@ def unknown_command(argv: Sequence[bytes]) -> Refused:
     """Return the error for a command that is not supported."""
     quoted = b""
     for argument in argv[1:]:
-        if len(quoted) >= _SHOWN_BYTES_MAX:
+        if len(quoted) >= _EXCERPT_BYTES_MAX:
             break
-        quoted += b"'%s' " % argument[: _SHOWN_BYTES_MAX - len(quoted)]
+        quoted += b"'%s' " % argument[: _EXCERPT_BYTES_MAX - len(quoted)]
     arguments = quoted.decode(errors="replace")
-    return Refused(f"ERR unknown command '{shown(argv[0])}', with args beginning with: {arguments}")
+    return Refused(f"ERR unknown command '{excerpt(argv[0])}', with args beginning with: {arguments}")

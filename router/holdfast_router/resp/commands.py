@@ -128,43 +128,43 @@ def _mget(context: Context, *keys: bytes) -> Reply:
     return [context.key.value if context.key.type == STRING else None for _ in keys]
 
 
-def _set_options(options: Sequence[bytes]) -> dict[bytes, bytes]:
+def _parse_set_options(options: Sequence[bytes]) -> dict[bytes, bytes]:
     """Return the options of ``SET`` in lower case, each with its value or an empty string."""
-    given: dict[bytes, bytes] = {}
+    parsed: dict[bytes, bytes] = {}
     rest = list(reversed(options))
     while rest:
         option = rest.pop().lower()
         if option in (b"nx", b"xx", b"get", b"keepttl"):
-            given[option] = b""
+            parsed[option] = b""
         elif option in (b"ex", b"px") and rest:
-            given[option] = rest.pop()
+            parsed[option] = rest.pop()
         elif option in (b"exat", b"pxat"):
             raise Refused(f"ERR the option {option.decode().upper()} of SET is not supported: use EX or PX")
         else:
             raise Error(SYNTAX)
-    if given.keys() >= {b"nx", b"xx"} or len(given.keys() & {b"ex", b"px", b"keepttl"}) > 1:
+    if parsed.keys() >= {b"nx", b"xx"} or len(parsed.keys() & {b"ex", b"px", b"keepttl"}) > 1:
         raise Error(SYNTAX)
-    return given
+    return parsed
 
 
 def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> Reply:
-    given = _set_options(options)
+    parsed = _parse_set_options(options)
     ttl_ms = None
-    if b"ex" in given or b"px" in given:
-        ttl_ms = integer(given[b"ex"]) * 1000 if b"ex" in given else integer(given[b"px"])
-        _check_expiry(context, name, ttl_ms, least=1)
+    if b"ex" in parsed or b"px" in parsed:
+        ttl_ms = integer(parsed[b"ex"]) * 1000 if b"ex" in parsed else integer(parsed[b"px"])
+        _check_expiry(context, name, ttl_ms, minimum=1)
     key = context.key
-    previous = _get(context) if b"get" in given else None
-    if (b"nx" in given and key.exists) or (b"xx" in given and not key.exists):
+    previous = _get(context) if b"get" in parsed else None
+    if (b"nx" in parsed and key.exists) or (b"xx" in parsed and not key.exists):
         return previous
     key.store(STRING, value)
-    if b"keepttl" not in given:
+    if b"keepttl" not in parsed:
         key.expire(ttl_ms)
-    return previous if b"get" in given else OK
+    return previous if b"get" in parsed else OK
 
 
-def _check_expiry(context: Context, name: str, ttl_ms: int, *, least: int) -> None:
-    if not least <= ttl_ms <= INTEGER_MAX - int(context.wall_clock() * 1000):
+def _check_expiry(context: Context, name: str, ttl_ms: int, *, minimum: int) -> None:
+    if not minimum <= ttl_ms <= INTEGER_MAX - int(context.wall_clock() * 1000):
         raise Error(f"ERR invalid expire time in '{name}' command")
 
 
@@ -186,7 +186,7 @@ def _ttl(unit_ms: int, context: Context) -> int:
     return -1 if ttl_ms is None else (ttl_ms + unit_ms // 2) // unit_ms
 
 
-def _expire_flags(options: Sequence[bytes]) -> set[bytes]:
+def _parse_expire_flags(options: Sequence[bytes]) -> set[bytes]:
     for option in options:
         if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
             raise Error(b"ERR Unsupported option " + option)
@@ -199,10 +199,10 @@ def _expire_flags(options: Sequence[bytes]) -> set[bytes]:
 
 
 def _expire(name: str, context: Context, amount: bytes, *options: bytes) -> int:
-    key, flags = context.key, _expire_flags(options)
+    key, flags = context.key, _parse_expire_flags(options)
     ttl_ms = integer(amount) * (1000 if name == "expire" else 1)
     if name != "pexpireat":
-        _check_expiry(context, name, ttl_ms, least=INTEGER_MIN)
+        _check_expiry(context, name, ttl_ms, minimum=INTEGER_MIN)
     if not key.exists:
         return 0
     if name == "pexpireat":
@@ -237,7 +237,7 @@ def _set_ttl(context: Context, ttl_ms: int | None) -> None:
     key.expire(ttl_ms)
 
 
-def _on_key(run: Callable[..., Reply], context: Context, *arguments: bytes) -> Reply:
+def _run_on_key(run: Callable[..., Reply], context: Context, *arguments: bytes) -> Reply:
     return run(context.key, *arguments)
 
 
@@ -282,12 +282,12 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"pexpire": Command(partial(_expire, "pexpire"), -3, writes=True),
     b"pexpireat": Command(partial(_expire, "pexpireat"), -3, writes=True),
     b"persist": Command(_persist, 2, writes=True),
-    b"zadd": Command(partial(_on_key, sorted_sets.zadd), -4, writes=True),
-    b"zrem": Command(partial(_on_key, sorted_sets.zrem), -3, writes=True),
-    b"zremrangebyscore": Command(partial(_on_key, sorted_sets.zremrangebyscore), 4, writes=True),
-    b"zscore": Command(partial(_on_key, sorted_sets.zscore), 3),
-    b"zcard": Command(partial(_on_key, sorted_sets.zcard), 2),
-    b"zcount": Command(partial(_on_key, sorted_sets.zcount), 4),
+    b"zadd": Command(partial(_run_on_key, sorted_sets.zadd), -4, writes=True),
+    b"zrem": Command(partial(_run_on_key, sorted_sets.zrem), -3, writes=True),
+    b"zremrangebyscore": Command(partial(_run_on_key, sorted_sets.zremrangebyscore), 4, writes=True),
+    b"zscore": Command(partial(_run_on_key, sorted_sets.zscore), 3),
+    b"zcard": Command(partial(_run_on_key, sorted_sets.zcard), 2),
+    b"zcount": Command(partial(_run_on_key, sorted_sets.zcount), 4),
     b"zrange": Command(partial(_zrange, False), -4),
     b"zrevrange": Command(partial(_zrange, True), -4),
     b"holdfast.token": Command(_token, 3),

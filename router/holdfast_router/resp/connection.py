@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
-from holdfast.protocol.stream import notice_silence
+from holdfast.protocol.stream import enable_keepalive
 from holdfast.servers.connections import ConnectionLimit
 
 from .pacing import FREE_STEPS, TURN_COMMANDS_MAX
 from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
 from .replies import Error, Reply
-from .session import Session, Work, error_reply
+from .session import ClusterCommand, Session, error_reply
 
 PIPELINED_MAX: Final = 256
 """The maximum number of a connection's commands that have no reply yet."""
@@ -34,8 +34,8 @@ LOGIN_S: Final = 10.0
 
 _ARRIVAL_PRECISION_S: Final = 0.05
 _BYTES_PER_STEP: Final = 16
-_FULL: Final = b"-ERR max number of clients reached\r\n"
-_UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may or may not have taken effect")
+_MAX_CLIENTS_REPLY: Final = b"-ERR max number of clients reached\r\n"
+_OUTCOME_UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may or may not have taken effect")
 
 log = logging.getLogger("holdfast.router")
 
@@ -46,7 +46,7 @@ class _Pending(Struct):
     size: int
     protocol: int
     reply: Reply = None
-    work: Work | None = None
+    work: ClusterCommand | None = None
     task: asyncio.Task[Reply] | None = None
 
 
@@ -60,44 +60,44 @@ class RespConnection(asyncio.Protocol):
     def __init__(
         self,
         session: Session,
-        run: Callable[[Work], Coroutine[None, None, Reply]],
+        run: Callable[[ClusterCommand], Coroutine[None, None, Reply]],
         address_limit: ConnectionLimit,
-        others: set[RespConnection],
+        connections: set[RespConnection],
         on_invalid: Callable[[str, str], None],
     ) -> None:
-        """Create the protocol. Once connected, it adds itself to ``others``."""
+        """Create the protocol. Once connected, it adds itself to ``connections``."""
         self.session = session
         self._run = run
         self._limit = address_limit
-        self._others = others
+        self._connections = connections
         self._on_invalid = on_invalid
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._parser = Parser()
-        self._received = 0
+        self._received_bytes = 0
         self._arrivals: deque[tuple[int, float]] = deque()
         """The end of each piece in the parser's buffer, as an offset in the stream, and the time when it arrived."""
         self._pending: deque[_Pending] = deque()
         self._pending_bytes = 0
-        self._latest: dict[bytes | None, asyncio.Task[Reply]] = {}
+        self._last_task_by_key: dict[bytes | None, asyncio.Task[Reply]] = {}
         """The task of the last pending command on each key, and under None that of a command without one key."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._turn: asyncio.Task[None] | None = None
         """The wait for this connection's next turn, while its tenant's budget is used up."""
         self._refusal: Error | None = None
         """The reply to all further commands, once the router has decided to close the connection."""
-        self._is_open = self._is_scheduled = self._is_input_over = self._is_paused = False
+        self._is_open = self._is_scheduled = self._is_eof = self._is_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self.session.address = str((transport.get_extra_info("peername") or ("",))[0])
         if not self._limit.enter(self.session.address):
-            self._transport.write(_FULL)
+            self._transport.write(_MAX_CLIENTS_REPLY)
             transport.close()
             return
         self._is_open = True
-        self._others.add(self)
-        notice_silence(transport)
+        self._connections.add(self)
+        enable_keepalive(transport)
         self._transport.set_write_buffer_limits(UNREAD_BYTES_MAX)
         self._set_timer("login", LOGIN_S)
 
@@ -111,16 +111,16 @@ class RespConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_open and not self.session.has_quit:
             self._parser.buffer += data
-            self._received += len(data)
+            self._received_bytes += len(data)
             now = self._loop.time()
             if self._arrivals and now - self._arrivals[-1][1] < _ARRIVAL_PRECISION_S:
                 now = self._arrivals.pop()[1]
-            self._arrivals.append((self._received, now))
+            self._arrivals.append((self._received_bytes, now))
             self._advance()
 
     def eof_received(self) -> bool:
         """Finish the commands that have arrived. Return True, because the client may still read, unless over TLS."""
-        self._is_input_over = True
+        self._is_eof = True
         self._advance()
         return self._is_open and self._transport.get_extra_info("sslcontext") is None
 
@@ -161,13 +161,18 @@ class RespConnection(asyncio.Protocol):
             log.exception("a request failed")
             self.session.has_quit = is_drained = True
             self._transport.abort()
-        is_ending = self._is_input_over or self._refusal is not None
-        if is_ending and None in self._latest and (work := self._pending[-1].work) is not None and work.blocks:
+        is_ending = self._is_eof or self._refusal is not None
+        if (
+            is_ending
+            and None in self._last_task_by_key
+            and (work := self._pending[-1].work) is not None
+            and work.blocks
+        ):
             self._refusal = self._refusal or Error("TRYAGAIN the client has closed its side of the connection")
-            self._latest[None].cancel()
+            self._last_task_by_key[None].cancel()
         if not self._pending and (self.session.has_quit or (is_ending and is_drained)):
             self._close()
-        elif self._is_open and not self._is_input_over and not self._transport.is_closing():
+        elif self._is_open and not self._is_eof and not self._transport.is_closing():
             is_full = len(self._parser.buffer) > COMMAND_BYTES_MAX
             if is_full != self._is_paused:
                 self._is_paused = is_full
@@ -180,19 +185,25 @@ class RespConnection(asyncio.Protocol):
         if self._is_open:
             self._set_timer("close", STALLED_S)
             self._transport.close()
-        elif self in self._others:
-            self._others.remove(self)
+        elif self in self._connections:
+            self._connections.remove(self)
             self._limit.leave(self.session.address, self.session.tenant)
 
     def _start_commands(self) -> bool:
         """Start commands from the buffer, and return True if no complete one is left and writing is not paused."""
-        session, count, total = self.session, 0, 0
+        session, count, total_bytes = self.session, 0, 0
         while self._parser.buffer:
-            if count * (1 + len(session.pacer.budget.busy)) >= TURN_COMMANDS_MAX or total >= TURN_BYTES_MAX:
+            if count * (1 + len(session.pacer.budget.busy)) >= TURN_COMMANDS_MAX or total_bytes >= TURN_BYTES_MAX:
                 self._schedule()
                 return False
             is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX
-            if is_full or None in self._latest or "write" in self._timers or session.has_quit or not self._has_turn():
+            if (
+                is_full
+                or None in self._last_task_by_key
+                or "write" in self._timers
+                or session.has_quit
+                or not self._has_turn()
+            ):
                 return False
             bytes_max = ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX
             size = bytes_max  # A command that the parser rejects counts as the largest one.
@@ -204,17 +215,17 @@ class RespConnection(asyncio.Protocol):
                     break
                 arguments, size = command
                 if arguments:
-                    self._add(self._refusal or session.begin(arguments), size)
+                    self._enqueue(self._refusal or session.prepare(arguments), size)
             except ProtocolError as error:
                 session.has_quit = True
                 self._on_invalid(session.address, str(error))
-                self._add(Error(f"ERR Protocol error: {error}"), size)
+                self._enqueue(Error(f"ERR Protocol error: {error}"), size)
             except (Error, HoldfastError) as error:
-                session.spoil_transaction()
-                self._add(error_reply(error), size)
+                session.abort_transaction()
+                self._enqueue(error_reply(error), size)
             if (steps := size // _BYTES_PER_STEP + len(arguments)) > FREE_STEPS:
                 session.pacer.spend(steps - FREE_STEPS)
-            count, total = count + 1, total + size
+            count, total_bytes = count + 1, total_bytes + size
             if self._timers:
                 self._clear_timer("command")
                 if session.caller is not None:
@@ -225,42 +236,46 @@ class RespConnection(asyncio.Protocol):
     def _has_turn(self) -> bool:
         """Return whether the next command may be parsed. If not, continue when the tenant's budget allows it."""
         if self._turn is None:
-            if self._refusal or not self.session.pacer.is_behind:
+            if self._refusal or not self.session.pacer.must_wait:
                 return True
-            self._turn = self._loop.create_task(self.session.pacer.turn())
+            self._turn = self._loop.create_task(self.session.pacer.wait_for_turn())
             self._turn.add_done_callback(self._advance)
         if self._turn.done():
             self._turn = None
         return self._turn is None
 
-    def _add(self, begun: Reply | Work, size: int) -> None:
+    def _enqueue(self, prepared: Reply | ClusterCommand, size: int) -> None:
         pending = _Pending(size, self.session.protocol)
-        if isinstance(begun, Work):
-            begun.caller = replace(begun.caller, arrived_ms=begun.caller.arrived_ms - self._waited_ms())
-            pending.work = begun
-            running = self._run_after(self._tasks_before(begun), begun) if self._latest else self._run(begun)
-            pending.task = self._loop.create_task(running)
+        if isinstance(prepared, ClusterCommand):
+            prepared.caller = replace(prepared.caller, arrived_ms=prepared.caller.arrived_ms - self._waited_ms())
+            pending.work = prepared
+            coroutine = (
+                self._run_after(self._tasks_before(prepared), prepared)
+                if self._last_task_by_key
+                else self._run(prepared)
+            )
+            pending.task = self._loop.create_task(coroutine)
             pending.task.add_done_callback(self._advance)
-            self._latest[begun.key] = pending.task
+            self._last_task_by_key[prepared.key] = pending.task
         else:
-            pending.reply = begun
+            pending.reply = prepared
         self._pending.append(pending)
         self._pending_bytes += size
 
-    def _tasks_before(self, work: Work) -> list[asyncio.Task[Reply]]:
+    def _tasks_before(self, work: ClusterCommand) -> list[asyncio.Task[Reply]]:
         """Return the tasks that must finish before a command may start."""
         if work.key is None:
-            return list(self._latest.values())
-        return [self._latest[work.key]] if work.key in self._latest else []
+            return list(self._last_task_by_key.values())
+        return [self._last_task_by_key[work.key]] if work.key in self._last_task_by_key else []
 
     def _waited_ms(self) -> float:
         """Return how long the command that was just parsed has been in the buffer. It counts toward its deadline."""
-        end = self._received - len(self._parser.buffer)
+        end = self._received_bytes - len(self._parser.buffer)
         while self._arrivals and self._arrivals[0][0] < end:
             self._arrivals.popleft()
         return 1000 * (self._loop.time() - self._arrivals[0][1]) if self._arrivals else 0.0
 
-    async def _run_after(self, earlier: list[asyncio.Task[Reply]], work: Work) -> Reply:
+    async def _run_after(self, earlier: list[asyncio.Task[Reply]], work: ClusterCommand) -> Reply:
         if earlier:
             await asyncio.wait(earlier)
         return await self._run(work)
@@ -272,11 +287,11 @@ class RespConnection(asyncio.Protocol):
             pending = self._pending.popleft()
             self._pending_bytes -= pending.size
             if task is not None and pending.work is not None:
-                pending.reply = self._outcome(task, pending.work)
-                if self._latest.get(pending.work.key) is task:
-                    del self._latest[pending.work.key]
+                pending.reply = self._reply_from_task(task, pending.work)
+                if self._last_task_by_key.get(pending.work.key) is task:
+                    del self._last_task_by_key[pending.work.key]
                 if pending.work.blocks:  # The client has asked for this wait, so later commands start afresh.
-                    self._arrivals = deque([(self._received, self._loop.time())])
+                    self._arrivals = deque([(self._received_bytes, self._loop.time())])
             pieces.append(piece := encode(pending.reply, pending.protocol))
             if len(piece) > TURN_BYTES_MAX:  # Short scripts could otherwise fill the memory with unread replies.
                 self.session.pacer.spend(min(len(piece), COMMAND_BYTES_MAX) // _BYTES_PER_STEP)
@@ -284,12 +299,12 @@ class RespConnection(asyncio.Protocol):
             self._transport.write(b"".join(pieces))
         return bool(pieces)
 
-    def _outcome(self, task: asyncio.Task[Reply], work: Work) -> Reply:
+    def _reply_from_task(self, task: asyncio.Task[Reply], work: ClusterCommand) -> Reply:
         if task.cancelled():
-            return self._refusal if work.blocks and self._refusal is not None else _UNKNOWN
+            return self._refusal if work.blocks and self._refusal is not None else _OUTCOME_UNKNOWN
         if task.exception() is not None:
             log.error("a request failed", exc_info=task.exception(), extra={"request": work.command})
-            return _UNKNOWN
+            return _OUTCOME_UNKNOWN
         return task.result()
 
     @property

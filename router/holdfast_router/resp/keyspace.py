@@ -34,7 +34,7 @@ class Keyspace:
         self._pacer = pacer
 
     async def keys(self, caller: Caller, pattern: bytes) -> Reply:
-        return await self._matching(caller, pattern, await self._operations.names(caller, self._prefix(pattern)))
+        return await self._filter_keys(caller, pattern, await self._operations.names(caller, self._prefix(pattern)))
 
     async def scan(self, caller: Caller, cursor: bytes, *options: bytes) -> Reply:
         if not cursor.isdigit() or len(cursor) > 20:
@@ -47,22 +47,22 @@ class Keyspace:
                 pattern = value
             elif value is None or option != b"count" or (count := integer(value)) < 1:
                 raise Error(SYNTAX)
-        following, names = await self._operations.scan(caller, self._prefix(pattern), int(cursor), count)
-        return [b"%d" % following, await self._matching(caller, pattern, names)]
+        next_cursor, names = await self._operations.scan(caller, self._prefix(pattern), int(cursor), count)
+        return [b"%d" % next_cursor, await self._filter_keys(caller, pattern, names)]
 
     def _prefix(self, pattern: bytes) -> str:
         """Return the start that all matching lock names share, so that API keys with a prefix can list too."""
         return database_prefix(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
 
-    async def _matching(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
-        found: list[Reply] = []
-        for at in range(0, len(names), MATCHED_AT_ONCE):
+    async def _filter_keys(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
+        matched: list[Reply] = []
+        for start in range(0, len(names), MATCHED_AT_ONCE):
             await self._operations.turns.take(caller.tenant, MATCHED_AT_ONCE // ROWS_PER_OPERATION)
-            keys = list(filter(None, (key_of(self._database, name) for name in names[at : at + MATCHED_AT_ONCE])))
+            keys = list(filter(None, (key_of(self._database, name) for name in names[start : start + MATCHED_AT_ONCE])))
             await self._pacer.wait(caller)
             self._pacer.spend(len(pattern) * (1 + sum(map(len, keys)) // _COMPARISONS_PER_STEP))
-            found += [key for key in keys if matches(pattern, key)]
-        return found
+            matched += [key for key in keys if matches(pattern, key)]
+        return matched
 
     async def flushdb(self, caller: Caller, *options: bytes) -> Reply:
         _check_flush(options)
@@ -104,11 +104,11 @@ async def run_each(
     replies: list[Reply] = []
     for run in runs:
         try:
-            ended = await run(caller)
+            outcomes = await run(caller)
         except HoldfastError as rejection:
-            ended = [rejection]
-        replies += [each for each in ended if not isinstance(each, BaseException)]
-        if errors := [each for each in ended if isinstance(each, BaseException)]:
+            outcomes = [rejection]
+        replies += [each for each in outcomes if not isinstance(each, BaseException)]
+        if errors := [each for each in outcomes if isinstance(each, BaseException)]:
             # An unknown outcome must not be hidden behind a definite error.
             error = min(errors, key=lambda each: getattr(each, "definite", True))
             if isinstance(error, HoldfastError) and name in (b"del", b"unlink") and 1 in replies:

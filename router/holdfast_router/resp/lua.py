@@ -45,7 +45,7 @@ _ARITHMETIC: Final[dict[str, Callable[[float, float], float]]] = {
     "/": _divide,
     "%": lambda left, right: left - rounded(math.floor, _divide(left, right)) * right,
 }
-_ORDER: Final[dict[str, Callable[[Any, Any], bool]]] = {
+_COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "<": operator.lt,
     ">": operator.gt,
     "<=": operator.le,
@@ -63,13 +63,13 @@ class Run:
         self._command = command
         self._globals = {**GLOBALS, b"KEYS": Table(keys), b"ARGV": Table(argv)}
         self._locals: dict[int, Value] = {}
-        self._changed: list[Table] = []
+        self._changed_tables: list[Table] = []
         self._line = 1
 
     def reply(self, statements: list[Node], sha: bytes) -> Reply:
         """Run the script and return its reply, which may be an error. Raise ``Refused`` to discard its writes."""
         try:
-            return ReplyBuilder(self._spend).convert(_first(self._block(statements)))
+            return ReplyBuilder(self._charge_steps).convert(_first(self._run_block(statements)))
         except LuaError as lua_error:
             text = b"ERR user_script:%d: %s" % (self._line, str(lua_error).encode("latin-1"))
         except Error as error:
@@ -83,52 +83,52 @@ class Run:
     def _free(self) -> None:
         """Drop the script's values. The garbage collector counts objects, so cycles of large ones would pile up."""
         self._locals.clear()
-        for table in self._changed:
+        for table in self._changed_tables:
             table.array.clear()
             table.fields.clear()
 
     def _store(self, table: Table, key: Value, value: Value) -> None:
         table.set(key, value)
-        self._changed.append(table)
+        self._changed_tables.append(table)
 
-    def _spend(self, steps: int) -> None:
+    def _charge_steps(self, steps: int) -> None:
         if self.steps + steps > RUN_STEPS_MAX:
             raise Refused(f"ERR a script must take at most {RUN_STEPS_MAX} steps")
         self.steps += steps
 
-    def _block(self, statements: list[Node]) -> list[Value] | None:
+    def _run_block(self, statements: list[Node]) -> list[Value] | None:
         """Run statements. Return the values of a ``return``, ``_BREAK``, or None at the end of the block."""
         for statement in statements:
             kind, line, operand = statement.kind, statement.line, statement.operand
-            self._spend(1)
+            self._charge_steps(1)
             outcome = None
             if kind == "=":
                 self._assign(line, *operand)
             elif kind == "if":
                 branches, chosen = operand
                 for test, body in branches:
-                    if is_true(self._value(test)):
+                    if is_true(self._evaluate(test)):
                         chosen = body
                         break
-                outcome = self._block(chosen)
+                outcome = self._run_block(chosen)
             elif kind == "for":
-                outcome = self._loop(line, *operand)
+                outcome = self._run_loop(line, *operand)
             else:
-                outcome = _BREAK if kind == "break" else self._values(operand)
+                outcome = _BREAK if kind == "break" else self._evaluate_list(operand)
             if outcome is not None:
                 return outcome
         return None
 
     def _assign(self, line: int, targets: list[list[Node]], expressions: list[list[Node]]) -> None:
-        self._spend(len(targets))
-        if len(targets) == 1 and (only := targets[0][-1]).kind == "local":  # by far the most common assignment
-            self._locals[only.operand] = _first(self._values(expressions))
+        self._charge_steps(len(targets))
+        if len(targets) == 1 and (sole_target := targets[0][-1]).kind == "local":  # by far the most common assignment
+            self._locals[sole_target.operand] = _first(self._evaluate_list(expressions))
             return
         places = [
-            (self._value(target[:-1]), self._value(target[-1].operand)) if len(target) > 1 else (None, None)
+            (self._evaluate(target[:-1]), self._evaluate(target[-1].operand)) if len(target) > 1 else (None, None)
             for target in targets
         ]
-        assignments = list(zip(targets, places, chain(self._values(expressions), repeat(None)), strict=False))
+        assignments = list(zip(targets, places, chain(self._evaluate_list(expressions), repeat(None)), strict=False))
         self._line = line
         for target, (table, key), value in reversed(assignments):
             if target[-1].kind == "local":
@@ -140,15 +140,15 @@ class Run:
             else:
                 raise _type_error("index", table, target[-2])
 
-    def _loop(
+    def _run_loop(
         self, line: int, is_numeric: bool, expressions: list[list[Node]], slots: range, body: list[Node]
     ) -> list[Value] | None:
-        values = [self._value(each) for each in expressions] if is_numeric else self._values(expressions)
+        values = [self._evaluate(each) for each in expressions] if is_numeric else self._evaluate_list(expressions)
         self._line = line
-        for row in _count(values) if is_numeric else self._iterate(values, line):
-            self._spend(len(slots))
+        for row in _numeric_range(values) if is_numeric else self._iterate(values, line):
+            self._charge_steps(len(slots))
             self._locals.update(zip(slots, chain(row, repeat(None)), strict=False))
-            if (outcome := self._block(body)) is not None:
+            if (outcome := self._run_block(body)) is not None:
                 return None if outcome is _BREAK else outcome
         return None
 
@@ -164,19 +164,21 @@ class Run:
         if not callable(function):
             raise _type_error("call", function, source)
         name = source.origin[1] if source.origin else b"?"
-        return function(Call(name, arguments, self._spend, self._store, self._command))
+        return function(Call(name, arguments, self._charge_steps, self._store, self._command))
 
-    def _values(self, expressions: list[list[Node]]) -> list[Value]:
+    def _evaluate_list(self, expressions: list[list[Node]]) -> list[Value]:
         """Evaluate a list of expressions. A call in the last place contributes all of its results."""
         if not expressions or (last := expressions[-1])[-1].kind != "call":
-            return [self._value(each) for each in expressions]
-        self._spend(1)
-        values = [self._value(each) for each in expressions[:-1]] if len(expressions) > 1 else []
-        return values + self._call(self._value(last[:-1]), last[-2], self._values(last[-1].operand), last[-1].line)
+            return [self._evaluate(each) for each in expressions]
+        self._charge_steps(1)
+        values = [self._evaluate(each) for each in expressions[:-1]] if len(expressions) > 1 else []
+        return values + self._call(
+            self._evaluate(last[:-1]), last[-2], self._evaluate_list(last[-1].operand), last[-1].line
+        )
 
-    def _value(self, expression: list[Node]) -> Value:
+    def _evaluate(self, expression: list[Node]) -> Value:
         """Evaluate an expression. ``source`` is the operation that gave the value so far, which errors name."""
-        self._spend(len(expression))
+        self._charge_steps(len(expression))
         source = expression[0]
         self._line = source.line
         value: Value
@@ -187,31 +189,31 @@ class Run:
         elif source.kind == "local":
             value = self._locals[source.operand]
         else:
-            value = self._table(source.operand)
+            value = self._build_table(source.operand)
         for node in expression[1:]:
             kind, self._line, operand = node.kind, node.line, node.operand
             if kind == "index" and isinstance(value, Table):
-                key, self._line = self._value(operand), node.line
+                key, self._line = self._evaluate(operand), node.line
                 value = value.get(key)
             elif kind == "call":
-                value = _first(self._call(value, source, self._values(operand), node.line))
+                value = _first(self._call(value, source, self._evaluate_list(operand), node.line))
             elif kind in ("and", "or"):
-                value = self._value(operand) if is_true(value) == (kind == "and") else value
+                value = self._evaluate(operand) if is_true(value) == (kind == "and") else value
             elif operand is not None:
-                right, self._line = self._value(operand), node.line
+                right, self._line = self._evaluate(operand), node.line
                 value = _binary(kind, value, source, right, operand[-1])
             elif kind != "parentheses":
                 value = _unary(kind, value, source)
             source = node
         return value
 
-    def _table(self, fields: list[tuple[list[Node] | None, list[Node]]]) -> Table:
+    def _build_table(self, fields: list[tuple[list[Node] | None, list[Node]]]) -> Table:
         table, items = Table(), []
         for number, (key, expression) in enumerate(fields, 1):
             if key:
-                table.set(self._value(key), self._value(expression))
+                table.set(self._evaluate(key), self._evaluate(expression))
             else:
-                items += self._values([expression]) if number == len(fields) else [self._value(expression)]
+                items += self._evaluate_list([expression]) if number == len(fields) else [self._evaluate(expression)]
         table.set_items(items)
         return table
 
@@ -233,7 +235,7 @@ def _type_error(action: str, value: Value, source: Node) -> LuaError:
     return LuaError(f"attempt to {action} {scope} '{c_string(name).decode('latin-1')}' (a {type_name(value)} value)")
 
 
-def _count(values: list[Value]) -> Iterator[list[Value]]:
+def _numeric_range(values: list[Value]) -> Iterator[list[Value]]:
     """Yield the values of the variable of a numeric ``for`` loop."""
     numbers = []
     for value, role in zip(values, ("initial value", "limit", "step"), strict=True):
@@ -247,13 +249,13 @@ def _count(values: list[Value]) -> Iterator[list[Value]]:
         index += step
 
 
-def _number(value: Value, source: Node) -> float:
+def _require_number(value: Value, source: Node) -> float:
     if (number := to_number(value)) is None:
         raise _type_error("perform arithmetic on", value, source)
     return number
 
 
-def _string(value: Value, source: Node) -> bytes:
+def _require_string(value: Value, source: Node) -> bytes:
     if (text := to_string(value)) is None:
         raise _type_error("concatenate", value, source)
     return text
@@ -263,7 +265,7 @@ def _unary(kind: str, value: Value, source: Node) -> Value:
     if kind == "not":
         return not is_true(value)
     if kind == "negate":
-        return -_number(value, source)
+        return -_require_number(value, source)
     if not isinstance(value, bytes | Table):
         raise _type_error("get length of", value, source)
     return float(len(value if isinstance(value, bytes) else value.array))
@@ -277,11 +279,11 @@ def _binary(kind: str, left: Value, left_source: Node, right: Value, right_sourc
     if kind in ("==", "~="):
         return (type(left) is type(right) and left == right) == (kind == "==")
     if kind == "..":
-        return check_string(_string(left, left_source) + _string(right, right_source))
+        return check_string(_require_string(left, left_source) + _require_string(right, right_source))
     if kind in _ARITHMETIC:
-        return _ARITHMETIC[kind](_number(left, left_source), _number(right, right_source))
+        return _ARITHMETIC[kind](_require_number(left, left_source), _require_number(right, right_source))
     if type(left) is type(right) and isinstance(left, float | bytes):
-        return _ORDER[kind](left, right)
+        return _COMPARISONS[kind](left, right)
     first, second = map(type_name, (right, left) if kind.startswith(">") else (left, right))
     operands = f"two {first} values" if first == second else f"{first} with {second}"
     raise LuaError(f"attempt to compare {operands}")

@@ -187,15 +187,15 @@ class ReplyBuilder:
         if isinstance(value, float):
             return to_integer(value)
         if isinstance(value, bytes):
-            return self._counted(value)
+            return self._count_bytes(value)
         if not isinstance(value, Table):
             return 1 if value is True else None
         if depth > SCRIPT_NESTING_MAX:
             raise Refused(f"ERR the reply of a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
         if isinstance(text := value.fields.get(b"err"), bytes):
-            return Error(self._counted(c_string(text).rstrip(b"\r\n")))
+            return Error(self._count_bytes(c_string(text).rstrip(b"\r\n")))
         if isinstance(text := value.fields.get(b"ok"), bytes):
-            return Status(self._counted(c_string(text)))
+            return Status(self._count_bytes(c_string(text)))
         for field in (b"double", b"big_number", b"verbatim_string", b"map", b"set"):
             if value.fields.get(field) is not None:
                 raise unsupported(f"a reply with the field '{field.decode()}'")
@@ -203,7 +203,7 @@ class ReplyBuilder:
         self.spend(len(items))
         return [self.convert(item, depth + 1) for item in items]
 
-    def _counted(self, text: bytes) -> bytes:
+    def _count_bytes(self, text: bytes) -> bytes:
         self.size += len(text)
         if self.size > REPLY_BYTES_MAX:
             raise Refused(f"ERR the reply of a script must have at most {REPLY_BYTES_MAX} bytes")

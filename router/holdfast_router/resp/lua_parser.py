@@ -137,7 +137,7 @@ class Parser:
         self._token = self._previous = Token("", b"", 1)
         self._peeked: Token | None = None
         self._scope: list[bytes] = []
-        self._loops = 0
+        self._loop_depth = 0
         self._depth = -2  # The script's own block and the expressions of its statements are not nested in anything.
 
     def parse(self) -> list[Node]:
@@ -190,11 +190,11 @@ class Parser:
         if self._depth > SCRIPT_NESTING_MAX:
             raise Refused(f"ERR a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
 
-    def _list(self, parse_one: Callable[[], T]) -> list[T]:
-        found = [parse_one()]
+    def _comma_separated(self, parse_one: Callable[[], T]) -> list[T]:
+        items = [parse_one()]
         while self._accept(","):
-            found.append(parse_one())
-        return found
+            items.append(parse_one())
+        return items
 
     def _name(self) -> bytes:
         return self._expect("<name>").text
@@ -217,14 +217,14 @@ class Parser:
     def _statement(self) -> Node:
         opener = self._token
         if self._accept("local"):
-            names = self._list(self._name)
-            values = self._list(self._expression) if self._accept("=") else []
+            names = self._comma_separated(self._name)
+            values = self._comma_separated(self._expression) if self._accept("=") else []
             return self._node("=", ([[self._node("local", slot)] for slot in self._declare(names)], values))
         if self._accept("return"):
             is_bare = self._token.kind in _BLOCK_ENDS or self._token.kind == ";"
-            return self._node("return", [] if is_bare else self._list(self._expression))
+            return self._node("return", [] if is_bare else self._comma_separated(self._expression))
         if self._accept("break"):
-            if not self._loops:
+            if not self._loop_depth:
                 raise self._error("no loop to break")
             return self._node("break")
         if self._accept("if"):
@@ -247,19 +247,19 @@ class Parser:
         return self._node("if", (branches, self._block() if self._accept("else") else []))
 
     def _for(self) -> Node:
-        names = self._list(self._name)
+        names = self._comma_separated(self._name)
         if is_numeric := len(names) == 1 and self._accept("="):
             values = [self._expression()]
             self._expect(",")
             values += [self._expression(), self._expression() if self._accept(",") else [self._node("constant", 1.0)]]
         elif self._accept("in"):
-            values = self._list(self._expression)
+            values = self._comma_separated(self._expression)
         else:
             raise self._error("'=' or 'in' expected" if len(names) == 1 else "'in' expected")
         line, outer_scope = self._expect("do").line, self._scope
-        self._loops += 1
+        self._loop_depth += 1
         statement = Node("for", line, (is_numeric, values, self._declare(names), self._block()))
-        self._loops -= 1
+        self._loop_depth -= 1
         self._scope = outer_scope
         return statement
 
@@ -270,7 +270,7 @@ class Parser:
         while targets[-1][-1].kind in ("local", "global", "index"):
             if not self._accept(","):
                 self._expect("=")
-                return self._node("=", (targets, self._list(self._expression)))
+                return self._node("=", (targets, self._comma_separated(self._expression)))
             targets.append(self._primary())
         raise self._error("syntax error")
 
@@ -347,6 +347,6 @@ class Parser:
         if self._token.line != self._previous.line:
             raise self._error("ambiguous syntax (function call x new statement)")
         opener = self._advance()
-        arguments = [] if self._token.kind == ")" else self._list(self._expression)
+        arguments = [] if self._token.kind == ")" else self._comma_separated(self._expression)
         self._expect(")", opener)
         return arguments

@@ -54,16 +54,16 @@ class Table:
             self.array[int(key) - 1] = value
         else:
             self.fields[(key,) if isinstance(key, bool) else key] = value
-        self._settle_length()
+        self._normalize_array()
 
     def set_items(self, items: list[Value]) -> None:
         """Set the first items at once. As in a constructor, a nil between them does not shorten the table."""
         for index in range(1, len(items) + 1):
             self.fields.pop(index, None)
         self.array[: len(items)] = items
-        self._settle_length()
+        self._normalize_array()
 
-    def _settle_length(self) -> None:
+    def _normalize_array(self) -> None:
         while self.fields.get(len(self.array) + 1) is not None:
             self.array.append(self.fields.pop(len(self.array) + 1))
         while self.array and self.array[-1] is None:

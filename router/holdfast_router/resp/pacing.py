@@ -28,7 +28,7 @@ RESERVE_STEPS: Final = 15_000
 """The number of steps beyond the burst that connections may take before they are heavy."""
 TURN_COMMANDS_MAX: Final = 32
 """The number of commands that the busy connections of a tenant together start in one turn of the event loop."""
-_CHECK_S: Final = 0.001
+_POLL_S: Final = 0.001
 
 
 @dataclass(slots=True)
@@ -68,41 +68,41 @@ class Pacer:
         self.budget = Budget()
         """The tenant's budget, or the connection's own until it has authenticated."""
         self._clock = asyncio.get_running_loop().time
-        self._spent = 0
+        self._spent_steps = 0
         self._own_queue = asyncio.Lock()
 
     def spend(self, steps: int) -> None:
         """Count work that has been done. A negative number is a refund."""
-        self._spent += steps
+        self._spent_steps += steps
         self.budget.repaid_at = max(self.budget.repaid_at, self._clock()) + steps / STEPS_PER_S
 
     @property
     def _is_heavy(self) -> bool:
-        return self._spent > HEAVY_STEPS
+        return self._spent_steps > HEAVY_STEPS
 
     @property
-    def is_behind(self) -> bool:
+    def must_wait(self) -> bool:
         """Whether further work must wait for its turn. A heavy connection overtakes only if the budget is full."""
         used = (self.budget.repaid_at - self._clock()) * STEPS_PER_S
         if not self._is_heavy:
             return used > BURST_STEPS + RESERVE_STEPS
         return used > (0 if self.budget.queue.locked() else BURST_STEPS)
 
-    async def turn(self) -> None:
+    async def wait_for_turn(self) -> None:
         """Wait behind earlier connections until the budget allows more work."""
         budget = self.budget
         async with self._own_queue, budget.heavy_queue if self._is_heavy else nullcontext(), budget.queue:
             while True:
-                await asyncio.sleep(_CHECK_S)  # This also lets the previous connection spend first.
+                await asyncio.sleep(_POLL_S)  # This also lets the previous connection spend first.
                 if budget.repaid_at - self._clock() <= BURST_STEPS / STEPS_PER_S:
                     return
 
     async def wait(self, caller: Caller) -> None:
         """Wait for a turn if necessary. Raise ``Overloaded`` if it does not come in time."""
-        if self.is_behind:
+        if self.must_wait:
             try:
                 async with asyncio.timeout((THROTTLED_MS_MAX - caller.elapsed_ms()) / 1000):
-                    await self.turn()
+                    await self.wait_for_turn()
             except TimeoutError:
                 text = f"a tenant's long scripts and large commands may take {STEPS_PER_S} steps per second"
                 raise Overloaded(text) from None

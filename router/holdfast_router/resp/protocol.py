@@ -32,10 +32,10 @@ class Parser:
     def __init__(self) -> None:
         self.buffer = bytearray()
         """The bytes that have not been parsed yet. The caller appends to it."""
-        self._searched = 0
+        self._searched_bytes = 0
         """The number of bytes at the start of the buffer that are known to contain no line break."""
         self._arguments: list[bytes] = []
-        self._missing = 0
+        self._missing_arguments = 0
         """The number of arguments that the current command still lacks."""
         self._length = -1
         """The number of bytes that the current argument still lacks, or -1 before its header."""
@@ -51,18 +51,20 @@ class Parser:
         """
         if not self.buffer:
             return None
-        if not self._missing:
-            if not self._searched and (command := self._take_short(bytes_max)) is not None:
+        if not self._missing_arguments:
+            if not self._searched_bytes and (command := self._take_short(bytes_max)) is not None:
                 return command
             self._size, self._arguments = 0, []
-            if (line := self._line(bytes_max)) is None:
+            if (line := self._take_line(bytes_max)) is None:
                 return None
             if not line.startswith(b"*"):
-                return _words(line), self._size
-            self._missing = max(_length(line, "multibulk"), 0)
-            if self._missing > bytes_max // _EMPTY_ARGUMENT_BYTES:  # Skipping so many would take too long.
-                raise ProtocolError(f"a command must be at most {bytes_max} bytes, got {self._missing} arguments")
-        while self._missing:
+                return _split_inline(line), self._size
+            self._missing_arguments = max(_parse_length(line, "multibulk"), 0)
+            if self._missing_arguments > bytes_max // _EMPTY_ARGUMENT_BYTES:  # Skipping so many would take too long.
+                raise ProtocolError(
+                    f"a command must be at most {bytes_max} bytes, got {self._missing_arguments} arguments"
+                )
+        while self._missing_arguments:
             if not self._take_argument(bytes_max):
                 return None
         if self._size > bytes_max:
@@ -87,11 +89,11 @@ class Parser:
     def _take_argument(self, bytes_max: int) -> bool:
         buffer = self.buffer
         if self._length < 0:
-            if (line := self._line(bytes_max)) is None:
+            if (line := self._take_line(bytes_max)) is None:
                 return False
             if not line.startswith(b"$"):
                 raise ProtocolError(f"expected '$', got '{line[:1].decode('latin-1')}'")
-            self._length = _length(line, "bulk")
+            self._length = _parse_length(line, "bulk")
             if self._length < 0:
                 raise ProtocolError("invalid bulk length")
             self._size += self._length + 2
@@ -108,44 +110,44 @@ class Parser:
         if self._size <= bytes_max:
             self._arguments.append(bytes(buffer[:length]))
         del buffer[: length + 2]
-        self._missing -= 1
+        self._missing_arguments -= 1
         self._length = -1
         return True
 
-    def _line(self, bytes_max: int) -> bytes | None:
+    def _take_line(self, bytes_max: int) -> bytes | None:
         """Remove a line from the buffer and return it without its LF, or return None if it is incomplete."""
-        end = self.buffer.find(b"\n", self._searched, bytes_max)
+        end = self.buffer.find(b"\n", self._searched_bytes, bytes_max)
         if end < 0:
-            self._searched = len(self.buffer)
-            if self._searched >= bytes_max:
+            self._searched_bytes = len(self.buffer)
+            if self._searched_bytes >= bytes_max:
                 raise ProtocolError("too big inline request")
             return None
         line = bytes(self.buffer[:end])
         del self.buffer[: end + 1]
-        self._searched = 0
+        self._searched_bytes = 0
         self._size += end + 1
         return line
 
 
-def _length(line: bytes, kind: str) -> int:
-    if (found := _LENGTH.fullmatch(line, 1)) is None:
+def _parse_length(line: bytes, kind: str) -> int:
+    if (match := _LENGTH.fullmatch(line, 1)) is None:
         raise ProtocolError(f"invalid {kind} length")
-    return int(found[1])
+    return int(match[1])
 
 
-def _words(line: bytes) -> list[bytes]:
+def _split_inline(line: bytes) -> list[bytes]:
     """Split an inline command, with the quotes and escapes of ``redis-cli``."""
-    line, words, at = line.strip(), [], 0
-    while at < len(line):
-        if (found := _WORD.match(line, at)) is None:
+    line, words, position = line.strip(), [], 0
+    while position < len(line):
+        if (match := _WORD.match(line, position)) is None:
             raise ProtocolError("unbalanced quotes in request")
-        bare, double, single = found.groups(b"")
-        words.append(bare + _ESCAPE.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
-        at = found.end()
+        bare, double, single = match.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescape, double) + single.replace(b"\\'", b"'"))
+        position = match.end()
     return words
 
 
-def _unescaped(escape: re.Match[bytes]) -> bytes:
+def _unescape(escape: re.Match[bytes]) -> bytes:
     return bytes([int(escape[1], 16)]) if escape[1] else escape[2].translate(_CONTROLS)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .arguments import integer, is_flush_mode, shown, wrong_arity
+from .arguments import excerpt, integer, is_flush_mode, wrong_arity
 from .commands import Context
 from .lua import Run
 from .lua_parser import Node, Parser
@@ -79,13 +79,13 @@ class ScriptCache:
         """
         call = ScriptCall()
         try:
-            prepare = self._manage if argv[0].lower() == b"script" else self._evaluate
+            prepare = self._run_subcommand if argv[0].lower() == b"script" else self._prepare_eval
             call.outcome = prepare(tenant, argv, call)
         except (Error, Refused) as error:
             call.outcome = error.with_traceback(None)  # Its frames would keep a half-parsed script alive.
         return call
 
-    def _evaluate(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
+    def _prepare_eval(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
         is_by_sha = argv[0].lower() == b"evalsha"
         if is_by_sha and len(argv[1]) != _SHA_LENGTH:
             raise Error(_NO_SCRIPT)
@@ -99,7 +99,7 @@ class ScriptCache:
         call.keys, call.argv = arguments[:count], arguments[count:]
         return script
 
-    def _manage(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> Reply:
+    def _run_subcommand(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> Reply:
         action, arguments = argv[1].lower(), argv[2:]
         if action == b"load" and len(arguments) == 1:
             return self._load(tenant, arguments[0], call).sha
@@ -108,7 +108,7 @@ class ScriptCache:
         if action in (b"load", b"exists"):
             raise wrong_arity(b"script|" + action)
         if action != b"flush":
-            raise Refused(f"ERR unknown subcommand '{shown(argv[1])}'. SCRIPT supports only LOAD, EXISTS and FLUSH.")
+            raise Refused(f"ERR unknown subcommand '{excerpt(argv[1])}'. SCRIPT supports only LOAD, EXISTS and FLUSH.")
         if not is_flush_mode(arguments):
             raise Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         self._size -= self._tenants.pop(tenant, _Scripts()).size

@@ -14,15 +14,15 @@ from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 
-from ..meta.directory import Gone
+from ..meta.directory import InvalidKeys
 from ..operations import Caller, Operations
 from ..operations.request_limits import CallLimit
-from ..traces.tracer import Tracer, log_answer
+from ..traces.tracer import Tracer, log_response
 from .connection import RespConnection
 from .pacing import Budget
 from .replies import Error, Reply
 from .scripts import ScriptCache
-from .session import Session, Work, error_reply
+from .session import ClusterCommand, Session, error_reply
 
 COMMANDS_MAX: Final = 16_384
 """The maximum number of commands that run at once on all connections."""
@@ -30,7 +30,7 @@ START_MS_MAX: Final = 3_000
 """The time within which a command must start. A later write would often reach its deadline with an unknown outcome."""
 FAREWELL_S: Final = 1.0
 """The time that running commands get to finish at shutdown."""
-_FOR_HOLDERS: Final = frozenset({"DEL", "UNLINK", "EVAL", "EVALSHA", "SCRIPT", "WATCH", "EXEC", "TIME"})
+_HOLDER_COMMANDS: Final = frozenset({"DEL", "UNLINK", "EVAL", "EVALSHA", "SCRIPT", "WATCH", "EXEC", "TIME"})
 """The commands that holders need, besides those on one key. All of them may use the reserve of ``COMMANDS_MAX``."""
 
 log = logging.getLogger("holdfast.router")
@@ -57,7 +57,7 @@ class RespServer:
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
             self.protocol,
-            tls=(lambda: tls.listening) if tls is not None else None,
+            tls=(lambda: tls.server_context) if tls is not None else None,
             on_failed=self._log_refused,
             queued_max=self._limit.per_address,
         )
@@ -71,19 +71,19 @@ class RespServer:
         session = Session(self._operations, self._scripts, self._budgets, self._limit)
         return RespConnection(session, self._run, self._limit, self.connections, self._log_refused)
 
-    def _log_refused(self, address: str, why: str) -> None:
-        if self._log_throttle.due(address):
-            log.warning("refused a caller", extra={"address": address, "why": why})
+    def _log_refused(self, address: str, reason: str) -> None:
+        if self._log_throttle.allow(address):
+            log.warning("refused a caller", extra={"address": address, "why": reason})
 
-    async def _run(self, work: Work) -> Reply:
+    async def _run(self, work: ClusterCommand) -> Reply:
         """Run a command that needs the cluster, and return its reply or error."""
         caller, status = work.caller, "UNKNOWN"
-        trace = self._tracer.begin_request(caller.tenant, "resp", "", "") if self._tracer.ratio else None
+        trace = self._tracer.start_request(caller.tenant, "resp", "", "") if self._tracer.ratio else None
         if trace is not None:
             trace.root.name = work.command
             trace.root.attributes |= {"db.operation.name": work.command, "client.address": caller.address}
         try:
-            reply = await self._admitted(caller, work)
+            reply = await self._admit_and_run(caller, work)
             # Only the router's own codes are recorded, because a script can return any text as an error.
             status = "OK" if not isinstance(reply, Error) else "ERR"
         except (Error, HoldfastError) as error:
@@ -94,22 +94,22 @@ class RespServer:
                 self._tracer.end_request(trace, status, failed=status in ("TRYAGAIN", "UNKNOWN"))
             if trace is not None or log.isEnabledFor(logging.DEBUG):
                 fields: dict[str, object] = {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
-                log_answer(trace, work.command, status, fields)
+                log_response(trace, work.command, status, fields)
         return reply
 
-    async def _admitted(self, caller: Caller, work: Work) -> Reply:
+    async def _admit_and_run(self, caller: Caller, work: ClusterCommand) -> Reply:
         if caller.elapsed_ms() > START_MS_MAX:
             raise Unavailable(f"the command has waited {START_MS_MAX} ms for earlier commands on its connection")
-        recent = self._operations.recent_callers.note("Redis", caller)
-        priority = work.key is not None or work.command in _FOR_HOLDERS
-        with recent, self._call_limit.of(caller.tenant, priority=priority) as slot:
+        recent_caller = self._operations.recent_callers.record("Redis", caller)
+        priority = work.key is not None or work.command in _HOLDER_COMMANDS
+        with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=priority) as slot:
             return await work.run(slot.restrict(caller))
 
-    def key_gone(self, gone: Gone) -> None:
+    def on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
         """Close the connections whose API keys have become invalid."""
         for connection in list(self.connections):
             caller = connection.session.caller
-            if caller is not None and (error := gone.get(caller.principal.key)) is not None:
+            if caller is not None and (error := invalid_keys.get(caller.principal.key)) is not None:
                 self._log_refused(caller.address, str(error))
                 connection.stop(error_reply(error))
                 connection.cancel()

@@ -19,7 +19,7 @@ from ..operations.key_procedure import PRIORITY_STEPS_MAX
 from ..operations.key_state import Key, KeyState
 from ..operations.keys import error_text
 from ..operations.requests import BATCH_OPERATIONS_MAX
-from .arguments import SYNTAX, fits_arity, integer, shown, wrong_arity
+from .arguments import SYNTAX, excerpt, fits_arity, integer, wrong_arity
 from .commands import Context, check
 from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
@@ -54,7 +54,7 @@ _HTTP_WORDS: Final = (b"post", b"host:")
 _CLIENT_NAME: Final = re.compile(rb"[!-~]*")
 
 
-class Work(Struct):
+class ClusterCommand(Struct):
     """A command that needs the cluster."""
 
     command: str
@@ -108,10 +108,10 @@ class Session:
         """The commands since ``MULTI``, or None outside a transaction."""
         self._queued_bytes = 0
         self._watched: tuple[str, KeyState] | None = None
-        self._is_spoiled = False
+        self._is_aborted = False
         """Whether ``EXEC`` must fail, because a queued command or a ``WATCH`` was rejected."""
 
-    def begin(self, argv: list[bytes]) -> Reply | Work:
+    def prepare(self, argv: list[bytes]) -> Reply | ClusterCommand:
         """Return the reply to a command, or the work that produces it. Raise ``Error`` or ``HoldfastError``."""
         name = argv[0].lower()
         if name in _HTTP_WORDS:
@@ -125,28 +125,31 @@ class Session:
             self.has_quit = True
             return OK
         if self._queued is not None:
-            return self._in_transaction(name, argv, self._queued)
+            return self._handle_in_transaction(name, argv, self._queued)
         if name in _ARITIES and name not in _SCRIPTING:
-            return self._control(name, argv[1:])
-        call = self._call(argv)
+            return self._handle_control(name, argv[1:])
+        call = self._prepare_call(argv)
         if len(call.keys) > 1 and name not in _SCRIPTING:
             starts = range(0, len(call.keys), BATCH_OPERATIONS_MAX)
-            runs = [self._batch(name, call.keys[at : at + BATCH_OPERATIONS_MAX], call.is_read) for at in starts]
-            return self._work(name, partial(run_each, name, runs))
-        return self._work(name, self._alone(call), call.keys[0] if len(call.keys) == 1 else None)
+            runs = [
+                self._batch_runner(name, call.keys[index : index + BATCH_OPERATIONS_MAX], call.is_read)
+                for index in starts
+            ]
+            return self._cluster_command(name, partial(run_each, name, runs))
+        return self._cluster_command(name, self._single_runner(call), call.keys[0] if len(call.keys) == 1 else None)
 
-    def _control(self, name: bytes, arguments: list[bytes]) -> Reply | Work:
+    def _handle_control(self, name: bytes, arguments: list[bytes]) -> Reply | ClusterCommand:
         """Handle a command that is not a function of a key."""
         if name in _KEYSPACE:
             method = getattr(Keyspace(self._operations.keys, self._database, self.pacer), name.decode())
-            return self._work(name, lambda caller: method(caller, *arguments))
+            return self._cluster_command(name, lambda caller: method(caller, *arguments))
         match name, arguments:
             case b"hello", _:
                 return self._hello(arguments)
             case b"watch", _:
                 # Unless WATCH succeeds, a pipelined transaction must not run without its condition.
-                was_spoiled, self._is_spoiled = self._is_spoiled, True
-                return self._work(name, partial(self._watch, arguments, was_spoiled))
+                was_aborted, self._is_aborted = self._is_aborted, True
+                return self._cluster_command(name, partial(self._watch, arguments, was_aborted))
             case b"auth", [password] | [_, password]:
                 self._authenticate(password)
             case b"auth", _:
@@ -162,15 +165,17 @@ class Session:
             case b"exec" | b"discard", _:
                 raise Error(b"ERR %b without MULTI" % name.upper())
             case _:
-                return _constant(name, arguments)
+                return _constant_reply(name, arguments)
         return OK
 
-    def _work(self, name: bytes, run: Callable[[Caller], Awaitable[Reply]], key: bytes | None = None) -> Work:
+    def _cluster_command(
+        self, name: bytes, run: Callable[[Caller], Awaitable[Reply]], key: bytes | None = None
+    ) -> ClusterCommand:
         assert self.caller is not None, "only an authenticated client has work"
         key = database_prefix(self._database).encode() + key if key else None
-        return Work(name.upper().decode(), self.caller.heard(), run, key)
+        return ClusterCommand(name.upper().decode(), self.caller.with_arrival_now(), run, key)
 
-    def _call(self, argv: list[bytes]) -> _Call:
+    def _prepare_call(self, argv: list[bytes]) -> _Call:
         assert self.caller is not None, "only an authenticated client has work"
         name = argv[0].lower()
         if name in _SCRIPTING:
@@ -179,57 +184,59 @@ class Session:
                 self.pacer.spend(script.parsed)
             return _Call(script.run, script.keys, script.argv, script.parsed, is_script=True)
         if name in _CONSTANT:
-            return _Call(lambda _: _constant(name, argv[1:]))
+            return _Call(lambda _: _constant_reply(name, argv[1:]))
         command = check(argv)
         return _Call(lambda context: context.call(argv), command.keys_of(argv), argv[2:], is_read=not command.writes)
 
-    def _alone(self, call: _Call) -> Callable[[Caller], Awaitable[Reply]]:
+    def _single_runner(self, call: _Call) -> Callable[[Caller], Awaitable[Reply]]:
         """Return a function that runs a call outside a transaction, in the database that is selected now."""
         database, protocol = self._database, self.protocol
 
         def program(key: Key) -> Reply:
-            return _reply_of(call, Context(key, database, protocol))
+            return _run_call(call, Context(key, database, protocol))
 
         if call.is_script:
             return partial(self._run_scripts, program, [call])
         return lambda caller: self._operations.keys.run(caller, program, call.guesses, is_read=call.is_read)
 
-    def _batch(
+    def _batch_runner(
         self, name: bytes, keys: Sequence[bytes], is_read: bool
     ) -> Callable[[Caller], Awaitable[list[Reply | HoldfastError]]]:
         """Return a function that runs a command on each key. An invalid key is refused before any key is changed."""
         database, protocol = self._database, self.protocol
         names = [lock_name(database, key) for key in keys]
 
-        def program(at: int, key: Key) -> Reply:
-            return Context(key, database, protocol).call([name, keys[at]])
+        def program(index: int, key: Key) -> Reply:
+            return Context(key, database, protocol).call([name, keys[index]])
 
         return lambda caller: self._operations.keys.run_batch(caller, names, program, is_read=is_read)
 
     async def _run_scripts(self, program: Callable[[Key], T], calls: list[_Call], caller: Caller) -> T:
         """Run the program of a script or a transaction within the tenant's budget."""
         pacer = self.pacer
-        total = -FREE_STEPS  # Steps count toward the budget only once this is positive.
+        total_steps = -FREE_STEPS  # Steps count toward the budget only once this is positive.
 
-        def counted(key: Key) -> T:
-            nonlocal total
+        def run_and_charge(key: Key) -> T:
+            nonlocal total_steps
             try:
                 return program(key)
             finally:
-                taken = key.steps + len(calls)
-                total += taken
-                if total > 0:
-                    pacer.spend(min(taken, total))
+                steps = key.steps + len(calls)
+                total_steps += steps
+                if total_steps > 0:
+                    pacer.spend(min(steps, total_steps))
 
         await pacer.wait(caller)
         guesses: list[bytes] = []
-        parsed = 0
+        parsed_tokens = 0
         for call in calls:
             guesses += call.guesses
-            parsed += call.parsed
-        reply = await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
-        if total > 0:
-            pacer.spend(-min(total, PRIORITY_STEPS_MAX))  # The rate limit bounds short scripts that it has admitted.
+            parsed_tokens += call.parsed
+        reply = await self._operations.keys.run(caller, run_and_charge, guesses, parsed=parsed_tokens)
+        if total_steps > 0:
+            pacer.spend(
+                -min(total_steps, PRIORITY_STEPS_MAX)
+            )  # The rate limit bounds short scripts that it has admitted.
         return reply
 
     # Authentication.
@@ -256,54 +263,56 @@ class Session:
             raise Error("ERR Protocol version is not an integer or out of range") from None
         if protocol not in (2, 3):
             raise Error("NOPROTO unsupported protocol version")
-        options, password, at = arguments[1:], None, 0
-        while at < len(options):
-            option, values = options[at].lower(), options[at + 1 : at + 3]
+        options, password, index = arguments[1:], None, 0
+        while index < len(options):
+            option, values = options[index].lower(), options[index + 1 : index + 3]
             if option == b"auth" and len(values) == 2:
-                password, at = values[1], at + 3
+                password, index = values[1], index + 3
             elif option == b"setname" and values:
                 _check_client([option, values[0]])
-                at += 2
+                index += 2
             else:
-                raise Refused(f"ERR Syntax error in HELLO option '{shown(options[at])}'")
+                raise Refused(f"ERR Syntax error in HELLO option '{excerpt(options[index])}'")
         if password is not None:
             self._authenticate(password)
         if self.caller is None:
             raise Error("NOAUTH HELLO must be called with the client already authenticated: add AUTH default API_KEY")
         self.protocol = protocol
-        number = getrandbits(31)  # A counter would reveal the connections of other tenants.
+        connection_id = getrandbits(31)  # A counter would reveal the connections of other tenants.
         return {
-            b"server": b"redis", b"version": _VERSION, b"proto": protocol, b"id": number, b"mode": b"standalone",
+            b"server": b"redis", b"version": _VERSION, b"proto": protocol, b"id": connection_id, b"mode": b"standalone",
             b"role": b"master", b"modules": [],
         }  # fmt: skip
 
     # Transactions.
 
-    async def _watch(self, keys: list[bytes], was_spoiled: bool, caller: Caller) -> Reply:
+    async def _watch(self, keys: list[bytes], was_aborted: bool, caller: Caller) -> Reply:
         context = Context(Key(KeyState(), self._watched[0] if self._watched else None), self._database)
         for key in keys:
             context.use(name := lock_name(self._database, key))
         if self._watched is None:
             self._watched = name, await self._operations.keys.read(caller, name)
-        self._is_spoiled = was_spoiled
+        self._is_aborted = was_aborted
         return OK
 
-    def spoil_transaction(self) -> None:
+    def abort_transaction(self) -> None:
         """Make an open transaction fail, because one of its commands was rejected."""
-        self._is_spoiled |= self._queued is not None
+        self._is_aborted |= self._queued is not None
 
     def _end_transaction(self) -> None:
-        self._queued, self._watched, self._is_spoiled = None, None, False
+        self._queued, self._watched, self._is_aborted = None, None, False
 
-    def _in_transaction(self, name: bytes, argv: list[bytes], queued: list[list[bytes]]) -> Reply | Work:
+    def _handle_in_transaction(
+        self, name: bytes, argv: list[bytes], queued: list[list[bytes]]
+    ) -> Reply | ClusterCommand:
         if name in (b"exec", b"discard"):
-            watched, is_spoiled = self._watched, self._is_spoiled
+            watched, is_aborted = self._watched, self._is_aborted
             self._end_transaction()
             if name == b"discard":
                 return OK
-            if is_spoiled:
+            if is_aborted:
                 raise Error("EXECABORT Transaction discarded because of previous errors.")
-            return self._work(name, partial(self._execute, queued, watched))
+            return self._cluster_command(name, partial(self._execute, queued, watched))
         if name == b"multi":
             return Error("ERR MULTI calls can not be nested")
         if name == b"watch":
@@ -322,7 +331,7 @@ class Session:
         calls = []
         for argv in queued:
             await self.pacer.wait(caller)
-            calls.append(self._call(argv))
+            calls.append(self._prepare_call(argv))
 
         def program(key: Key) -> tuple[Reply, int]:
             context = Context(key, self._database, self.protocol)
@@ -332,7 +341,7 @@ class Session:
                     return NIL_ARRAY, self._database
             replies = []
             for call in calls:
-                replies.append(_reply_of(call, context))
+                replies.append(_run_call(call, context))
                 if key.steps > RUN_STEPS_MAX:
                     raise Refused(f"ERR the scripts of a transaction must take at most {RUN_STEPS_MAX} steps")
             return replies, context.database
@@ -341,7 +350,7 @@ class Session:
         return reply
 
 
-def _reply_of(call: _Call, context: Context) -> Reply:
+def _run_call(call: _Call, context: Context) -> Reply:
     """Run a call. An ordinary error becomes its reply, so that earlier writes are kept, as in Redis."""
     try:
         return call.run(context)
@@ -349,7 +358,7 @@ def _reply_of(call: _Call, context: Context) -> Reply:
         return error_reply(error)
 
 
-def _constant(name: bytes, arguments: list[bytes]) -> Reply:
+def _constant_reply(name: bytes, arguments: list[bytes]) -> Reply:
     """Return the reply to a command that depends on nothing but its arguments."""
     if name == b"info":
         wanted = {section.lower() for section in arguments or [b"default"]}
@@ -367,7 +376,7 @@ def _check_client(arguments: list[bytes]) -> None:
     """Check ``CLIENT SETNAME`` and ``CLIENT SETINFO``, whose values are not kept."""
     action = arguments[0].lower()
     if action not in (b"setname", b"setinfo"):
-        raise Refused(f"ERR unknown subcommand '{shown(arguments[0])}'. CLIENT supports only SETNAME and SETINFO.")
+        raise Refused(f"ERR unknown subcommand '{excerpt(arguments[0])}'. CLIENT supports only SETNAME and SETINFO.")
     if len(arguments) != (2 if action == b"setname" else 3):
         raise wrong_arity(b"client|" + action)
     if action == b"setname" and not _CLIENT_NAME.fullmatch(arguments[1]):

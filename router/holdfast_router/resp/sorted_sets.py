@@ -71,23 +71,25 @@ def _zadd_arguments(arguments: Sequence[bytes]) -> tuple[set[bytes], Rows]:
 
 
 def zadd(key: Key, *arguments: bytes) -> Reply:
-    flags, given = _zadd_arguments(arguments)
+    flags, new_rows = _zadd_arguments(arguments)
     expires_ms, rows = load(key)
     scores = {member: score for score, member in rows}
     changed = 0
     accepted: Double | None = None
-    for number, member in given:
-        old = scores.get(member)
-        if (b"nx" in flags and old is not None) or (b"xx" in flags and old is None):
+    for number, member in new_rows:
+        old_score = scores.get(member)
+        if (b"nx" in flags and old_score is not None) or (b"xx" in flags and old_score is None):
             continue
-        score = old + number if old is not None and b"incr" in flags else number
+        score = old_score + number if old_score is not None and b"incr" in flags else number
         if math.isnan(score):
             raise Error("ERR resulting score is not a number (NaN)")
-        if old is not None and ((b"gt" in flags and score <= old) or (b"lt" in flags and score >= old)):
+        if old_score is not None and (
+            (b"gt" in flags and score <= old_score) or (b"lt" in flags and score >= old_score)
+        ):
             continue
-        changed += score != old
+        changed += score != old_score
         scores[member] = score + 0.0  # Redis stores -0 as 0.
-        accepted = _format(score)
+        accepted = _format_score(score)
     if changed:
         store(key, expires_ms, sorted((score, member) for member, score in scores.items()))
     if b"incr" in flags:
@@ -106,7 +108,7 @@ def zremrangebyscore(key: Key, low: bytes, high: bytes) -> int:
 
 
 def zscore(key: Key, wanted: bytes) -> Reply:
-    return next((_format(score) for score, member in load(key)[1] if member == wanted), None)
+    return next((_format_score(score) for score, member in load(key)[1] if member == wanted), None)
 
 
 def zcard(key: Key) -> int:
@@ -145,16 +147,16 @@ def zrange(key: Key, start: bytes, stop: bytes, *options: bytes, is_zrevrange: b
     if b"withscores" not in flags:
         return [member for _, member in rows]
     if protocol == 3:
-        return [[member, _format(score)] for score, member in rows]
-    return [item for score, member in rows for item in (member, _format(score))]
+        return [[member, _format_score(score)] for score, member in rows]
+    return [item for score, member in rows for item in (member, _format_score(score))]
 
 
 def _remove(key: Key, is_unwanted: Callable[[float, bytes], bool]) -> int:
     expires_ms, rows = load(key)
-    kept = [row for row in rows if not is_unwanted(*row)]
-    if len(kept) < len(rows):
-        store(key, expires_ms, kept)
-    return len(rows) - len(kept)
+    remaining = [row for row in rows if not is_unwanted(*row)]
+    if len(remaining) < len(rows):
+        store(key, expires_ms, remaining)
+    return len(rows) - len(remaining)
 
 
 def _score_range(low_text: bytes, high_text: bytes) -> Callable[[float], bool]:
@@ -166,5 +168,5 @@ def _score_range(low_text: bytes, high_text: bytes) -> Callable[[float], bool]:
     return lambda score: low <= score <= high and score not in excluded
 
 
-def _format(score: float) -> Double:
+def _format_score(score: float) -> Double:
     return Double(b"%.17g" % score)

@@ -40,16 +40,16 @@ class ClientConnection:
     """The router's state for one connection from an SDK."""
 
     __slots__ = (
+        "admin_changes",
         "admitted",
         "agent",
         "attribution",
         "budgeted",
-        "changing",
+        "close_error",
         "connection",
         "host",
         "is_router",
         "kinds_allowed",
-        "last_word",
         "meter",
         "number",
         "outstanding",
@@ -94,98 +94,105 @@ class ClientConnection:
         self.is_router = False
         """Whether this is the router's internal connection for HTTP and gRPC callers, whose requests are already
         admitted."""
-        self.changing = 0
+        self.admin_changes = 0
         """The number of administrative changes in flight on this connection."""
-        self.last_word: Refusal | None = None
+        self.close_error: Refusal | None = None
         """The error with which the connection will be closed, or None.
 
         If the API key becomes invalid while an administrative change is in flight, that change may be the cause. The
         router then accepts no more requests, and sends this error after the response to the change.
         """
 
-    def welcomed(self, principal: Principal) -> None:
+    def set_principal(self, principal: Principal) -> None:
         self.principal = principal
         self.kinds_allowed = kinds_allowed(principal)
 
-    def answered(self) -> None:
+    def finish_request(self) -> None:
         """Count a request as completed."""
         self.outstanding -= 1
         if self.paused:
-            self.read_or_not()
+            self.update_reading()
 
     def asked(self) -> None:
         """Count a new request as in flight."""
         self.outstanding += 1
         if self.outstanding >= OUTSTANDING_MAX:
-            self.read_or_not()
+            self.update_reading()
 
-    def read_or_not(self) -> None:
+    def update_reading(self) -> None:
         """Pause or resume reading from the connection.
 
         Reading is paused while the client has too many requests in flight, does not read its responses, or is
         penalized.
         """
-        connection, few = self.connection, OUTSTANDING_MAX // 2 if self.paused else OUTSTANDING_MAX - 1
-        stop = connection.paused or self.penalized or self.outstanding > few
+        connection, limit = self.connection, OUTSTANDING_MAX // 2 if self.paused else OUTSTANDING_MAX - 1
+        must_pause = connection.paused or self.penalized or self.outstanding > limit
         transport = connection.transport
-        if stop is not self.paused and transport is not None and not connection.closed:
-            self.paused = stop
-            (transport.pause_reading if stop else transport.resume_reading)()
+        if must_pause is not self.paused and transport is not None and not connection.closed:
+            self.paused = must_pause
+            (transport.pause_reading if must_pause else transport.resume_reading)()
 
-    def watched(self, group: int, request: int, body: bytes) -> bool:
+    def watched(self, group: int, request_id: int, body: bytes) -> bool:
         if self.connection.paused:
             return False
-        self.connection.send(Msg.WATCHED, group, request, body)
+        self.connection.send(Msg.WATCHED, group, request_id, body)
         return True
 
-    def end(self, last_word: Refusal) -> None:
+    def close_with_error(self, close_error: Refusal) -> None:
         """Close the connection with an error, after responding to any administrative change that is in flight."""
-        self.last_word = last_word
+        self.close_error = close_error
         self.connection.receivers.clear()
-        if not self.changing:
-            self.refuse(0, 0, last_word)
+        if not self.admin_changes:
+            self.refuse(0, 0, close_error)
             self.connection.close()
 
-    def changed(self) -> None:
+    def finish_admin_change(self) -> None:
         """Count an administrative change as completed, and close the connection if the close was waiting for it."""
-        self.changing -= 1
-        if self.last_word is not None:
-            self.end(self.last_word)
+        self.admin_changes -= 1
+        if self.close_error is not None:
+            self.close_with_error(self.close_error)
 
-    def unwatched(self, group: int, request: int, refusal: Refusal) -> None:
-        self.refuse(group, request, refusal)
+    def unwatched(self, group: int, request_id: int, refusal: Refusal) -> None:
+        self.refuse(group, request_id, refusal)
 
-    def refuse_without_penalty(self, group: int, request: int, refusal: Refusal, operations: int = 1) -> None:
+    def refuse_without_penalty(self, group: int, request_id: int, refusal: Refusal, operations: int = 1) -> None:
         """Reject a request without counting it as an early retry."""
-        self.connection.send(Msg.REFUSED, group, request, encode(refusal))
-        if self.meter.refused(refusal, operations):
-            self.meter.seen(self.host, asyncio.get_running_loop().time())
+        self.connection.send(Msg.REFUSED, group, request_id, encode(refusal))
+        if self.meter.count_refusal(refusal, operations):
+            self.meter.record_address(self.host, asyncio.get_running_loop().time())
 
-    def refuse(self, group: int, request: int, refusal: Refusal, operations: int = 1) -> None:
-        self.refuse_without_penalty(group, request, refusal, operations)
+    def refuse(self, group: int, request_id: int, refusal: Refusal, operations: int = 1) -> None:
+        self.refuse_without_penalty(group, request_id, refusal, operations)
         if refusal.retry_after_ms and not self.penalized and not self.is_router:
             loop = asyncio.get_running_loop()
-            if self.retry_abuse.refused(group, refusal.retry_after_ms, loop.time()):
+            if self.retry_abuse.record_refusal(group, refusal.retry_after_ms, loop.time()):
                 self.penalized = True
-                self.read_or_not()
+                self.update_reading()
                 loop.call_later(PENALTY_S, self._end_penalty)
 
     def refuse_for_load(
-        self, group: int, request: int, refusal: Refusal, kind: int, time_left_s: float, size: int, operations: int = 1
+        self,
+        group: int,
+        request_id: int,
+        refusal: Refusal,
+        kind: int,
+        time_left_s: float,
+        size: int,
+        operations: int = 1,
     ) -> None:
         """Reject a batch like :meth:`refuse`. While the client is penalized for retrying too early, remember the error
         and reuse it for similar batches."""
-        self.refuse(group, request, refusal, operations)
+        self.refuse(group, request_id, refusal, operations)
         if self.penalized:
             self.retry_abuse.remember(refusal, group, kind, time_left_s, size)
 
     def _end_penalty(self) -> None:
         self.penalized = False
         self.retry_abuse.penalty_ended()
-        self.read_or_not()
+        self.update_reading()
 
 
-EARLY_MAX: Final = 16
+EARLY_RETRIES_MAX: Final = 16
 """The number of consecutive retries before Retry-After that are tolerated, because the client may have sent them before
 it saw the first rejection."""
 PENALTY_S: Final = 0.05
@@ -201,34 +208,34 @@ class RetryAbuse:
     client that sends faster than the router reads is slowed down by its own connection.
     """
 
-    __slots__ = ("_early", "_last", "_until")
+    __slots__ = ("_early_retries", "_last_refusals", "_retry_at")
 
     def __init__(self) -> None:
-        self._until: dict[int, float] = {}
+        self._retry_at: dict[int, float] = {}
         """The time at which the client may retry, by group."""
-        self._early: dict[int, int] = {}
+        self._early_retries: dict[int, int] = {}
         """The number of consecutive early retries, by group."""
-        self._last: dict[tuple[int, int], tuple[Refusal, float, int]] = {}
+        self._last_refusals: dict[tuple[int, int], tuple[Refusal, float, int]] = {}
         """The last overload rejection while the client was penalized, by group and message kind. Each is stored with
         the rejected batch's size and the time left until its deadline."""
 
-    def refused(self, group: int, retry_after_ms: int, now: float) -> bool:
+    def record_refusal(self, group: int, retry_after_ms: int, now: float) -> bool:
         """Record a rejection with a Retry-After, and return whether the client has retried too early too often."""
-        early = self._early.get(group, 0) + 1 if now < self._until.get(group, 0.0) else 0
-        self._early[group] = early
-        self._until[group] = now + retry_after_ms / 1000
-        return early > EARLY_MAX
+        early = self._early_retries.get(group, 0) + 1 if now < self._retry_at.get(group, 0.0) else 0
+        self._early_retries[group] = early
+        self._retry_at[group] = now + retry_after_ms / 1000
+        return early > EARLY_RETRIES_MAX
 
     def remember(self, refusal: Refusal, group: int, kind: int, time_left_s: float, size: int) -> None:
         """Remember a rejection while the client is penalized, together with the batch's size in bytes and the time left
         until its deadline."""
-        self._last[group, kind] = refusal, time_left_s, size
+        self._last_refusals[group, kind] = refusal, time_left_s, size
 
-    def same_refusal(self, group: int, kind: int, time_left_s: float, size: int) -> Refusal | None:
+    def cached_refusal(self, group: int, kind: int, time_left_s: float, size: int) -> Refusal | None:
         """Return the remembered rejection if it also applies to this batch, or else None. It applies if this batch is
         at least as large as the rejected one and has no more time left."""
-        last = self._last.get((group, kind))
+        last = self._last_refusals.get((group, kind))
         return last[0] if last is not None and time_left_s <= last[1] and size >= last[2] else None
 
     def penalty_ended(self) -> None:
-        self._last.clear()
+        self._last_refusals.clear()

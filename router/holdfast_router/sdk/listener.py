@@ -14,9 +14,9 @@ import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
 from holdfast.protocol.frames import (
+    DECODE_ERRORS,
     EACH_CALLER,
     PRIORITY,
-    UNREADABLE,
     Answers,
     Event,
     Status,
@@ -51,7 +51,7 @@ from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnectio
 
 from ..dispatch.decoders import decode_leases
 from ..dispatch.records import PendingBatch
-from ..meta.directory import Directory, Gone
+from ..meta.directory import Directory, InvalidKeys
 from ..operation_kinds import has_new_work
 from .connection import ClientConnection, attribution
 
@@ -66,10 +66,10 @@ REPORT_S = 0.05
 """The time for which the list of unserved groups is cached, so that pings stay cheap."""
 REQUEST_BYTES_MAX = BATCH_BYTES_MAX + 64
 
-ALONE = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another router", 1000)
-_NOT_YET = Refusal(Code.UNAVAILABLE, "this router cannot reach the meta group: try another router", 1000)
+NO_NODES_REFUSAL = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another router", 1000)
+_NO_META_REFUSAL = Refusal(Code.UNAVAILABLE, "this router cannot reach the meta group: try another router", 1000)
 
-_BATCHES: Final = (int(Msg.OPS), int(Msg.READ))
+_BATCH_KINDS: Final = (int(Msg.OPS), int(Msg.READ))
 
 _OnBatch = Callable[[ClientConnection, int, int, int, bytes], None]
 
@@ -106,8 +106,8 @@ class ClientListener:
         limit: ConnectionLimit | None = None,
     ) -> None:
         self._directory = directory
-        directory.on_gone(self._close_gone)
-        self._alone = alone
+        directory.on_keys_invalid(self._on_keys_invalid)
+        self._is_isolated = alone
         self._serves_holders = serves_holders
         self._signing_key_of = signing_key_of
         self._roles = roles
@@ -119,7 +119,7 @@ class ClientListener:
         self._on_admin = on_admin
         self._on_waits = on_waits
         self._on_rejected = on_rejected
-        self._on_gone = on_closed
+        self._on_caller_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._callers: dict[Connection, ClientConnection] = {}
         self._own: dict[Connection, ClientConnection] = {}
@@ -132,7 +132,7 @@ class ClientListener:
         """Return an acceptor that passes new connections to this listener."""
         return Acceptor(
             self.protocol,
-            tls=(lambda: tls.listening) if tls is not None else None,
+            tls=(lambda: tls.server_context) if tls is not None else None,
             on_failed=self._new.log_refused,
             queued_max=self._new.limit.per_address,
         )
@@ -161,7 +161,7 @@ class ClientListener:
     def _on_flow(self, connection: Connection) -> None:
         caller = self._callers.get(connection)
         if caller is not None:
-            caller.read_or_not()
+            caller.update_reading()
 
     def _on_open(self, connection: Connection) -> None:
         # A rejected connection is not added to the callers, so its messages are ignored.
@@ -175,7 +175,7 @@ class ClientListener:
             self._new.log_refused(host_of(connection), str(error))
         if caller is not None:
             self._new.leave(connection)
-            self._on_gone(caller)
+            self._on_caller_closed(caller)
 
     # The router's internal connections (``operations.local_link``).
 
@@ -183,46 +183,46 @@ class ClientListener:
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
         caller.attribution = EACH_CALLER
-        caller.welcomed(principal)
+        caller.set_principal(principal)
 
     def dismiss(self, connection: Connection) -> None:
-        self._on_gone(self._own.pop(connection))
+        self._on_caller_closed(self._own.pop(connection))
 
-    def receive(self, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
+    def receive(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes) -> None:
         if kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, b"")
+            connection.send(Msg.PONG, 0, request_id, b"")
         elif kind == Msg.WATCH and connection in self._own:
-            self._on_watch(self._own[connection], group, request, body)
+            self._on_watch(self._own[connection], group, request_id, body)
         elif connection in self._own:
-            self._on_batch(self._own[connection], kind, group, request, body)
+            self._on_batch(self._own[connection], kind, group, request_id, body)
 
     # Messages.
 
-    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+    def _on_message(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
         caller = self._callers.get(connection)
-        if caller is None or caller.last_word is not None:
+        if caller is None or caller.close_error is not None:
             return
         if connection in self._early and kind != Msg.HELLO:
-            self._on_early(caller, kind, request)
+            self._on_message_before_welcome(caller, kind, request_id)
         elif caller.principal is None or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:
             text = f"a request must be at most {REQUEST_BYTES_MAX} bytes: send fewer operations in one batch"
-            self.refuse(connection, group, request, Refusal(Code.TOO_LARGE, text))
+            self.refuse(connection, group, request_id, Refusal(Code.TOO_LARGE, text))
         elif kind == Msg.WATCH:
-            self._on_watch(caller, group, request, body)
+            self._on_watch(caller, group, request_id, body)
         elif kind == Msg.STATUS:
-            self._on_status(caller, request)
+            self._on_status(caller, request_id)
         elif kind == Msg.ADMIN:
-            self._on_admin(caller, request, body)
+            self._on_admin(caller, request_id, body)
         elif kind == Msg.WAITS:
-            self._on_waits(caller, request, body)
+            self._on_waits(caller, request_id, body)
         elif kind == Msg.REJECTED:
             self._on_rejected(caller, body)
         elif kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, self._unserved_report())
+            connection.send(Msg.PONG, 0, request_id, self._unserved_report())
         else:
-            self.refuse(connection, group, request, Refusal(Code.BAD_MESSAGE, f"unexpected message kind {kind}"))
+            self.refuse(connection, group, request_id, Refusal(Code.BAD_MESSAGE, f"unexpected message kind {kind}"))
 
     def _unserved_report(self) -> bytes:
         """Return the body of a PONG, by which an SDK distinguishes a router that is cut off from a busy one."""
@@ -235,22 +235,22 @@ class ClientListener:
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
         connection = caller.connection
         try:
-            hello = self._new.hello(connection, kind, body)
+            hello = self._new.read_hello(connection, kind, body)
             if hello.role != Role.CLIENT:
                 raise Unauthenticated("a router accepts connections only from clients")
         except HoldfastError as error:
-            self._turn_away(connection, refusal_of(error))
+            self._refuse_connection(connection, refusal_of(error))
             return
-        if self._alone():
-            self._turn_away(connection, ALONE)
+        if self._is_isolated():
+            self._refuse_connection(connection, NO_NODES_REFUSAL)
         elif self._may_welcome(hello):
             self._welcome(caller, hello)
         elif len(self._early) >= HELLOS_WAITING_MAX:
             text = f"{HELLOS_WAITING_MAX} callers are waiting for this router to reach its cluster: try another router"
-            self._turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
+            self._refuse_connection(connection, Refusal(Code.OVERLOADED, text, 1000))
         else:
             self._early[connection] = hello
-            self._loop.call_later(META_WAIT_S if _is_admin(hello) else HOLDER_WAIT_S, self._expect_meta, connection)
+            self._loop.call_later(META_WAIT_S if _is_admin(hello) else HOLDER_WAIT_S, self._on_meta_timeout, connection)
 
     def _may_welcome(self, hello: Hello) -> bool:
         """Return whether this router is of use to the client.
@@ -259,7 +259,7 @@ class ClientListener:
         """
         return self._directory.is_fresh or (self._serves_holders() and not _is_admin(hello))
 
-    def _on_early(self, caller: ClientConnection, kind: int, request: int) -> None:
+    def _on_message_before_welcome(self, caller: ClientConnection, kind: int, request_id: int) -> None:
         """Handle a message from a caller whose handshake is waiting for the meta group.
 
         Only the operator's status requests are served. Any other message closes the connection.
@@ -269,29 +269,29 @@ class ClientListener:
             try:
                 principal = self._directory.authenticate(self._early[connection].key, host_of(connection))
             except HoldfastError as error:
-                self._turn_away(connection, refusal_of(error))
+                self._refuse_connection(connection, refusal_of(error))
                 return
             if principal.tenant == OPERATOR:
                 caller.principal = principal
-                self._on_status(caller, request)
+                self._on_status(caller, request_id)
                 return
-        self._turn_away(connection, _NOT_YET)
+        self._refuse_connection(connection, _NO_META_REFUSAL)
 
-    def _expect_meta(self, connection: Connection) -> None:
+    def _on_meta_timeout(self, connection: Connection) -> None:
         hello = self._early.pop(connection, None)
         if hello is None:
             return
         if self._may_welcome(hello):
             self._welcome(self._callers[connection], hello)
         else:
-            self._turn_away(connection, _NOT_YET)
+            self._refuse_connection(connection, _NO_META_REFUSAL)
 
-    def settle_early(self) -> None:
+    def welcome_waiting(self) -> None:
         """Complete the waiting handshakes if the meta group has been reached."""
         if not self._early or not self._directory.is_fresh:
             return
-        early, self._early = self._early, {}
-        for connection, hello in early.items():
+        hellos, self._early = self._early, {}
+        for connection, hello in hellos.items():
             self._welcome(self._callers[connection], hello)
 
     def _welcome(self, caller: ClientConnection, hello: Hello) -> None:
@@ -302,18 +302,18 @@ class ClientListener:
             principal = self._directory.authenticate(hello.key, host_of(connection))
             self._new.assign(connection, principal.tenant)
         except HoldfastError as error:
-            self._turn_away(connection, refusal_of(error))
+            self._refuse_connection(connection, refusal_of(error))
             return
-        caller.welcomed(principal)
+        caller.set_principal(principal)
         caller.host = host_of(connection)
         caller.agent = hello.agent[:CALLER_CHARS_MAX]
         caller.process = hello.process[:PACKED_BYTES_MAX]
         caller.attribution = attribution(principal, caller.host)
         caller.meter = self._directory.meters.use(principal, caller.host)
         if self._directory.is_fresh:
-            self._pass_batches(caller, self._on_batch)
+            self._set_batch_handler(caller, self._on_batch)
         else:
-            self._pass_batches(caller, partial(self._on_newcomer_batch, self._loop.time() + NEWCOMER_STAY_S))
+            self._set_batch_handler(caller, partial(self._on_newcomer_batch, self._loop.time() + NEWCOMER_STAY_S))
         connection.body_bytes_max = REQUEST_BYTES_MAX
         welcome = Welcome(
             PROTOCOL_VERSION,
@@ -330,12 +330,12 @@ class ClientListener:
         connection.send(Msg.TABLE, 0, 0, encode(meta.table))
         connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
 
-    def _pass_batches(self, caller: ClientConnection, to: _OnBatch) -> None:
-        for kind in _BATCHES:
-            caller.connection.receivers[kind] = partial(to, caller, kind)
+    def _set_batch_handler(self, caller: ClientConnection, handler: _OnBatch) -> None:
+        for kind in _BATCH_KINDS:
+            caller.connection.receivers[kind] = partial(handler, caller, kind)
 
     def _on_newcomer_batch(
-        self, stay_until: float, caller: ClientConnection, kind: int, group: int, request: int, body: bytes
+        self, stay_until: float, caller: ClientConnection, kind: int, group: int, request_id: int, body: bytes
     ) -> None:
         """Handle a batch of a client that connected while the router had no meta group.
 
@@ -344,36 +344,36 @@ class ClientListener:
         """
         try:
             batch = decode_leases(decode_traced_request(body).batch)
-        except UNREADABLE:
-            self._on_batch(caller, kind, group, request, body)
+        except DECODE_ERRORS:
+            self._on_batch(caller, kind, group, request_id, body)
             return
         if self._directory.is_fresh or batch.kinds.translate(None, PRIORITY) != batch.kinds:
-            self._pass_batches(caller, self._on_batch)
+            self._set_batch_handler(caller, self._on_batch)
         elif self._loop.time() >= stay_until and not caller.outstanding and has_new_work(batch.kinds, batch.leases):
-            caller.refuse(group, request, NO_NEW_WORK)
-            caller.end(NO_NEW_WORK)
+            caller.refuse(group, request_id, NO_NEW_WORK)
+            caller.close_with_error(NO_NEW_WORK)
             return
-        self._on_batch(caller, kind, group, request, body)
+        self._on_batch(caller, kind, group, request_id, body)
 
     # Output.
 
-    def refuse(self, connection: Connection, group: int, request: int, refusal: Refusal) -> None:
-        connection.send(Msg.REFUSED, group, request, encode(refusal))
+    def refuse(self, connection: Connection, group: int, request_id: int, refusal: Refusal) -> None:
+        connection.send(Msg.REFUSED, group, request_id, encode(refusal))
 
     def broadcast(self, kind: Msg, body: bytes) -> None:
         for caller in (*self._callers.values(), *self._own.values()):
             if caller.principal is not None:
                 caller.connection.send(kind, 0, 0, body)
 
-    def _close_gone(self, gone: Gone) -> None:
+    def _on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
         """Close the connections whose API keys have become invalid."""
         for connection, caller in list(self._callers.items()):
-            error = gone.get(caller.principal.key) if caller.principal is not None else None
+            error = invalid_keys.get(caller.principal.key) if caller.principal is not None else None
             if error is not None:
                 self._new.log_refused(host_of(connection), str(error))
-                caller.end(refusal_of(error))
+                caller.close_with_error(refusal_of(error))
 
-    def send_away(self, refusal: Refusal) -> None:
+    def disconnect_all(self, refusal: Refusal) -> None:
         """Send an error to all callers and close their connections."""
         for connection in list(self._callers):
             self.refuse(connection, 0, 0, refusal)
@@ -383,9 +383,9 @@ class ClientListener:
         for connection in list(self._callers):
             connection.close()
 
-    def _turn_away(self, connection: Connection, refusal: Refusal) -> None:
+    def _refuse_connection(self, connection: Connection, refusal: Refusal) -> None:
         self._early.pop(connection, None)
-        self._new.turn_away(connection, refusal)
+        self._new.refuse(connection, refusal)
 
 
 ROUTES_MAX = 1_000_000
@@ -403,68 +403,68 @@ another tenant's events."""
 _UNREGISTERED = bytes([Status.UNREGISTERED])
 
 
-class _StatusesOf(msgspec.Struct, array_like=True, gc=False):
+class _AnswerStatuses(msgspec.Struct, array_like=True, gc=False):
     statuses: bytes
 
 
-_decode_statuses = msgspec.msgpack.Decoder(_StatusesOf).decode
+_decode_statuses = msgspec.msgpack.Decoder(_AnswerStatuses).decode
 
 
 class Routes:
     """Sends each event to the connection that most recently received a response for the event's client.
 
-    ``remind(caller, groups)`` notifies a caller that it has missed events from the given groups.
+    ``notify_missed(caller, groups)`` notifies a caller that it has missed events from the given groups.
     """
 
     def __init__(
         self,
-        remind: Callable[[ClientConnection, list[int]], None],
-        later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        notify_missed: Callable[[ClientConnection, list[int]], None],
+        call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
     ) -> None:
-        self._remind = remind
-        self._later = later
+        self._notify_missed = notify_missed
+        self._call_later = call_later
         self._timer: asyncio.TimerHandle | None = None
         self._missed: dict[ClientConnection, set[int]] = {}
         """The groups whose events each caller has missed, because it stopped reading or its route was evicted."""
         self._routes: OrderedDict[Route, ClientConnection] = OrderedDict()
         """The connection for each route, least recently used first. There are at most ``ROUTES_MAX`` routes."""
-        self._routes_of: dict[ClientConnection, set[Route]] = {}
+        self._routes_by_caller: dict[ClientConnection, set[Route]] = {}
 
-    def learn(self, group: int, batch: PendingBatch, caller: ClientConnection, answers: bytes) -> None:
+    def update(self, group: int, batch: PendingBatch, caller: ClientConnection, answers: bytes) -> None:
         """Record that events for the batch's client go to the connection ``caller``, which is receiving the batch's
         results."""
-        number = batch.client
-        if number == 0:
+        client = batch.client
+        if client == 0:
             return
-        if number < 0:
-            number = _registered(decode_answers(answers))
+        if client < 0:
+            client = _registered_client(decode_answers(answers))
         elif _decode_statuses(answers).statuses[:1] == _UNREGISTERED:
             return
-        if number and not caller.connection.closed:
+        if client and not caller.connection.closed:
             assert caller.principal is not None
-            route = (group, caller.principal.tenant, number)
+            route = (group, caller.principal.tenant, client)
             if self._routes.get(route) is caller:
                 self._routes.move_to_end(route)
             else:
-                self._route(route, caller)
+                self._set_route(route, caller)
 
-    def _route(self, route: Route, caller: ClientConnection) -> None:
+    def _set_route(self, route: Route, caller: ClientConnection) -> None:
         routes = self._routes
-        before = routes.get(route)
-        if before is not None and before.number > caller.number:
+        previous = routes.get(route)
+        if previous is not None and previous.number > caller.number:
             # This is a late response on a connection that the client has already replaced.
             return
-        if before is not None:
-            self._routes_of[before].discard(route)
+        if previous is not None:
+            self._routes_by_caller[previous].discard(route)
         routes[route] = caller
         routes.move_to_end(route)
-        self._routes_of.setdefault(caller, set()).add(route)
+        self._routes_by_caller.setdefault(caller, set()).add(route)
         if len(routes) > ROUTES_MAX:
-            oldest, its = routes.popitem(last=False)
-            self._routes_of[its].discard(oldest)
-            self._miss(its, oldest[0])
+            oldest, evicted_caller = routes.popitem(last=False)
+            self._routes_by_caller[evicted_caller].discard(oldest)
+            self._record_missed(evicted_caller, oldest[0])
 
-    def tell(self, group: int, events: list[Event]) -> None:
+    def send_events(self, group: int, events: list[Event]) -> None:
         """Send a group's events to their clients."""
         by_caller: dict[ClientConnection, list[Event]] = {}
         for event in events:
@@ -472,33 +472,33 @@ class Routes:
             if caller is None:
                 continue
             if caller.connection.paused and not caller.is_router:
-                self._miss(caller, group)
+                self._record_missed(caller, group)
             else:
                 by_caller.setdefault(caller, []).append(event)
-        for caller, mine in by_caller.items():
-            caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
+        for caller, caller_events in by_caller.items():
+            caller.connection.send(Msg.EVENTS, group, 0, encode(caller_events))
 
-    def _miss(self, caller: ClientConnection, group: int) -> None:
+    def _record_missed(self, caller: ClientConnection, group: int) -> None:
         self._missed.setdefault(caller, set()).add(group)
         if self._timer is None:
-            self._timer = self._later(REMIND_EVERY_S, self._catch_up)
+            self._timer = self._call_later(REMIND_EVERY_S, self._catch_up)
 
     def _catch_up(self) -> None:
         """Notify the callers that have missed events and are reading again."""
         reading = (caller for caller in self._missed if not caller.connection.paused)
         for caller in list(islice(reading, REMINDED_MAX)):
-            self._remind(caller, sorted(self._missed.pop(caller)))
-        self._timer = self._later(REMIND_EVERY_S, self._catch_up) if self._missed else None
+            self._notify_missed(caller, sorted(self._missed.pop(caller)))
+        self._timer = self._call_later(REMIND_EVERY_S, self._catch_up) if self._missed else None
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def gone(self, caller: ClientConnection) -> None:
+    def drop_caller(self, caller: ClientConnection) -> None:
         self._missed.pop(caller, None)
-        for route in self._routes_of.pop(caller, ()):
+        for route in self._routes_by_caller.pop(caller, ()):
             del self._routes[route]
 
 
-def _registered(answers: Answers) -> int:
+def _registered_client(answers: Answers) -> int:
     return answers.tokens[0] if answers.statuses == bytes([Status.OK]) else 0

@@ -20,17 +20,17 @@ _OK: Final = int(Status.OK)
 _CHANGED: Final = int(Status.CHANGED)
 
 
-def leases_of(group: int, batch: OperationBatch) -> list[int]:
+def lease_keys(group: int, batch: OperationBatch) -> list[int]:
     """Return the key of the lease that each operation renews. The list is empty if the columns differ in length."""
     if not len(batch.kinds) == len(batch.names) == len(batch.leases) == len(batch.tokens):
         return []
     keys = []
     columns = zip(batch.kinds, batch.names, batch.leases, batch.tokens, strict=True)
-    for at, (kind, name, lease, token) in enumerate(columns):
+    for index, (kind, name, lease, token) in enumerate(columns):
         if kind == _KEEPALIVE:
-            options = batch.options.get(at)
-            by_id = options is not None and options.session
-            keys.append(hash((group, by_id) if by_id else (group, batch.client, lease)))
+            options = batch.options.get(index)
+            session = options is not None and options.session
+            keys.append(hash((group, session) if session else (group, batch.client, lease)))
         else:
             keys.append(hash((kind, name, token)) if kind in _RENEWING_BY_TOKEN else NO_LEASE)
     return keys
@@ -52,16 +52,18 @@ def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
     """Return the result of each operation, and the cost of the rows that the batch's reads scanned."""
     answers = decode_answers(encoded)
     results, rows = [FAILED] * len(batch.kinds), 0
-    for at, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
+    for index, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
         if kind == _HOLDS:
-            rows += answers.tokens[at]
+            rows += answers.tokens[index]
         elif kind in _ENDING:
             # A release whose result has a detail only revoked the lock, so it can be repeated and does not count.
-            is_holders = kind != _WITHDRAW or batch.tokens[at]
-            if status == _OK and is_holders and at not in answers.details:
-                results[at] = ENDED
+            is_by_holder = kind != _WITHDRAW or batch.tokens[index]
+            if status == _OK and is_by_holder and index not in answers.details:
+                results[index] = ENDED
         elif (kind == _KEEPALIVE or kind in _RENEWING_BY_TOKEN) and status in (_OK, _CHANGED):
             # If a client requests less time than the lease has left, it will renew according to the requested time.
-            left_ms = max(answers.deadlines[at], 1)
-            results[at] = min(batch.ttls[at], left_ms) if kind == _KEEPALIVE and batch.ttls[at] > 0 else left_ms
+            left_ms = max(answers.deadlines[index], 1)
+            results[index] = (
+                min(batch.ttls[index], left_ms) if kind == _KEEPALIVE and batch.ttls[index] > 0 else left_ms
+            )
     return results, rows // ROWS_PER_EXCESS

@@ -25,7 +25,9 @@ _REFUSED: Final = int(Reason.REFUSED)
 def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
     """Return encoded responses in which each rejection by a quota has the tenant's limit as its detail."""
     answers = decode_answers(body)
-    limits = {at: getattr(quotas, _QUOTAS[status]) for at, status in enumerate(answers.statuses) if status in _QUOTAS}
+    limits = {
+        index: getattr(quotas, _QUOTAS[status]) for index, status in enumerate(answers.statuses) if status in _QUOTAS
+    }
     answers.details.update(limits)
     return encode(answers) if limits else body
 

@@ -13,10 +13,10 @@ import msgspec
 
 from holdfast.protocol.errors import BadMessage, Code, Forbidden, HoldfastError, Moved, Overloaded, Throttled, TooLarge
 from holdfast.protocol.frames import (
+    DECODE_ERRORS,
     FIRST_READ,
     PRIORITY,
     REFUSABLE,
-    UNREADABLE,
     Kind,
     OperationBatch,
     StampedRaw,
@@ -33,15 +33,15 @@ from holdfast.protocol.messages import (
     WatchRequest,
     decode_local_refusals,
     decode_watch,
-    owners_of,
     refusal_of,
+    slot_owners,
 )
 from holdfast.protocol.names import check_name, slot_of, tag_of
 from holdfast.protocol.security.permissions import check_operations, check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
 
-from ..admin.audit import Auditor, acts_of
+from ..admin.audit import Auditor, audited_indexes
 from ..admission.decision import LATER, RATE, Decision, Denied
 from ..admission.large_reads import SMALL_BYTES, TRANSLATED_WEIGHT, LargeReads
 from ..admission.limiter import RateLimiter
@@ -52,11 +52,11 @@ from ..dispatch.groups import Groups, no_such_group
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
-from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WRITES, has_new_work
+from ..operation_kinds import PREFIX_KINDS, PRIVATE_READS, READS, SCANNING_KINDS, WRITES, has_new_work
 from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
-from .priority import is_vital, leases_of, only_withdraws_offers, results_of
+from .priority import is_vital, lease_keys, only_withdraws_offers, results_of
 from .quota_limits import STATUSES_AT_MAX, find_quota_status, with_tenant_limits
 from .watches import Watches
 
@@ -78,7 +78,7 @@ REFUSAL_MARGIN_S: Final = 0.25
 report an unknown outcome."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
-_NOTING: Final = bytes([Kind.KEEPALIVE, Kind.SEAL])
+_NOTE_KINDS: Final = bytes([Kind.KEEPALIVE, Kind.SEAL])
 _DELAYABLE: Final = bytes([Kind.ACQUIRE, Kind.RELEASE])
 """The only operations that a busy group may delay. Keepalives and renewals are not among them."""
 _CLAIM: Final = int(Kind.CLAIM)
@@ -93,7 +93,7 @@ _DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted")
 
 
 class Requests:
-    """Handles the batches, watches and administrative requests of SDK connections. Call :meth:`follow` before use."""
+    """Handles the batches, watches and administrative requests of SDK connections. Call :meth:`set_table` before use."""
 
     def __init__(
         self,
@@ -117,14 +117,14 @@ class Requests:
         self._routes = routes
         self._loop = asyncio.get_running_loop()
         self._checker: RequestChecker | None = None
-        self._watches_asked: set[tuple[ClientConnection, int]] = set()
+        self._pending_watches: set[tuple[ClientConnection, int]] = set()
         """The caller and request id of each watch that is waiting for the rate limiter's decision."""
 
-    def follow(self, table: SlotTable) -> None:
+    def set_table(self, table: SlotTable) -> None:
         """Use ``table`` from now on to check which group a watch must go to."""
         self._checker = RequestChecker(table)
 
-    def on_batch(self, caller: ClientConnection, kind: int, group: int, request: int, body: bytes) -> None:
+    def on_batch(self, caller: ClientConnection, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Admit or reject a batch of writes or reads. ``body`` contains the batch and the caller's deadline."""
         principal = caller.principal
         assert principal is not None, "requests are accepted only after the handshake"
@@ -132,39 +132,39 @@ class Requests:
         tenant = self._directory.tenants.get(principal.tenant)
         try:
             decoded = decode_traced_request(body)
-        except UNREADABLE as error:
-            caller.refuse(group, request, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
+        except DECODE_ERRORS as error:
+            caller.refuse(group, request_id, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
             return
         if not 0 < decoded.deadline_ms <= DEADLINE_MS_MAX:
             text = f"deadline must be between 1 and {DEADLINE_MS_MAX} ms, got {decoded.deadline_ms}"
-            caller.refuse(group, request, Refusal(Code.INVALID, text))
+            caller.refuse(group, request_id, Refusal(Code.INVALID, text))
             return
         if dispatch is None or tenant is None:
-            caller.refuse(group, request, no_such_group(group) if dispatch is None else _DELETED)
+            caller.refuse(group, request_id, no_such_group(group) if dispatch is None else _DELETED)
             return
         data, time_left_s, now = bytes(decoded.batch), decoded.deadline_ms / 1000, self._loop.time()
-        operations, priority = charge_of(data, vouched=caller.is_router)
+        operations, priority = batch_cost(data, vouched=caller.is_router)
         # Reject before charging and decoding, because rejections must be cheap under overload.
         if caller.penalized and not priority:
-            refusal = caller.retry_abuse.same_refusal(group, kind, time_left_s, len(data))
+            refusal = caller.retry_abuse.cached_refusal(group, kind, time_left_s, len(data))
             if refusal is not None:
                 self._count_refused(dispatch, tenant.number, refusal, operations)
-                caller.refuse(group, request, refusal, operations)
+                caller.refuse(group, request_id, refusal, operations)
                 return
         batch = PendingBatch(
-            caller, request, kind, data, now + time_left_s, operations=operations,
+            caller, request_id, kind, data, now + time_left_s, operations=operations,
             tenant=tenant.number, weight=tenant.weight, priority=priority, arrived=now,
         )  # fmt: skip
-        batch.began_s = perf_counter()
+        batch.started_s = perf_counter()
         tracer = self._tracer
         if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311 - sampling
-            batch.trace = tracer.begin_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
+            batch.trace = tracer.start_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
         if dispatch.is_stalled and self._on_stalled(caller, dispatch, batch):
             return
         refusal = dispatch.send_queues[kind].refusal(batch) if dispatch.unanswered else None
         if refusal is not None:
             self._count_refused(dispatch, tenant.number, refusal, operations)
-            caller.refuse_for_load(group, request, refusal, kind, time_left_s, len(data), operations)
+            caller.refuse_for_load(group, request_id, refusal, kind, time_left_s, len(data), operations)
             if batch.trace is not None:
                 tracer.end_batch(batch, caller.connection, refusal)
             return
@@ -176,19 +176,21 @@ class Requests:
         if not caller.is_router:
             if priority and not (
                 self._budgets.admit_unseen(tenant.number, operations)
-                or self._ask_budget(caller, group, batch, tenant.quotas.rate)
+                or self._admit_priority(caller, group, batch, tenant.quotas.rate)
             ):
                 return
             decision = self._limiter.ask(tenant.number, operations, group, priority=priority)
             if decision is LATER:
                 caller.asked()
-                self._limiter.wait(tenant.number, operations, partial(self._decided, caller, group, batch), group)
+                self._limiter.wait(
+                    tenant.number, operations, partial(self._on_rate_decision, caller, group, batch), group
+                )
                 return
             if decision is not None:
                 self._refuse(caller, group, batch, refusal_of(decision.error()))
                 return
         caller.asked()
-        self._carry(caller, group, batch, looked=True)
+        self._validate_and_submit(caller, group, batch, has_room=True)
 
     def _on_stalled(self, caller: ClientConnection, dispatch: GroupDispatch, batch: PendingBatch) -> bool:
         """Admit or reject a batch for a stalled group without using anything that the caller needs in other groups.
@@ -202,19 +204,19 @@ class Requests:
             if self._limiter.admit_unpaid(batch.tenant, batch.operations, group, priority=batch.priority):
                 batch.is_unpaid = True
                 caller.asked()
-                self._carry(caller, group, batch, looked=False)
+                self._validate_and_submit(caller, group, batch, has_room=False)
                 return True
             if not dispatch.is_down:  # Otherwise the cause is the outage, and not the tenant's quota.
                 return False
-        self._refuse(caller, group, batch, dispatch.turn_away(batch.operations))
+        self._refuse(caller, group, batch, dispatch.refuse_stalled(batch.operations))
         return True
 
-    def _ask_budget(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
+    def _admit_priority(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
         """Return whether a priority batch may proceed now. If not, the batch is waiting or has been rejected."""
         try:
             decoded = decode_batch(batch.body)
-            leases = leases_of(group, decoded) if len(decoded.kinds) == batch.operations else []
-        except UNREADABLE:
+            leases = lease_keys(group, decoded) if len(decoded.kinds) == batch.operations else []
+        except DECODE_ERRORS:
             leases = []
         if not leases:
             return True  # The request checker will reject the batch.
@@ -222,7 +224,7 @@ class Requests:
         # Reads count as a separate sender, so that the many TICKETS reads after a leader change do not delay releases.
         request = PriorityRequest(
             batch.tenant, (caller.number, batch.kind), leases, len(batch.body) + DECODED_BYTES * batch.operations,
-            deadline, partial(self._budget_decided, caller, group, batch), is_vital(decoded),
+            deadline, partial(self._on_budget_decision, caller, group, batch), is_vital(decoded),
         )  # fmt: skip
         wait_s = self._budgets.admit(request)
         if wait_s and only_withdraws_offers(decoded):
@@ -235,15 +237,15 @@ class Requests:
             self._budgets.wait(request)
         return not wait_s
 
-    def _budget_decided(
+    def _on_budget_decision(
         self, caller: ClientConnection, group: int, batch: PendingBatch, error: Overloaded | None
     ) -> None:
         """Forward or reject a priority batch that has waited for the budget."""
         if error is None and batch.tenant in self._directory.tenants:
             self._limiter.ask(batch.tenant, batch.operations, group, priority=True)
-            self._decided(caller, group, batch, None)
+            self._on_rate_decision(caller, group, batch, None)
             return
-        caller.answered()
+        caller.finish_request()
         if error is not None and batch.tenant in self._directory.tenants:
             self._limiter.overloaded(batch.tenant, batch.operations)
             self._refuse(caller, group, batch, refusal_of(error))
@@ -256,10 +258,10 @@ class Requests:
             return
         request, decoded = caller.budgeted.pop(batch)
         if answers is None:
-            self._budgets.unanswered(request, was_sent=batch.copies > 0)
+            self._budgets.on_no_response(request, was_sent=batch.copies > 0)
         else:
             results, more_excess = results_of(decoded, answers)
-            self._budgets.answered(request, results, more_excess)
+            self._budgets.on_response(request, results, more_excess)
 
     def _refuse(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
         self._settle_budget(caller, batch, None)
@@ -287,19 +289,21 @@ class Requests:
         dispatch.refusals[refusal.code] += operations
         self._limiter.overloaded(tenant, operations)
 
-    def _decided(self, caller: ClientConnection, group: int, batch: PendingBatch, decision: Decision) -> None:
+    def _on_rate_decision(self, caller: ClientConnection, group: int, batch: PendingBatch, decision: Decision) -> None:
         """Forward or reject a batch that has waited for the rate limiter's decision."""
         if caller.connection.closed:
             if decision is None:
                 self._limiter.ended(batch.tenant, batch.operations, 0.0, group)
         elif decision is not None:
-            caller.answered()
+            caller.finish_request()
             self._refuse(caller, group, batch, refusal_of(decision.error()))
         else:
-            self._carry(caller, group, batch, looked=False)
+            self._validate_and_submit(caller, group, batch, has_room=False)
 
-    def _carry(self, caller: ClientConnection, group: int, batch: PendingBatch, *, looked: bool) -> None:
-        """Validate an admitted batch and queue it. ``looked`` is true if the queue has just been checked for room."""
+    def _validate_and_submit(
+        self, caller: ClientConnection, group: int, batch: PendingBatch, *, has_room: bool
+    ) -> None:
+        """Validate an admitted batch and queue it. ``has_room`` is true if the queue has just been checked for room."""
         assert self._checker is not None, "handshakes complete only after the slot table is known"
         principal = caller.principal
         assert principal is not None
@@ -319,7 +323,7 @@ class Requests:
             if self._loop.time() >= self._directory.fresh_until and has_new_work(kinds, decoded.leases):
                 self._directory.check_fresh()
         except HoldfastError as error:
-            caller.answered()
+            caller.finish_request()
             if not caller.is_router:
                 self._limiter.ended(batch.tenant, batch.operations, 0.0, group)
             self._refuse(caller, group, batch, refusal_of(error))
@@ -335,10 +339,10 @@ class Requests:
             caller.writes.add(batch.arrived)
             if not kinds.translate(None, _DELAYABLE):
                 batch.interval_s = caller.writes.interval_s
-        if batch.kind == _READ and kinds.translate(None, LOOKING_AT_MANY) != kinds:
-            batch.looks = kinds
+        if batch.kind == _READ and kinds.translate(None, SCANNING_KINDS) != kinds:
+            batch.scan_kinds = kinds
         if decoded.options and _CLAIM in kinds and not batch.is_unpaid:
-            self._limiter.charge(batch.tenant, _claimed_names(decoded) // CLAIMED_NAMES_PER_OPERATION)
+            self._limiter.charge(batch.tenant, _count_claimed_names(decoded) // CLAIMED_NAMES_PER_OPERATION)
         if self._tracer.waiting and _CANCEL in kinds:
             self._tracer.on_cancels(batch.tenant, group, decoded)
         if kinds == _REGISTER:
@@ -346,13 +350,13 @@ class Requests:
         elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
         # The audit record for an HTTP or gRPC caller has already been written.
-        suspect = decoded.options or _BREAK in kinds or _UNMARK in kinds
-        if suspect and principal.role == KeyRole.ADMIN and not caller.is_router and acts_of(decoded):
-            self._auditor.carry_noted(caller, group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
+        may_need_audit = decoded.options or _BREAK in kinds or _UNMARK in kinds
+        if may_need_audit and principal.role == KeyRole.ADMIN and not caller.is_router and audited_indexes(decoded):
+            self._auditor.submit_audited(caller, group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
         else:
-            self._groups.submit(group, batch, looked=looked)
+            self._groups.submit(group, batch, looked=has_room)
 
-    def _end_all(self, caller: ClientConnection) -> None:
+    def _finish_in_flight(self, caller: ClientConnection) -> None:
         """End all operations in flight of a caller that has disconnected."""
         assert caller.principal is not None
         admitted, caller.admitted = caller.admitted, {}
@@ -360,52 +364,52 @@ class Requests:
             if operations:
                 self._limiter.ended(caller.principal.tenant, operations, 0.0, group)
 
-    def on_watch(self, caller: ClientConnection, group: int, request: int, body: bytes) -> None:
+    def on_watch(self, caller: ClientConnection, group: int, request_id: int, body: bytes) -> None:
         assert self._checker is not None, "handshakes complete only after the slot table is known"
         if group not in self._groups.of_locks:
-            caller.refuse(group, request, no_such_group(group))
+            caller.refuse(group, request_id, no_such_group(group))
             return
         try:
             assert caller.principal is not None, "requests are accepted only after the handshake"
-            asked = self._checker.check_watch(caller.principal, group, body)
+            watch = self._checker.check_watch(caller.principal, group, body)
         except HoldfastError as error:
-            caller.refuse(group, request, refusal_of(error))
+            caller.refuse(group, request_id, refusal_of(error))
             return
-        if not asked.on:
-            self._watches_asked.discard((caller, request))
-            self._watches.end(caller, request)
+        if not watch.on:
+            self._pending_watches.discard((caller, request_id))
+            self._watches.end(caller, request_id)
             return
-        self._watches_asked.add((caller, request))
-        decided = partial(self._watch_decided, caller, group, request, asked)
+        self._pending_watches.add((caller, request_id))
+        on_decision = partial(self._on_watch_decision, caller, group, request_id, watch)
         decision = None if caller.is_router else self._limiter.ask(caller.principal.tenant, 1)
         if decision is LATER:
-            self._limiter.wait(caller.principal.tenant, 1, decided)
+            self._limiter.wait(caller.principal.tenant, 1, on_decision)
         else:
-            decided(decision)
+            on_decision(decision)
 
-    def _watch_decided(
-        self, caller: ClientConnection, group: int, request: int, asked: WatchRequest, decision: Decision
+    def _on_watch_decision(
+        self, caller: ClientConnection, group: int, request_id: int, watch: WatchRequest, decision: Decision
     ) -> None:
         """Start or reject a watch after the rate limiter's decision. A watch costs as much as one read."""
         assert caller.principal is not None
         tenant = caller.principal.tenant
         if decision is None and not caller.is_router:
             self._limiter.ended(tenant, 1, 0.0)
-        if (caller, request) not in self._watches_asked:
+        if (caller, request_id) not in self._pending_watches:
             return  # The caller has cancelled the watch in the meantime.
-        self._watches_asked.discard((caller, request))
+        self._pending_watches.discard((caller, request_id))
         if caller.connection.closed:
             return
         try:
             if decision is not None:
                 raise decision.error()
-            self._watches.begin(caller, group, request, tenant, asked)
+            self._watches.start(caller, group, request_id, tenant, watch)
             caller.meter.reads += 1
-            caller.meter.seen(caller.host, self._loop.time())
+            caller.meter.record_address(caller.host, self._loop.time())
         except HoldfastError as error:
-            caller.refuse(group, request, refusal_of(error))
+            caller.refuse(group, request_id, refusal_of(error))
 
-    def on_admin(self, caller: ClientConnection, request: int, body: bytes) -> None:
+    def on_admin(self, caller: ClientConnection, request_id: int, body: bytes) -> None:
         """Handle an administrative request.
 
         The request counts against the tenant's rate limit but is never rejected for exceeding it, so that an
@@ -413,7 +417,7 @@ class Requests:
         """
         assert caller.principal is not None, "requests are accepted only after the handshake"
         self._limiter.charge(caller.principal.tenant, 1)
-        self._auditor.on_call(caller, request, body)
+        self._auditor.on_call(caller, request_id, body)
 
     def on_rejected(self, caller: ClientConnection, body: bytes) -> None:
         """Count the operations that a client has rejected itself. The report costs one operation."""
@@ -421,31 +425,31 @@ class Requests:
         self._limiter.charge(caller.principal.tenant, 1)
         try:
             counts = decode_local_refusals(body)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return  # This message never gets a response.
         for cause, operations in counts.items():
             caller.meter.count(cause, operations)
-        caller.meter.seen(caller.host, self._loop.time())
+        caller.meter.record_address(caller.host, self._loop.time())
 
-    def on_gone(self, caller: ClientConnection) -> None:
+    def on_closed(self, caller: ClientConnection) -> None:
         if caller.principal is not None:
-            self._end_all(caller)
+            self._finish_in_flight(caller)
         for batch in list(caller.budgeted):
             self._settle_budget(caller, batch, None)
-        self._watches.gone(caller)
+        self._watches.drop_watcher(caller)
         if caller.outstanding:
             self._groups.drop_caller(caller)
-        self._routes.gone(caller)
+        self._routes.drop_caller(caller)
 
-    def read_refusal(self, number: int) -> Throttled | None:
+    def read_refusal(self, tenant_number: int) -> Throttled | None:
         """Return the error for a read of a tenant that has read too many bytes, or None if it may read."""
-        tenant = self._directory.tenants.get(number)
-        return None if tenant is None else self._large_reads.refusal(number, tenant.quotas, self._loop.time())
+        tenant = self._directory.tenants.get(tenant_number)
+        return None if tenant is None else self._large_reads.refusal(tenant_number, tenant.quotas, self._loop.time())
 
-    def _charge_read(self, caller: ClientConnection, number: int, size: int) -> None:
-        if size > SMALL_BYTES and (tenant := self._directory.tenants.get(number)) is not None:
+    def _charge_read(self, caller: ClientConnection, tenant_number: int, size: int) -> None:
+        if size > SMALL_BYTES and (tenant := self._directory.tenants.get(tenant_number)) is not None:
             weight = TRANSLATED_WEIGHT if caller.is_router else 1
-            self._large_reads.charge(number, tenant.quotas, weight * size, self._loop.time())
+            self._large_reads.charge(tenant_number, tenant.quotas, weight * size, self._loop.time())
 
     def deliver(self, group: int, outcome: Outcome) -> None:
         """Send the outcome of a batch to its caller, and update the rate limiter, the metrics and the trace."""
@@ -453,13 +457,13 @@ class Requests:
         caller = batch.caller
         if not isinstance(caller, ClientConnection):
             assert isinstance(caller, InternalCall)
-            caller.settle(outcome)
+            caller.set_outcome(outcome)
             return
         if batch.kind == _READ and not batch.priority and outcome.answers is not None:
             self._charge_read(caller, batch.tenant, len(outcome.answers))
         if caller.connection.closed:
             return  # The caller's operations in flight were ended when it disconnected.
-        caller.answered()
+        caller.finish_request()
         if not caller.is_router:
             caller.admitted[group] -= batch.operations
             took_s = 0.0 if outcome.answers is None else self._loop.time() - batch.arrived
@@ -469,7 +473,7 @@ class Requests:
         if caller.budgeted:
             self._settle_budget(caller, batch, outcome.answers)
         if outcome.answers is not None:
-            self._routes.learn(group, batch, caller, outcome.answers)
+            self._routes.update(group, batch, caller, outcome.answers)
             answers = outcome.answers
             if find_quota_status(answers, 0, STATUSES_AT_MAX + batch.operations):
                 tenant = self._directory.tenants.get(batch.tenant)
@@ -477,20 +481,20 @@ class Requests:
             caller.connection.send(_ANSWERS, group, batch.request, answers)
         elif outcome.refusal is not None:
             self._send_refusal(caller, group, batch, outcome.refusal)
-        took_s = perf_counter() - batch.began_s
+        took_s = perf_counter() - batch.started_s
         self._tracer.durations[batch.tenant].add(took_s)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, outcome.answers or outcome.refusal, took_s)
 
 
-def _send_delayed(caller: ClientConnection, group: int, request: int, refusal: Refusal, operations: int) -> None:
-    caller.answered()
+def _send_delayed(caller: ClientConnection, group: int, request_id: int, refusal: Refusal, operations: int) -> None:
+    caller.finish_request()
     if not caller.connection.closed:
-        caller.refuse_without_penalty(group, request, refusal, operations)
+        caller.refuse_without_penalty(group, request_id, refusal, operations)
 
 
 NO_SLOT: Final = b"\xff\xff"
-_MASK: Final = SLOTS - 1
+_SLOT_MASK: Final = SLOTS - 1
 
 
 class RequestChecker:
@@ -502,8 +506,8 @@ class RequestChecker:
 
     def __init__(self, table: SlotTable) -> None:
         self.version = table.version
-        self._groups = owners_of(table)
-        self._packed = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
+        self._groups = slot_owners(table)
+        self._encoded_slots = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
     def check_batch(
         self, principal: Principal, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
@@ -519,7 +523,7 @@ class RequestChecker:
         """
         try:
             decoded = decode_batch(data)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadMessage(f"cannot decode this batch: {error}") from None
         kinds = decoded.kinds
         count = len(kinds)
@@ -548,45 +552,45 @@ class RequestChecker:
     def check_watch(self, principal: Principal, group: int, body: bytes) -> WatchRequest:
         """Decode and validate a WATCH message. Raise ``BadMessage``, ``InvalidName``, ``Moved`` or ``Forbidden``."""
         try:
-            asked = decode_watch(body)
-        except UNREADABLE as error:
+            watch = decode_watch(body)
+        except DECODE_ERRORS as error:
             raise BadMessage(f"cannot decode this watch request: {error}") from None
-        if asked.name or not asked.prefix:
-            check_name(asked.name)
+        if watch.name or not watch.prefix:
+            check_name(watch.name)
         check_tenant(principal.tenant)
-        check_permission(principal, KeyRole.READ, asked.name)
-        slot = slot_of(principal.tenant, asked.name)
-        if asked.on and not asked.prefix and self._groups[slot] != group:
+        check_permission(principal, KeyRole.READ, watch.name)
+        slot = slot_of(principal.tenant, watch.name)
+        if watch.on and not watch.prefix and self._groups[slot] != group:
             raise Moved(f"group {group} does not store this lock name: fetch the slot table again")
-        return asked
+        return watch
 
     def _slots(self, tenant: int, kinds: bytes, names: list[str]) -> bytes:
-        packed = self._packed
+        packed = self._encoded_slots
         parts: list[bytes] = []
-        for at, name in enumerate(names):
-            if not name or (kinds[at] >= _CLAIM and kinds[at] in NAMING_PREFIX):
+        for index, name in enumerate(names):
+            if not name or (kinds[index] >= _CLAIM and kinds[index] in PREFIX_KINDS):
                 parts.append(NO_SLOT)
                 continue
             if "{" in name:
                 name = tag_of(name)
-            parts.append(packed[crc32(name.encode(), tenant) & _MASK])
+            parts.append(packed[crc32(name.encode(), tenant) & _SLOT_MASK])
         return b"".join(parts)
 
 
 def _check_no_notes(batch: OperationBatch) -> None:
     """Raise ``Forbidden`` if a client's batch stores session notes. Routers rely on them, and no quota limits them."""
-    for at, options in batch.options.items():
-        if options.session and options.metadata and 0 <= at < len(batch.kinds) and batch.kinds[at] in _NOTING:
+    for index, options in batch.options.items():
+        if options.session and options.metadata and 0 <= index < len(batch.kinds) and batch.kinds[index] in _NOTE_KINDS:
             raise Forbidden("only routers may send KEEPALIVE or SEAL with metadata")
 
 
-def _claimed_names(batch: OperationBatch) -> int:
+def _count_claimed_names(batch: OperationBatch) -> int:
     options = batch.options
-    claims = [at for at, kind in enumerate(batch.kinds) if kind == _CLAIM and at in options]
-    return sum(options[at].cursor.count("\n") + 1 for at in claims)
+    claims = [index for index, kind in enumerate(batch.kinds) if kind == _CLAIM and index in options]
+    return sum(options[index].cursor.count("\n") + 1 for index in claims)
 
 
-def charge_of(data: bytes, *, vouched: bool) -> tuple[int, bool]:
+def batch_cost(data: bytes, *, vouched: bool) -> tuple[int, bool]:
     """Return the number of operations to charge for a batch, and whether all of them are priority operations.
 
     Only part of the batch is decoded, because a rejection must be cheap. A batch that cannot be decoded costs one
@@ -600,5 +604,5 @@ def charge_of(data: bytes, *, vouched: bool) -> tuple[int, bool]:
         if _WITHDRAW in kinds and (_WITHDRAW, REFUSABLE) in zip(kinds, decode_leases(data).leases, strict=False):
             return len(kinds), False
         return len(kinds), _END not in kinds or all_priority(kinds, decode_options(data).options, vouched=vouched)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return 1, False

@@ -59,22 +59,22 @@ class RecentTraces:
             return
         trace.kept = True
         key = trace.tenant, trace.contended or bool(trace.root.error)
-        queue = self._take(key)
+        queue = self._pop_queue(key)
         queue.append(trace)
-        self._put(key, queue)
+        self._put_queue(key, queue)
         if self._count > KEPT_MAX:
             key = next(key for keys in filter(None, reversed(self._by_length)) for key in keys)
-            queue = self._take(key)
+            queue = self._pop_queue(key)
             queue.popleft()
-            self._put(key, queue)
+            self._put_queue(key, queue)
 
-    def _take(self, key: _Key) -> deque[Trace]:
+    def _pop_queue(self, key: _Key) -> deque[Trace]:
         queue = self._queues.pop(key, None) or deque(maxlen=KEPT_PER_TENANT_MAX)
         self._by_length[len(queue)].pop(key, None)
         self._count -= len(queue)
         return queue
 
-    def _put(self, key: _Key, queue: deque[Trace]) -> None:
+    def _put_queue(self, key: _Key, queue: deque[Trace]) -> None:
         if queue:
             self._queues[key] = queue
             self._by_length[len(queue)][key] = None
@@ -82,15 +82,15 @@ class RecentTraces:
 
     def latest(self, tenant: int | None) -> list[Trace]:
         """Return the tenant's traces, newest first. If ``tenant`` is None, return the traces of all tenants."""
-        found = [trace for key, queue in self._queues.items() if tenant in (None, key[0]) for trace in queue]
-        return sorted(found, key=lambda trace: -trace.root.start_ns)
+        traces = [trace for key, queue in self._queues.items() if tenant in (None, key[0]) for trace in queue]
+        return sorted(traces, key=lambda trace: -trace.root.start_ns)
 
-    def find(self, tenant: int | None, wanted: str) -> list[Trace]:
-        """Return the traces from :meth:`latest` whose trace id or request id is ``wanted``."""
-        return [each for each in self.latest(tenant) if wanted and wanted in (each.trace_id, each.request_id)]
+    def find(self, tenant: int | None, search_id: str) -> list[Trace]:
+        """Return the traces from :meth:`latest` whose trace id or request id is ``search_id``."""
+        return [each for each in self.latest(tenant) if search_id and search_id in (each.trace_id, each.request_id)]
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Drop the traces of deleted tenants."""
         for tenant in tenants:
             for notable in (False, True):
-                self._take((tenant, notable))
+                self._pop_queue((tenant, notable))

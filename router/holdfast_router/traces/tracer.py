@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import UNREADABLE, Event, EventKind, Kind, OperationBatch, Reason, Status, decode_batch
+from holdfast.protocol.frames import DECODE_ERRORS, Event, EventKind, Kind, OperationBatch, Reason, Status, decode_batch
 from holdfast.protocol.limits import NAME_BYTES_MAX, TRACES_PER_SECOND
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import Connection
@@ -97,16 +97,16 @@ class BatchTrace:
     def __init__(self, group: int, operations: list[_Operation]) -> None:
         self.group = group
         self.operations = operations
-        self.commit_id = _span_id()
+        self.commit_id = _new_span_id()
         self.traceparent = format_traceparent(operations[0].span.trace_id, self.commit_id)
         self.node = self.sends = self.sent_ns = self.answered_ns = 0
         self.times: LeaderTimes | None = None
 
-    def sent(self, node: int) -> None:
+    def on_sent(self, node: int) -> None:
         self.node, self.sent_ns, self.times = node, time_ns(), None
         self.sends += 1
 
-    def timed(self, body: bytes) -> None:
+    def on_times(self, body: bytes) -> None:
         self.answered_ns, self.times = time_ns(), decode_leader_times(body)
 
 
@@ -135,26 +135,30 @@ class Tracer:
         self.waiting: dict[int, dict[Ticket, _Waiter]] = {}
         """The tracked waiting acquires, by tenant and ticket. Tenants without any have no entry."""
         # The budgets are separate so that the router's own samples cannot cause gaps in the callers' traces.
-        self._asked, self._sampled = TraceBudget(rate), TraceBudget(rate)
+        self._caller_budget, self._sample_budget = TraceBudget(rate), TraceBudget(rate)
         self._export = export
         self._tenant_id = tenant_id
         self._requests: dict[int, tuple[Trace, int]] = {}
         """The traced HTTP and gRPC requests in flight, by span id, each with its number of operations so far."""
         self._sweeper: asyncio.TimerHandle | None = None
 
-    def _admits(self, budget: TraceBudget, tenant: int) -> bool:
+    def _take_budget(self, budget: TraceBudget, tenant: int) -> bool:
         admitted = budget.take(tenant, monotonic())
         self.counts["recorded" if admitted else "over_rate"] += 1
         return admitted
 
-    def _begin(self, tenant: int, front: str, trace_id: int = 0, parent_id: int = 0, tracestate: str = "") -> Trace:
+    def _start_trace(
+        self, tenant: int, interface: str, trace_id: int = 0, parent_id: int = 0, tracestate: str = ""
+    ) -> Trace:
         attributes: Attributes = {"holdfast.tenant": self._tenant_id(tenant)}
-        root = Span(trace_id or getrandbits(128) or 1, _span_id(), parent_id, "", time_ns(), 0, attributes, "SERVER")
+        root = Span(
+            trace_id or getrandbits(128) or 1, _new_span_id(), parent_id, "", time_ns(), 0, attributes, "SERVER"
+        )
         if len(tracestate) <= TRACESTATE_CHARS_MAX:
             root.tracestate = tracestate
-        return Trace(tenant, front, root, [root])
+        return Trace(tenant, interface, root, [root])
 
-    def _end(self, trace: Trace, span: Span, outcome: str, error: str, now_ns: int) -> None:
+    def _end_span(self, trace: Trace, span: Span, outcome: str, error: str, now_ns: int) -> None:
         span.end_ns, span.error = max(now_ns, span.start_ns), error
         span.attributes["holdfast.outcome"] = outcome
         if error:
@@ -169,16 +173,16 @@ class Tracer:
 
     # Requests over HTTP and gRPC.
 
-    def begin_request(self, tenant: int, front: str, traceparent: str, tracestate: str) -> Trace | None:
+    def start_request(self, tenant: int, interface: str, traceparent: str, tracestate: str) -> Trace | None:
         """Start the trace of an HTTP or gRPC request, or return None if the request is not traced.
 
         The caller must set the name of the root span, and call :meth:`end_request` from the same task.
         """
         parent = parse_traceparent(traceparent.strip()) if traceparent else None
-        if parent is not None and parent[2] and self._admits(self._asked, tenant):
-            trace = self._begin(tenant, front, parent[0], parent[1], tracestate)
-        elif parent is None and self.ratio and random() < self.ratio and self._admits(self._sampled, tenant):  # noqa: S311
-            trace = self._begin(tenant, front)
+        if parent is not None and parent[2] and self._take_budget(self._caller_budget, tenant):
+            trace = self._start_trace(tenant, interface, parent[0], parent[1], tracestate)
+        elif parent is None and self.ratio and random() < self.ratio and self._take_budget(self._sample_budget, tenant):  # noqa: S311
+            trace = self._start_trace(tenant, interface)
         else:
             return None
         self._requests[trace.root.span_id] = trace, 0
@@ -190,29 +194,31 @@ class Tracer:
         del self._requests[trace.root.span_id]
         if trace.request_id:
             trace.root.attributes["holdfast.request.id"] = trace.request_id
-        self._end(trace, trace.root, status, status if failed else "", time_ns())
+        self._end_span(trace, trace.root, status, status if failed else "", time_ns())
 
     # Batches.
 
-    def begin_batch(self, group: int, batch: PendingBatch, contexts: bytes, *, own: bool) -> BatchTrace | None:
+    def start_batch(self, group: int, batch: PendingBatch, contexts: bytes, *, own: bool) -> BatchTrace | None:
         """Start tracing a batch that has not been validated yet, or return None if none of its operations is traced.
 
         If ``contexts`` is empty, the router has sampled the batch itself. ``own`` is true if the router sends the batch
         on behalf of HTTP or gRPC callers.
         """
         try:
-            operations = self._named(batch.tenant, contexts, own) if contexts else self._picked(batch)
+            operations = (
+                self._traced_operations(batch.tenant, contexts, own) if contexts else self._sample_operation(batch)
+            )
             if not operations:
                 return None
             decoded = decode_batch(batch.body)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return None
         count = min(len(decoded.kinds), len(decoded.names), len(decoded.seqs))
         operations = [each for each in operations if 0 <= each.position < count]
         for operation in operations:
-            at, span = operation.position, operation.span
-            kind, name = _KINDS.get(decoded.kinds[at], "unknown"), decoded.names[at][:NAME_BYTES_MAX]
-            operation.ticket = group, decoded.client, decoded.seqs[at]
+            index, span = operation.position, operation.span
+            kind, name = _KINDS.get(decoded.kinds[index], "unknown"), decoded.names[index][:NAME_BYTES_MAX]
+            operation.ticket = group, decoded.client, decoded.seqs[index]
             span.name = f"router {kind}"
             span.attributes["holdfast.group"] = group
             if not own:
@@ -222,36 +228,36 @@ class Tracer:
                 operation.trace.lock = operation.trace.lock or name
         return BatchTrace(group, operations) if operations else None
 
-    def _picked(self, batch: PendingBatch) -> list[_Operation]:
+    def _sample_operation(self, batch: PendingBatch) -> list[_Operation]:
         kinds = decode_kinds(batch.body).kinds
         for kind in _SAMPLED_KINDS:
             if kind in kinds:
-                if not self._admits(self._sampled, batch.tenant):
+                if not self._take_budget(self._sample_budget, batch.tenant):
                     break
-                trace = self._begin(batch.tenant, "sdk")
+                trace = self._start_trace(batch.tenant, "sdk")
                 return [_Operation(kinds.index(kind), trace, trace.root)]
         return []
 
-    def _named(self, tenant: int, contexts: bytes, own: bool) -> list[_Operation]:
-        found: list[_Operation] = []
+    def _traced_operations(self, tenant: int, contexts: bytes, is_internal: bool) -> list[_Operation]:
+        operations: list[_Operation] = []
         for traced in decode_traced(contexts)[:TRACED_PER_BATCH_MAX] if len(contexts) <= TRACED_BYTES_MAX else ():
             # Check the budget first, so that a caller above its trace rate causes no further work.
-            if not own and not self._admits(self._asked, tenant):
+            if not is_internal and not self._take_budget(self._caller_budget, tenant):
                 break
             parent = parse_traceparent(traced.traceparent)
             if parent is None or not parent[2]:
                 continue
-            if not own:
-                trace = self._begin(tenant, "sdk", parent[0], parent[1], traced.tracestate)
+            if not is_internal:
+                trace = self._start_trace(tenant, "sdk", parent[0], parent[1], traced.tracestate)
                 trace.spans[:0] = _hop_spans(trace.root, traced.hops)
-                found.append(_Operation(traced.position, trace, trace.root))
+                operations.append(_Operation(traced.position, trace, trace.root))
             elif parent[1] in self._requests:
                 trace, count = self._requests[parent[1]]
-                if not count or (count < TRACED_PER_BATCH_MAX and self._admits(self._asked, tenant)):
+                if not count or (count < TRACED_PER_BATCH_MAX and self._take_budget(self._caller_budget, tenant)):
                     self._requests[parent[1]] = trace, count + 1
-                    trace.spans.append(_child(trace.root, "", time_ns(), 0))
-                    found.append(_Operation(traced.position, trace, trace.spans[-1]))
-        return found
+                    trace.spans.append(_child_span(trace.root, "", time_ns(), 0))
+                    operations.append(_Operation(traced.position, trace, trace.spans[-1]))
+        return operations
 
     def end_batch(
         self, batch: PendingBatch, connection: Connection, result: bytes | Refusal | None, took_s: float = 0.0
@@ -265,7 +271,7 @@ class Tracer:
         assert isinstance(traced, BatchTrace)
         if took_s:
             first = traced.operations[0].span
-            self.durations[batch.tenant].keep(Exemplar(took_s, first.trace_id, first.span_id, time()))
+            self.durations[batch.tenant].set_exemplar(Exemplar(took_s, first.trace_id, first.span_id, time()))
         statuses = decode_tokens(result).statuses if isinstance(result, bytes) else b""
         for operation in traced.operations:
             trace, span = operation.trace, operation.span
@@ -276,23 +282,25 @@ class Tracer:
             status = statuses[operation.position] if operation.position < len(statuses) else -1
             outcome = _STATUSES.get(status, "unknown")
             if isinstance(result, Refusal):
-                self._end(trace, span, _CODES.get(result.code, "refused"), result.message[:ERROR_CHARS_MAX], now_ns)
-            elif status != Status.QUEUED or not self._follow(operation, traced.node, connection, now_ns):
-                self._end(trace, span, outcome, outcome if status >= Status.UNREGISTERED else "", now_ns)
+                self._end_span(
+                    trace, span, _CODES.get(result.code, "refused"), result.message[:ERROR_CHARS_MAX], now_ns
+                )
+            elif status != Status.QUEUED or not self._track_wait(operation, traced.node, connection, now_ns):
+                self._end_span(trace, span, outcome, outcome if status >= Status.UNREGISTERED else "", now_ns)
 
     # Waiting acquires.
 
-    def _follow(self, operation: _Operation, node: int, connection: Connection, now_ns: int) -> bool:
+    def _track_wait(self, operation: _Operation, node: int, connection: Connection, now_ns: int) -> bool:
         trace = operation.trace
         trace.contended = True
-        mine = self.waiting.get(trace.tenant, {})
-        full = len(mine) >= WAITING_PER_TENANT_MAX or sum(map(len, self.waiting.values())) >= WAITING_MAX
-        if (full and mine) or operation.ticket in mine:
+        waiters = self.waiting.get(trace.tenant, {})
+        is_full = len(waiters) >= WAITING_PER_TENANT_MAX or sum(map(len, self.waiting.values())) >= WAITING_MAX
+        if (is_full and waiters) or operation.ticket in waiters:
             return False
-        span = _child(operation.span, "lock queue", now_ns, 0, node)
+        span = _child_span(operation.span, "lock queue", now_ns, 0, node)
         trace.spans.append(span)
-        mine[operation.ticket] = _Waiter(operation, span, connection, monotonic() + WAIT_S_MAX)
-        self.waiting[trace.tenant] = mine
+        waiters[operation.ticket] = _Waiter(operation, span, connection, monotonic() + WAIT_S_MAX)
+        self.waiting[trace.tenant] = waiters
         self.recent.add(trace)
         if self._sweeper is None:
             self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
@@ -316,17 +324,17 @@ class Tracer:
         if not self.waiting[tenant]:
             del self.waiting[tenant]
         for span in (waiter.span, waiter.operation.span):
-            self._end(waiter.operation.trace, span, outcome, "", now_ns)
+            self._end_span(waiter.operation.trace, span, outcome, "", now_ns)
 
     def _sweep(self) -> None:
         """Stop tracking the waiting acquires that are too old or whose caller has disconnected. The events that would
         end their spans may have been lost or sent to another router."""
-        self._give_up(monotonic())
+        self._end_stale_waits(monotonic())
         self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep) if self.waiting else None
 
-    def _give_up(self, now_s: float) -> None:
-        for tenant, mine in list(self.waiting.items()):
-            for ticket, waiter in list(mine.items()):
+    def _end_stale_waits(self, now_s: float) -> None:
+        for tenant, waiters in list(self.waiting.items()):
+            for ticket, waiter in list(waiters.items()):
                 if waiter.until_s <= now_s or waiter.connection.closed:
                     self._end_wait(tenant, ticket, "unknown")
 
@@ -337,7 +345,7 @@ class Tracer:
             self.recent.forget([tenant])
 
     def close(self) -> None:
-        self._give_up(inf)
+        self._end_stale_waits(inf)
         if self._sweeper is not None:
             self._sweeper.cancel()
 
@@ -346,18 +354,18 @@ def log_fields(trace: Trace | None) -> dict[str, object]:
     return {} if trace is None else {"trace_id": trace.trace_id, "span_id": f"{trace.root.span_id:016x}"}
 
 
-def log_answer(trace: Trace | None, request: str, status: int | str, fields: dict[str, object]) -> None:
+def log_response(trace: Trace | None, request: str, status: int | str, fields: dict[str, object]) -> None:
     """Log a completed request. The log line links the request id to the trace id."""
     extra = {**fields, "request": request, "status": status, **log_fields(trace)}
     log.log(logging.DEBUG if trace is None else logging.INFO, "answered a request", extra=extra)
 
 
-def _span_id() -> int:
+def _new_span_id() -> int:
     return getrandbits(64) or 1
 
 
-def _child(parent: Span, name: str, start_ns: int, end_ns: int, node: int = 0) -> Span:
-    span = Span(parent.trace_id, _span_id(), parent.span_id, name, start_ns, end_ns, tracestate=parent.tracestate)
+def _child_span(parent: Span, name: str, start_ns: int, end_ns: int, node: int = 0) -> Span:
+    span = Span(parent.trace_id, _new_span_id(), parent.span_id, name, start_ns, end_ns, tracestate=parent.tracestate)
     if node:
         span.service, span.instance = "node", str(node)
     return span
@@ -380,8 +388,8 @@ def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, 
     Every trace in the batch gets its own copy of these spans, so that each trace is complete.
     """
     parent, times, node = operation.span, traced.times, traced.node
-    queued = _child(parent, "router queue", parent.start_ns, traced.sent_ns)
-    sent = _child(parent, "batch", traced.sent_ns, now_ns if times is None else traced.answered_ns)
+    queued = _child_span(parent, "router queue", parent.start_ns, traced.sent_ns)
+    sent = _child_span(parent, "batch", traced.sent_ns, now_ns if times is None else traced.answered_ns)
     sent.kind = "CLIENT"
     sent.links = tuple((each.span.trace_id, each.span.span_id) for each in traced.operations)
     sent.attributes = {
@@ -395,9 +403,9 @@ def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, 
         min(arrived_ns + 1000 * us, sent.end_ns)
         for us in (times.proposed_us, times.committed_us, times.applied_us, times.answered_us)
     )
-    leader = _child(sent, "leader", arrived_ns, answered_ns, node)
+    leader = _child_span(sent, "leader", arrived_ns, answered_ns, node)
     leader.kind = "SERVER"
-    commit = _child(leader, "commit", proposed_ns, committed_ns, node)
+    commit = _child_span(leader, "commit", proposed_ns, committed_ns, node)
     commit.links = sent.links
     commit.attributes = {
         "holdfast.group": traced.group, "holdfast.raft.term": times.term, "holdfast.raft.index": times.index,
@@ -405,5 +413,5 @@ def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, 
     if operation is traced.operations[0]:
         commit.span_id = traced.commit_id  # The leader's exemplar refers to this span id.
     if batch.kind == Msg.READ:
-        return [queued, sent, leader, commit, _child(leader, "read", applied_ns, answered_ns, node)]
-    return [queued, sent, leader, commit, _child(leader, "apply", committed_ns, applied_ns, node)]
+        return [queued, sent, leader, commit, _child_span(leader, "read", applied_ns, answered_ns, node)]
+    return [queued, sent, leader, commit, _child_span(leader, "apply", committed_ns, applied_ns, node)]

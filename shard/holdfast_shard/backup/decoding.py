@@ -8,15 +8,15 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.frames import UNREADABLE, decoder
+from holdfast.protocol.frames import DECODE_ERRORS, decoder
 from holdfast.protocol.messages import MetaRecord, SlotTable
 from holdfast_shard.machine.snapshots.format import GlobalsRow, LockRow
 
 from ..machine import META_GROUP, MetaMachine, NewerRelease
 from ..machine.snapshots.format import VERSION, VERSION_OF_LEVEL_1, check_level, check_version
-from .file import Backup, BackupUnusable, Part, damaged
+from .file import Backup, BackupUnusable, Part, damage_error
 
-decode_piece: Final = decoder(tuple[int, int, msgspec.Raw])
+decode_chunk: Final = decoder(tuple[int, int, msgspec.Raw])
 """Decode a chunk of a lock group into its kind, its number and its undecoded rows."""
 decode_locks: Final = decoder(list[LockRow])
 _decode_fields: Final = decoder(list[msgspec.Raw])
@@ -29,18 +29,18 @@ def read_meta(backup: Backup) -> MetaMachine:
     with decoding(backup, META_GROUP):
         machine.restore(backup.chunks(backup.parts[META_GROUP]))
     if (cluster := machine.record.cluster) != backup.cluster:
-        raise damaged(backup.path, f"its meta group must belong to cluster {backup.cluster}, got {cluster}")
+        raise damage_error(backup.path, f"its meta group must belong to cluster {backup.cluster}, got {cluster}")
     return machine
 
 
 def read_globals(backup: Backup, part: Part) -> GlobalsRow:
     """Return the first chunk of a lock group's snapshot, which has its header. Raises :class:`BackupUnusable`."""
     with decoding(backup, part.group):
-        _, _, row = decode_piece(next(backup.chunks(part), b""))
+        _, _, row = decode_chunk(next(backup.chunks(part), b""))
         check_version(_decode_fields(row)[0], VERSION_OF_LEVEL_1, VERSION)
-        found: GlobalsRow = _decode_globals(row)
-        check_level(found.head.level)
-    return found
+        globals_row: GlobalsRow = _decode_globals(row)
+        check_level(globals_row.head.level)
+    return globals_row
 
 
 @contextlib.contextmanager
@@ -52,5 +52,5 @@ def decoding(backup: Backup, group: int) -> Iterator[None]:
         raise BackupUnusable(
             f"{backup.path} was written by a newer release: {error}; install the release that wrote it"
         ) from None
-    except (*UNREADABLE, ValueError, LookupError) as error:
-        raise damaged(backup.path, f"the snapshot of group {group} is invalid: {error}") from None
+    except (*DECODE_ERRORS, ValueError, LookupError) as error:
+        raise damage_error(backup.path, f"the snapshot of group {group} is invalid: {error}") from None

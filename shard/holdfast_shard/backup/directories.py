@@ -32,7 +32,7 @@ from ..raft import LogDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
 from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore, groups_with_snapshots
-from .contents import Contents
+from .contents import BackupContents
 from .decoding import read_globals, read_meta
 from .file import Backup, BackupUnusable, BackupWriter, Part
 
@@ -88,12 +88,12 @@ class _Position(NamedTuple):
 class _Directory:
     """The data directory of one stopped node."""
 
-    def __init__(self, path: Path, closing: contextlib.ExitStack) -> None:
+    def __init__(self, path: Path, stack: contextlib.ExitStack) -> None:
         self.path = path
-        with self.reading():
+        with self.translate_errors():
             if not path.is_dir():
                 raise BackupUnusable(f"{path} must be the data directory of a node, but it is not a directory")
-            self._disk = closing.enter_context(contextlib.closing(_ReadOnlyDisk(path)))
+            self._disk = stack.enter_context(contextlib.closing(_ReadOnlyDisk(path)))
             self._disk.lock()
             self.formation, _ = load_directory(self._disk)
             journal = [path / name for name in self._disk.names() if segment_number(name) is not None]
@@ -103,7 +103,7 @@ class _Directory:
 
     def replicas(self, report: Callable[[str], None]) -> Iterator[tuple[int, Log, Snapshot | None]]:
         """Yield the group, log and snapshot of each replica that has state. Report and skip damaged replicas."""
-        with self.reading():
+        with self.translate_errors():
             journal, recovered = Journal.open(self._disk)
             # The formation does not list the replicas that have moved here, nor the groups that were added.
             for group in sorted(recovered.keys() | groups_with_snapshots(self._disk)):
@@ -120,7 +120,7 @@ class _Directory:
                     yield group, log, snapshot
 
     @contextlib.contextmanager
-    def reading(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         try:
             yield
         except PythonUnknown as error:
@@ -144,28 +144,34 @@ class Survivors:
     """
 
     def __init__(
-        self, paths: Sequence[Path], fill: Backup | None, report: Callable[[str], None], python: str | None = None
+        self,
+        paths: Sequence[Path],
+        earlier_backup: Backup | None,
+        report: Callable[[str], None],
+        python: str | None = None,
     ) -> None:
-        self._fill = fill
+        self._earlier_backup = earlier_backup
         self._report = report
         self._python = python
-        with contextlib.ExitStack() as closing:
-            self._directories = [_Directory(path, closing) for path in paths]
+        with contextlib.ExitStack() as stack:
+            self._directories = [_Directory(path, stack) for path in paths]
             first = self._directories[0]
             self.cluster = first.formation.cluster
             others = [(each.path, each.formation.cluster) for each in self._directories]
-            for path, cluster in others if fill is None else [*others, (fill.path, fill.cluster)]:
+            for path, cluster in (
+                others if earlier_backup is None else [*others, (earlier_backup.path, earlier_backup.cluster)]
+            ):
                 if cluster != self.cluster:
                     raise BackupUnusable(
                         f"{path} must belong to cluster {self.cluster} like {first.path}, got {cluster}"
                     )
-            self._closing = closing.pop_all()
+            self._exit_stack = stack.pop_all()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._closing.close()
+        self._exit_stack.close()
 
     def write(self, writer: BackupWriter) -> None:
         """Add the most recent state of each group to a backup, and omit the lock groups of which nothing remains.
@@ -174,7 +180,7 @@ class Survivors:
 
         Raises :class:`GroupsMissing` if nothing remains of the meta group, and :class:`BackupUnusable`.
         """
-        sources = self._choose()
+        sources = self._choose_sources()
         if META_GROUP not in sources:
             raise GroupsMissing(
                 "no directory has a replica of the meta group, which stores the tenants and keys: add the directory of "
@@ -187,34 +193,39 @@ class Survivors:
             if isinstance(source, Backup):
                 self._report(f"group {group}: copying it from {source.path}")
                 writer.add(source.parts[group], source.chunks(source.parts[group]))
-        if self._fill is not None:
-            self._add_missing_slots(self._fill, writer)
+        if self._earlier_backup is not None:
+            self._add_missing_slots(self._earlier_backup, writer)
 
-    def _add_missing_slots(self, fill: Backup, writer: BackupWriter) -> None:
+    def _add_missing_slots(self, earlier_backup: Backup, writer: BackupWriter) -> None:
         """Add the earlier snapshots of the groups that have since given a slot to a group that is lost."""
         with Backup(writer.seal()) as written:
-            missing = _contents_of(written).missing
+            missing = _contents_of(written).missing_slots
         if not missing:
             return
-        earlier, wanted = _contents_of(fill), defaultdict(list)
+        earlier, slots_by_part = _contents_of(earlier_backup), defaultdict(list)
         for slot in missing:
             for part in earlier.parts_with(slot):
-                wanted[part].append(slot)
-        for part, slots in wanted.items():
-            self._report(f"group {part.group}: copying {len(slots)} slots that it had earlier from {fill.path}")
-            writer.add(replace(part, slots=tuple(slots)), fill.chunks(part))
+                slots_by_part[part].append(slot)
+        for part, slots in slots_by_part.items():
+            self._report(
+                f"group {part.group}: copying {len(slots)} slots that it had earlier from {earlier_backup.path}"
+            )
+            writer.add(replace(part, slots=tuple(slots)), earlier_backup.chunks(part))
 
-    def _choose(self) -> dict[int, _Directory | Backup]:
+    def _choose_sources(self) -> dict[int, _Directory | Backup]:
         """Return the source with the most recent state of each group."""
-        found: list[tuple[int, _Position, _Directory | Backup]] = []
+        candidates: list[tuple[int, _Position, _Directory | Backup]] = []
         for directory in self._directories:
             self._report(f"reading {directory.path}")
             replicas = directory.replicas(self._report)
-            found += [(group, _Position(log.last_term, log.last_index), directory) for group, log, _ in replicas]
-        if self._fill is not None:
-            found += [(group, _position_in(self._fill, group), self._fill) for group in self._fill.parts]
+            candidates += [(group, _Position(log.last_term, log.last_index), directory) for group, log, _ in replicas]
+        if self._earlier_backup is not None:
+            candidates += [
+                (group, _position_in(self._earlier_backup, group), self._earlier_backup)
+                for group in self._earlier_backup.parts
+            ]
         sources: dict[int, _Directory | Backup] = {}
-        for group, _, source in sorted(found, key=lambda each: each[1], reverse=True):
+        for group, _, source in sorted(candidates, key=lambda each: each[1], reverse=True):
             sources.setdefault(group, source)
         return sources
 
@@ -223,24 +234,26 @@ class Survivors:
             if group in groups:
                 self._report(f"group {group}: applying the log in {directory.path} up to entry {log.last_index}")
                 with collector_paused():
-                    with directory.reading():
-                        machine = self._replayed(directory.formation, group, log, snapshot)
-                    writer.add(self._part(group, directory), machine.export())
+                    with directory.translate_errors():
+                        machine = self._replay_log(directory.formation, group, log, snapshot)
+                    writer.add(self._describe_part(group, directory), machine.export())
                     # Only one group is in memory at a time. Its rows have cycles, and are in the youngest generation.
                     del machine
                     gc.collect(0)
 
-    def _part(self, group: int, directory: _Directory) -> Part:
+    def _describe_part(self, group: int, directory: _Directory) -> Part:
         """Describe a group that comes from a directory.
 
         A file's modification time comes from the node's clock, unless a copy has reset it. If it is in the future, the
         node's clock was at least that far ahead. An earlier backup has measured the difference exactly.
         """
         taken_ms = min(directory.written_ms, int(time.time() * 1000))
-        measured = [] if self._fill is None else [part.ahead_ms for part in self._fill.parts.values()]
-        return Part(group, taken_ms, max([directory.written_ms - taken_ms, *measured]))
+        offsets_ms = (
+            [] if self._earlier_backup is None else [part.ahead_ms for part in self._earlier_backup.parts.values()]
+        )
+        return Part(group, taken_ms, max([directory.written_ms - taken_ms, *offsets_ms]))
 
-    def _replayed(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
+    def _replay_log(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
         machine: Machine
         if group == META_GROUP:
             machine = MetaMachine(formation.meta(), formation.first_level, self._python)
@@ -255,8 +268,8 @@ class Survivors:
         return machine
 
 
-def _contents_of(backup: Backup) -> Contents:
-    return Contents(backup, unpack_slots(read_meta(backup).record.table.groups))
+def _contents_of(backup: Backup) -> BackupContents:
+    return BackupContents(backup, unpack_slots(read_meta(backup).record.table.groups))
 
 
 def _position_in(backup: Backup, group: int) -> _Position:

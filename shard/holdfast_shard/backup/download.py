@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from holdfast.protocol.admin.backup import (
-    HOLD_S,
+    HOLD_MOVES_S,
     BackupRequest,
     HoldMoves,
     MovesHeld,
@@ -34,7 +34,7 @@ POLL_MIN_S: Final = 0.005
 POLL_MAX_S: Final = 0.25
 MOVE_S: Final = 10.0
 """The time after which an open move counts as a failure. It is well above the longest pause."""
-RENEW_S: Final = HOLD_S / 5
+RENEW_S: Final = HOLD_MOVES_S / 5
 """The interval at which a backup renews its hold on moves."""
 ATTEMPTS: Final = 3
 """The number of times that a backup is started if slots move between its snapshots."""
@@ -43,7 +43,7 @@ _TRANSIENT: Final = (NotLeader, Unavailable, OutcomeUnknown, Overloaded)
 T = TypeVar("T")
 
 
-class Router(Protocol):
+class BackupRouter(Protocol):
     """A connection to a router with the operator's key."""
 
     def call(self, request: BackupRequest, kind: type[T]) -> T:
@@ -53,36 +53,36 @@ class Router(Protocol):
 class _RemoteFile:
     """The snapshot file at a node. The constructor waits until the node has written it."""
 
-    def __init__(self, router: Router, opened: OpenedSnapshot) -> None:
+    def __init__(self, router: BackupRouter, opened: OpenedSnapshot) -> None:
         self._router = router
         self._opened = opened
         deadline, pause_s = time.monotonic() + SNAPSHOT_S, POLL_MIN_S
-        while not (first := self._piece(0)).size:
+        while not (first := self._fetch_piece(0)).size:
             if time.monotonic() >= deadline:
                 raise Unavailable(f"node {opened.node} has not written its snapshot within {SNAPSHOT_S:g} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_MAX_S)
         self.size = first.size
-        self._first = first.data
+        self._first_piece = first.data
 
     def read(self, offset: int, length: int) -> bytes:
         end = min(offset + length, self.size)
-        data = bytearray(self._first[offset:end])
-        while offset + len(data) < end and (more := self._piece(offset + len(data)).data):
-            data += more
+        data = bytearray(self._first_piece[offset:end])
+        while offset + len(data) < end and (piece := self._fetch_piece(offset + len(data)).data):
+            data += piece
         return bytes(data[:length])
 
     def close(self) -> None:
         """Do nothing, because the node closes a snapshot that is no longer read."""
 
-    def _piece(self, offset: int) -> SnapshotPiece:
+    def _fetch_piece(self, offset: int) -> SnapshotPiece:
         return self._router.call(ReadSnapshot(self._opened.node, self._opened.handle, offset), SnapshotPiece)
 
 
 class _HoldingRouter:
     """A router that renews the hold on moves before a request, whenever that is due."""
 
-    def __init__(self, router: Router) -> None:
+    def __init__(self, router: BackupRouter) -> None:
         self._router = router
         self._renew_at = time.monotonic() + RENEW_S
 
@@ -95,19 +95,19 @@ class _HoldingRouter:
         return self._router.call(request, kind)
 
 
-def download(router: Router, writer: BackupWriter, report: Callable[[str], None]) -> None:
+def download(router: BackupRouter, writer: BackupWriter, report: Callable[[str], None]) -> None:
     """Add a new snapshot of every group to a backup. ``report`` receives progress messages.
 
     The meta group comes last, so that it knows every tenant that has rows in a lock group. Raises ``Unavailable`` if a
     group keeps failing, and other errors of the router at once.
     """
     for _ in range(ATTEMPTS):
-        groups = _retrying(META_GROUP, partial(_hold_moves, router), report)
+        groups = _retry(META_GROUP, partial(_hold_moves, router), report)
         groups.sort(key=lambda group: (group == META_GROUP, group))
-        holding = _HoldingRouter(router)
+        holding_router = _HoldingRouter(router)
         for count, group in enumerate(groups, start=1):
             report(f"group {group}: taking a snapshot ({count} of {len(groups)})")
-            _retrying(group, partial(_add_group, holding, group, writer), report)
+            _retry(group, partial(_add_group, holding_router, group, writer), report)
         if has_each_slot_once(writer):
             return
         # The hold is only in the controller's memory, so a new controller does not know it at first.
@@ -118,7 +118,7 @@ def download(router: Router, writer: BackupWriter, report: Callable[[str], None]
     )
 
 
-def _hold_moves(router: Router) -> list[int]:
+def _hold_moves(router: BackupRouter) -> list[int]:
     """Stop further moves, wait for the open one, and return all groups."""
     deadline, pause_s = time.monotonic() + MOVE_S, POLL_MIN_S
     while (held := router.call(HoldMoves(), MovesHeld)).is_moving:
@@ -135,17 +135,17 @@ def has_each_slot_once(writer: BackupWriter) -> bool:
     return all(sum(owners) == 1 for owners in zip(*owned, strict=True))
 
 
-def _add_group(router: Router, group: int, writer: BackupWriter) -> None:
-    asked_ms = int(time.time() * 1000)
+def _add_group(router: BackupRouter, group: int, writer: BackupWriter) -> None:
+    requested_ms = int(time.time() * 1000)
     opened = router.call(OpenSnapshot(group), OpenedSnapshot)
     # The router may share the nodes' wrong time. With the earliest clock, a restore can only overestimate the age of
     # the backup, which is safe.
-    taken_ms = min(asked_ms, opened.taken_ms)
+    taken_ms = min(requested_ms, opened.taken_ms)
     part = Part(group, taken_ms, max(opened.nodes_ms - taken_ms, 0))
     writer.add(part, read_chunks(_RemoteFile(router, opened), f"the snapshot of node {opened.node}"))
 
 
-def _retrying(group: int, attempt: Callable[[], T], report: Callable[[str], None]) -> T:
+def _retry(group: int, attempt: Callable[[], T], report: Callable[[str], None]) -> T:
     deadline: float | None = None
     while True:
         try:

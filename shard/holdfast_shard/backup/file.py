@@ -18,8 +18,8 @@ from typing import Annotated, Final, Self, TypeVar
 
 import msgspec
 
-from holdfast.protocol._durable import sync_whole
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol._durable import full_sync
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
@@ -83,10 +83,10 @@ class Backup:
         except OSError as error:
             raise BackupUnusable(f"cannot read {path}: {error.strerror}") from None
         try:
-            found = os.fstat(self._fd)
-            if not stat.S_ISREG(found.st_mode):
+            file_stat = os.fstat(self._fd)
+            if not stat.S_ISREG(file_stat.st_mode):
                 raise BackupUnusable(f"cannot read {path}: a backup must be a regular file")
-            self.size = found.st_size
+            self.size = file_stat.st_size
             self._verify()
         except BaseException:
             self.close()
@@ -110,49 +110,49 @@ class Backup:
     def located_chunks(self, part: Part) -> Iterator[tuple[int, bytes]]:
         """Yield each chunk of a snapshot, preceded by the offset at which :meth:`chunk_at` finds it again."""
         offset = self._offsets[part]
-        for kind, _, payload, end in self._records(offset):
+        for kind, _, payload, end in self._read_records(offset):
             if kind != _CHUNK:
                 return
             yield offset, payload
             offset = end
 
     def chunk_at(self, offset: int) -> bytes:
-        return next(self._records(offset))[2]
+        return next(self._read_records(offset))[2]
 
     def _verify(self) -> None:
-        start = self._file_header()
+        start = self._read_file_header()
         digest = hashlib.sha256(start)
-        for kind, header, payload, end in self._records(len(start)):
+        for kind, header, payload, end in self._read_records(len(start)):
             if kind == _END:
                 if payload != digest.digest():
-                    raise self._damaged("its checksum is wrong")
+                    raise self._damage_error("its checksum is wrong")
                 if end != self.size:
-                    raise self._damaged(f"it has {self.size - end} unexpected bytes after its end")
+                    raise self._damage_error(f"it has {self.size - end} unexpected bytes after its end")
                 break
             digest.update(header)
             digest.update(payload)
             if kind == _CLUSTER and not self.cluster:
-                self.cluster = self._decoded(payload, _Cluster).cluster
+                self.cluster = self._decode(payload, _Cluster).cluster
             elif kind == _PART and self.cluster:
-                self._add(self._decoded(payload, Part), end)
+                self._add_part(self._decode(payload, Part), end)
             elif kind != _CHUNK or not self._offsets:
-                raise self._damaged(f"the record that ends at byte {end} is out of place")
+                raise self._damage_error(f"the record that ends at byte {end} is out of place")
         if META_GROUP not in self.parts:
-            raise self._damaged("it does not contain the meta group")
+            raise self._damage_error("it does not contain the meta group")
 
-    def _add(self, part: Part, offset: int) -> None:
+    def _add_part(self, part: Part, offset: int) -> None:
         if part in self._offsets or (part.group in self.parts and not part.slots):
-            raise self._damaged(f"it contains group {part.group} twice")
+            raise self._damage_error(f"it contains group {part.group} twice")
         self._offsets[part] = offset
         if part.slots:
             self.supplements.append(part)
         else:
             self.parts[part.group] = part
 
-    def _file_header(self) -> bytes:
+    def _read_file_header(self) -> bytes:
         if not MAGIC.startswith(self._read(0, min(self.size, len(MAGIC)))):
             raise BackupUnusable(f"{self.path} is not a Holdfast backup: it does not begin with {MAGIC.decode()}")
-        header = self._header(0, _FILE_HEADER)
+        header = self._read_header(0, _FILE_HEADER)
         _, version = _FILE_HEADER.unpack_from(header)
         if version > VERSION:
             raise BackupUnusable(
@@ -161,30 +161,30 @@ class Backup:
             )
         return header
 
-    def _records(self, offset: int) -> Iterator[tuple[bytes, bytes, bytes, int]]:
+    def _read_records(self, offset: int) -> Iterator[tuple[bytes, bytes, bytes, int]]:
         """Yield the kind, header, payload and end offset of each record from ``offset`` on."""
         while True:
-            header = self._header(offset, _RECORD_HEADER)
+            header = self._read_header(offset, _RECORD_HEADER)
             kind, length, crc = _RECORD_HEADER.unpack_from(header)
             if length > CHUNK_BYTES_MAX:
-                raise self._damaged(f"the record at byte {offset} is too large")
+                raise self._damage_error(f"the record at byte {offset} is too large")
             payload = self._read(offset + len(header), length)
             if zlib.crc32(payload) != crc:
-                raise self._damaged(f"the record at byte {offset} has a wrong checksum")
+                raise self._damage_error(f"the record at byte {offset} has a wrong checksum")
             offset += len(header) + length
             yield kind, header, payload, offset
 
-    def _header(self, offset: int, layout: struct.Struct) -> bytes:
+    def _read_header(self, offset: int, layout: struct.Struct) -> bytes:
         header = self._read(offset, layout.size + _CRC.size)
         if header != _with_crc(header[: layout.size]):
-            raise self._damaged(f"the header at byte {offset} has a wrong checksum")
+            raise self._damage_error(f"the header at byte {offset} has a wrong checksum")
         return header
 
     def _read(self, offset: int, length: int) -> bytes:
         data = b""
         try:
-            while len(data) < length and (more := os.pread(self._fd, length - len(data), offset + len(data))):
-                data += more
+            while len(data) < length and (piece := os.pread(self._fd, length - len(data), offset + len(data))):
+                data += piece
         except OSError as error:
             raise BackupUnusable(f"cannot read {self.path}: {error.strerror}") from None
         if len(data) < length:
@@ -193,19 +193,19 @@ class Backup:
             )
         return data
 
-    def _decoded(self, payload: bytes, kind: type[T]) -> T:
+    def _decode(self, payload: bytes, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(payload, type=kind)
-        except UNREADABLE as error:
-            raise self._damaged(f"a description is invalid: {error}") from None
+        except DECODE_ERRORS as error:
+            raise self._damage_error(f"a description is invalid: {error}") from None
 
-    def _damaged(self, why: str) -> BackupUnusable:
-        return damaged(self.path, why)
+    def _damage_error(self, reason: str) -> BackupUnusable:
+        return damage_error(self.path, reason)
 
 
-def damaged(path: Path, why: str) -> BackupUnusable:
+def damage_error(path: Path, reason: str) -> BackupUnusable:
     """Return the error for a backup with invalid contents."""
-    return BackupUnusable(f"{path} is damaged: {why}; use another copy or backup")
+    return BackupUnusable(f"{path} is damaged: {reason}; use another copy or backup")
 
 
 def is_replaceable(path: Path) -> bool:
@@ -227,7 +227,7 @@ class BackupWriter:
     def __init__(self, path: Path, cluster: str) -> None:
         self._path = path
         self._cluster = cluster
-        with self._writing():
+        with self._translate_errors():
             self._fd, name = tempfile.mkstemp(TEMPORARY_SUFFIX, f"{path.name}.", path.parent)
         self._temporary = Path(name)
         try:
@@ -249,16 +249,16 @@ class BackupWriter:
         self._size = 0
         self._is_sealed = False
         self._write(_with_crc(_FILE_HEADER.pack(MAGIC, VERSION)))
-        self._record(_CLUSTER, msgspec.json.encode(_Cluster(self._cluster)))
+        self._write_record(_CLUSTER, msgspec.json.encode(_Cluster(self._cluster)))
 
     def add(self, part: Part, chunks: Iterable[bytes]) -> None:
         """Append the snapshot of a group. If ``chunks`` raises an error, the group can be added again."""
         self._is_sealed = False
         size, digest = self._size, self._digest.copy()
         try:
-            self._record(_PART, msgspec.json.encode(part))
+            self._write_record(_PART, msgspec.json.encode(part))
             for chunk in chunks:
-                self._record(_CHUNK, chunk)
+                self._write_record(_CHUNK, chunk)
         except BaseException:
             self._size, self._digest = size, digest
             raise
@@ -270,36 +270,36 @@ class BackupWriter:
         """
         if not self._is_sealed:
             size, digest = self._size, self._digest.copy()
-            self._record(_END, self._digest.digest())
-            with self._writing():
+            self._write_record(_END, self._digest.digest())
+            with self._translate_errors():
                 os.ftruncate(self._fd, self._size)
-                sync_whole(self._fd)
+                full_sync(self._fd)
             self._size, self._digest, self._is_sealed = size, digest, True
         return self._temporary
 
     def finish(self) -> None:
         """Complete the file and give it its final name, atomically and durably."""
         self.seal()
-        with self._writing():
+        with self._translate_errors():
             self._temporary.replace(self._path)
             directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                sync_whole(directory)
+                full_sync(directory)
             finally:
                 os.close(directory)
 
-    def _record(self, kind: bytes, payload: bytes) -> None:
+    def _write_record(self, kind: bytes, payload: bytes) -> None:
         self._write(_with_crc(_RECORD_HEADER.pack(kind, len(payload), zlib.crc32(payload))) + payload)
 
     def _write(self, data: bytes) -> None:
         self._digest.update(data)
-        with self._writing():
+        with self._translate_errors():
             while data:
                 written = os.pwrite(self._fd, data, self._size)
                 self._size, data = self._size + written, data[written:]
 
     @contextlib.contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

@@ -17,7 +17,7 @@ from holdfast_shard.machine.snapshots.format import GLOBALS, LOCKS, GlobalsRow, 
 from holdfast_shard.machine.table.rows import OFFER
 from holdfast_shard.machine.table.timers import NEVER
 
-from .contents import Contents
+from .contents import BackupContents
 from .keys import deadline_of
 
 
@@ -29,7 +29,7 @@ def is_unlisted(mark: MarkRow) -> bool:
 class RestoredGroup:
     """A lock group of the new cluster. The constructor counts the rows in the slots that the table gives it."""
 
-    def __init__(self, contents: Contents, group: int) -> None:
+    def __init__(self, contents: BackupContents, group: int) -> None:
         self._contents = contents
         self._group = group
         self._marks = contents.marks_of(group)
@@ -62,21 +62,21 @@ class RestoredGroup:
         yield encode((GLOBALS, 0, GlobalsRow(head, self.clock, tenants, [])))
         last_orders = self._marks.last_orders.copy()
         for slot, rows in self._marks:
-            if kept := list(_enlisted(rows, shares, last_orders)):
-                yield encode((LOCKS, slot, kept))
+            if restored_rows := list(_renumber_rows(rows, shares, last_orders)):
+                yield encode((LOCKS, slot, restored_rows))
         yield from (chunk for tenant, chunk in self._contents.history_of(self._group) if tenant in shares)
 
     def _tenant_row(self, share: QuotaShare, stamp: int) -> TenantRow:
         row = TenantRow(share, stamp << TOKENS_PER_SECOND_BITS, stamp << CLIENTS_PER_SECOND_BITS, 0)
         row.last_order = self._marks.last_orders[share.tenant] + self._unnumbered[share.tenant]
-        survey = self._contents.survey_of(self._group)
+        survey = self._contents.snapshot_of(self._group)
         old = None if survey is None else survey.tenants.get(share.tenant)
         if old is not None:
             row.totals, row.failures = old.totals, old.failures
         return row
 
 
-def _enlisted(rows: Iterable[LockRow], tenants: Container[int], last_orders: Counter[int]) -> Iterator[LockRow]:
+def _renumber_rows(rows: Iterable[LockRow], tenants: Container[int], last_orders: Counter[int]) -> Iterator[LockRow]:
     """Yield the rows of these tenants. Offers that were being worked on go behind the others, unless a key still
     holds their lock."""
     for row in rows:

@@ -17,10 +17,10 @@ from ..machine.move_records import MovedKey
 
 def live_keys(row: LockRow, slot: int, clock: int) -> list[MovedKey]:
     """Return the row's key as a move would export it, unless the row has none or it has ended by ``clock``."""
-    return [_exported(row, hold, slot, clock) for hold in row.holders if hold.key_type and deadline_of(hold) > clock]
+    return [_export_key(row, hold, slot, clock) for hold in row.holders if hold.key_type and deadline_of(hold) > clock]
 
 
-def _exported(row: LockRow, key: HoldRow, slot: int, clock: int) -> MovedKey:
+def _export_key(row: LockRow, key: HoldRow, slot: int, clock: int) -> MovedKey:
     remaining_ms = FOREVER if deadline_of(key) == NEVER else deadline_of(key) - clock
     held_ms = clock - key.since
     return MovedKey(
@@ -28,7 +28,7 @@ def _exported(row: LockRow, key: HoldRow, slot: int, clock: int) -> MovedKey:
     )
 
 
-def revoked(key: MovedKey, clock: int) -> HoldRow:
+def revoked_hold(key: MovedKey, clock: int) -> HoldRow:
     """Return the revoked hold of a key in a restored group that starts at ``clock``. Its lease has no number yet."""
     deadline = NEVER if key.remaining_ms == FOREVER else clock + key.remaining_ms
     since = max(clock - key.held_ms, 0)

@@ -29,7 +29,7 @@ from ..formation import FORMATION_FILE, create_directory, fill_directory, new_fo
 from ..machine import META_GROUP, Control, build_entry
 from ..machine.records import Restored
 from ..raft.snapshots import SnapshotStore
-from .contents import Contents
+from .contents import BackupContents
 from .decoding import read_meta
 from .file import Backup
 from .filter import RestoredGroup
@@ -76,14 +76,14 @@ class Restore:
         )
         self._owners = unpack_slots(record.table.groups)
         # The table decides which group has a slot. The snapshots may be from before or after a move.
-        self._contents = Contents(backup, self._owners)
+        self._contents = BackupContents(backup, self._owners)
         self._groups = {group: RestoredGroup(self._contents, group) for group in groups}
         self._stamp = self._first_stamp()
         self._windows_used_ms = 0 if rerun_windows else (now_ms // 1000 + CLOCK_ALLOWANCE_S) * 1000
         """The Unix time before which all windows count as used, or 0."""
         drained = {group for group in groups if group > self._meta.layout.lock_groups}.difference(self._owners)
         tenants = [each for each in record.tenants if each.number != OPERATOR]
-        self._reform_meta([row for each in tenants for row in _split(each, self._groups, drained)])
+        self._rebuild_meta([row for each in tenants for row in _split_quotas(each, self._groups, drained)])
 
     @property
     def token_floor(self) -> int:
@@ -93,8 +93,8 @@ class Restore:
     def keys_without_ttl(self) -> list[tuple[str, str]]:
         """Return the tenant id and lock name of each Redis key that stays until it is deleted or broken."""
         ids = {tenant.number: tenant.id for tenant in self._meta.record.tenants}
-        found = (key for group in self._groups.values() for key in group.without_ttl)
-        return sorted((ids[number], name) for number, name in found if number in ids)
+        keys = (key for group in self._groups.values() for key in group.without_ttl)
+        return sorted((ids[number], name) for number, name in keys if number in ids)
 
     def _first_stamp(self) -> int:
         """Return a timestamp above those of all tokens and client numbers that the old cluster has issued."""
@@ -103,21 +103,21 @@ class Restore:
             raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
         # The old counters and the old nodes' clocks, to which every new leader raised them, may be ahead of the time.
         # Both have since advanced by at most one timestamp per second.
-        stamps = {part: survey.stamp for part, survey in self._contents.surveys.items()}
-        for part, counters in {self._backup.parts[META_GROUP]: self._meta.stamp, **stamps}.items():
+        stamps = {part: survey.stamp for part, survey in self._contents.snapshots.items()}
+        for part, old_stamp in {self._backup.parts[META_GROUP]: self._meta.stamp, **stamps}.items():
             age_s = max(self._now_ms - part.taken_ms, 0) // 1000
-            stamp = max(stamp, counters + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
+            stamp = max(stamp, old_stamp + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
         if stamp + CLOCK_ALLOWANCE_S > STAMP_MAX:
             raise FormationError("new fencing tokens would exceed 2^53: check the clock of this machine")
         return stamp + CLOCK_ALLOWANCE_S
 
-    def _reform_meta(self, shares: list[ShareRow]) -> None:
+    def _rebuild_meta(self, shares: list[ShareRow]) -> None:
         meta, formation, backup = self._meta, self.formation, self._backup
         meta.apply(meta.applied_index + 1, meta.term, build_entry(meta.term, 0, [], Control(NEWEST, self._stamp)))
         # Running SDKs ignore a slot table whose version is not higher than the one that they have.
         table = SlotTable(max(self._now_ms, meta.record.table.version + 1), formation.slots)
         taken_ms = min(part.taken_ms for part in backup.parts.values())
-        meta.reform(replace(formation.meta(), version=meta.version + 1, table=table), shares, taken_ms)
+        meta.reset_cluster(replace(formation.meta(), version=meta.version + 1, table=table), shares, taken_ms)
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
             AuditRecord(0, self._now_ms, -1, "", "", "", "", "cluster.restore", OPERATOR, "cluster", {}, after)
@@ -136,14 +136,14 @@ class Restore:
         head = Head(
             VERSION, FIRST_INDEX, FIRST_TERM, clock, clock, self._digest(group), FIRST_INDEX,
             bytes(owner == group for owner in self._owners), level=NEWEST, stamp=self._stamp, lifted_ms=clock,
-            restored=self._guards(clock),
+            restored=self._restore_guards(clock),
         )  # fmt: skip
         return self._groups[group].chunks(head, self._shares_of(group))
 
-    def _guards(self, clock: int) -> Restored:
+    def _restore_guards(self, clock: int) -> Restored:
         # If the old cluster was itself restored, the windows that it counted as used remain so.
-        earlier = [survey.head.restored.window_floor for survey in self._contents.surveys.values()]
-        window_floor = max(0, self._windows_used_ms - 1, *earlier)
+        earlier_floors = [survey.head.restored.window_floor for survey in self._contents.snapshots.values()]
+        window_floor = max(0, self._windows_used_ms - 1, *earlier_floors)
         return Restored(clock + self._closed_ms, self.token_floor, window_floor)
 
     def _shares_of(self, group: int) -> dict[int, QuotaShare]:
@@ -155,10 +155,10 @@ class Restore:
         for record in self.formation.groups:
             on_group(record.group)
             stores = (SnapshotStore(disks[node], record.group) for node in record.members)
-            with ExitStack() as unfinished:
+            with ExitStack() as cleanup:
                 writers = [store.begin(FIRST_INDEX, FIRST_TERM) for store in stores]
                 for writer in writers:
-                    unfinished.callback(writer.abort)
+                    cleanup.callback(writer.abort)
                 for chunk in self.chunks(record.group):
                     for writer in writers:
                         writer.write(chunk)
@@ -182,17 +182,17 @@ class Restore:
         return out / FORMATION_FILE
 
     def _write(self, out: Path, on_group: Callable[[int], None]) -> None:
-        with ExitStack() as failed:
-            with ExitStack() as opened:
+        with ExitStack() as rollback:
+            with ExitStack() as stack:
                 disks: dict[int, Disk] = {}
                 for record in self.formation.nodes:
-                    directory = _directory(out, record.node)
-                    disks[record.node] = opened.enter_context(closing(create_directory(directory)))
-                    failed.callback(shutil.rmtree, directory, ignore_errors=True)
+                    directory = _node_directory(out, record.node)
+                    disks[record.node] = stack.enter_context(closing(create_directory(directory)))
+                    rollback.callback(shutil.rmtree, directory, ignore_errors=True)
                 self.fill(disks, on_group)
-            failed.callback((out / FORMATION_FILE).unlink, missing_ok=True)
+            rollback.callback((out / FORMATION_FILE).unlink, missing_ok=True)
             write_formation(self.formation, out / FORMATION_FILE)
-            failed.pop_all()
+            rollback.pop_all()
 
 
 def check_target(addresses: Sequence[str], replicas: int, out: Path) -> None:
@@ -202,28 +202,28 @@ def check_target(addresses: Sequence[str], replicas: int, out: Path) -> None:
 
 
 def _check_empty(out: Path, nodes: int) -> None:
-    for path in (out / FORMATION_FILE, *(_directory(out, node) for node in range(1, nodes + 1))):
+    for path in (out / FORMATION_FILE, *(_node_directory(out, node) for node in range(1, nodes + 1))):
         with suppress(OSError):  # Creating the directory reports this error.
             if path.is_file() or any(path.iterdir()):
                 raise FormationError(f"{path} already exists: restore into a new or empty directory")
 
 
-def _directory(out: Path, node: int) -> Path:
+def _node_directory(out: Path, node: int) -> Path:
     return out / f"node-{node}"
 
 
-def _split(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: Container[int]) -> Iterator[ShareRow]:
+def _split_quotas(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: Container[int]) -> Iterator[ShareRow]:
     """Yield a tenant's first quota shares. Each covers its group's marks and keys, and the rest is split evenly.
 
     If those rows exceed the quota, no group gets a share until they fit, as after the quota has been lowered. A
     drained group gets only sessions.
     """
-    quotas, users = tenant.quotas, [group for group in groups if group not in drained]
+    quotas, active_groups = tenant.quotas, [group for group in groups if group not in drained]
     spare = quotas.held - sum(each.held[tenant.number] for each in groups.values())
-    evenly = (even_split(total, len(users)) for total in (max(spare, 0), quotas.waiters))
-    for_locks = dict(zip(users, zip(*evenly, strict=True), strict=True))
+    splits = (even_split(total, len(active_groups)) for total in (max(spare, 0), quotas.waiters))
+    lock_shares = dict(zip(active_groups, zip(*splits, strict=True), strict=True))
     for (group, restored), sessions in zip(groups.items(), even_split(quotas.sessions, len(groups)), strict=True):
-        kept, (held, waiters) = restored.held[tenant.number], for_locks.get(group, (0, 0))
-        reserved = (kept + held, waiters, sessions)
+        used, (held, waiters) = restored.held[tenant.number], lock_shares.get(group, (0, 0))
+        reserved = (used + held, waiters, sessions)
         target = reserved if spare >= 0 else (0, waiters, sessions)
-        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (kept, 0, 0), NOTHING)
+        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (used, 0, 0), NOTHING)

@@ -13,8 +13,8 @@ from holdfast_shard.machine.table.timers import NEVER
 
 from ..formation import unpack_slots
 from ..machine.snapshots.format import LOCKS, SESSIONS
-from .contents import Contents
-from .decoding import decode_locks, decode_piece, decoding, read_meta
+from .contents import BackupContents
+from .decoding import decode_chunk, decode_locks, decoding, read_meta
 from .file import Backup
 
 _decode_sessions = decoder(list[SessionRow])
@@ -53,8 +53,8 @@ def summarize(backup: Backup) -> Summary:
     meta = read_meta(backup)
     record, levels, longest_ms = meta.record, [meta.level], 0
     owners = unpack_slots(record.table.groups)
-    contents = Contents(backup, owners)
-    for part, survey in contents.surveys.items():
+    contents = BackupContents(backup, owners)
+    for part, survey in contents.snapshots.items():
         head = survey.head
         levels.append(head.level)
         with decoding(backup, part.group):
@@ -77,7 +77,7 @@ def summarize(backup: Backup) -> Summary:
         marks=marks,
         redis_keys=redis_keys,
         longest_lease_ms=longest_ms,
-        slots_missing=len(contents.missing),
+        slots_missing=len(contents.missing_slots),
     )
 
 
@@ -86,7 +86,7 @@ def _longest_lease_ms(chunks: Iterator[bytes], clock_ms: int) -> int:
     ttls: dict[tuple[int, int, int], int] = {}
     delays: dict[tuple[int, int, int], int] = {}
     for chunk in chunks:
-        kind, _, rows = decode_piece(chunk)
+        kind, _, rows = decode_chunk(chunk)
         if kind == SESSIONS:
             ttls.update(
                 {(row.tenant, row.client, row.number): row.ttl for row in _decode_sessions(rows) if not row.dead}

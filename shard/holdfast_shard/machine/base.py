@@ -18,7 +18,7 @@ from typing import Final
 
 from holdfast.protocol import levels
 from holdfast.protocol.frames import (
-    UNREADABLE,
+    DECODE_ERRORS,
     Answers,
     Event,
     Stamped,
@@ -82,23 +82,23 @@ def parse_entry(payload: bytes) -> Entry | None:
     if version < PLAIN_VERSION:
         return None
     group_requests: list[bytes] = []
-    at = _HEAD_BYTES
+    offset = _HEAD_BYTES
     for _ in range(count):
-        if at + 4 > len(payload):
+        if offset + 4 > len(payload):
             return None
-        (length,) = _LENGTH.unpack_from(payload, at)
-        at += 4
-        if at + length > len(payload):
+        (length,) = _LENGTH.unpack_from(payload, offset)
+        offset += 4
+        if offset + length > len(payload):
             return None
-        group_requests.append(payload[at : at + length])
-        at += length
+        group_requests.append(payload[offset : offset + length])
+        offset += length
     control: Control | None = None
-    if version == CONTROL_VERSION and at + _CONTROL.size == len(payload):
-        control = Control(*_CONTROL.unpack_from(payload, at))
+    if version == CONTROL_VERSION and offset + _CONTROL.size == len(payload):
+        control = Control(*_CONTROL.unpack_from(payload, offset))
         if control.level > NEWEST:
             raise NewerRelease(f"the group upgrades to level {control.level}, but this release supports up to {NEWEST}")
-        at += _CONTROL.size
-    return (term, elapsed_ms, group_requests, control) if at == len(payload) else None
+        offset += _CONTROL.size
+    return (term, elapsed_ms, group_requests, control) if offset == len(payload) else None
 
 
 class ReadBudget:
@@ -146,30 +146,30 @@ class BaseMachine(ABC):
     # Methods that each machine implements.
 
     @abstractmethod
-    def _advance(self, clock_ms: int) -> None:
+    def _advance_clock(self, clock_ms: int) -> None:
         """Advance to ``clock_ms``: process the deadlines that have passed and grant the locks that become free."""
 
     @abstractmethod
-    def _batch(self, stamped: Stamped) -> Answers: ...
+    def _apply_batch(self, stamped: Stamped) -> Answers: ...
 
     @abstractmethod
-    def _finish(self) -> list[Event]:
+    def _finish_entry(self) -> list[Event]:
         """Do a bounded amount of remaining work at the end of a log entry, and return the events that the entry
         produced."""
 
     @abstractmethod
-    def _raised(self) -> None:
+    def _on_level_raised(self) -> None:
         """Migrate the state after ``level`` has increased by one."""
 
     @abstractmethod
-    def _lifted(self) -> None:
+    def _on_stamp_raised(self) -> None:
         """Raise the token and client counters after ``stamp`` has increased."""
 
     @abstractmethod
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers: ...
 
     @abstractmethod
-    def knows(self, tenant: int, client: int) -> bool:
+    def has_client(self, tenant: int, client: int) -> bool:
         """Return whether the tenant has a registered client with this number."""
 
     @property
@@ -189,7 +189,7 @@ class BaseMachine(ABC):
 
     def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
         """Restore a snapshot, and yield after each piece of work. A small state needs only one piece."""
-        return _in_one_piece(self, chunks)
+        return _load_in_one_step(self, chunks)
 
     @abstractmethod
     def counts(self) -> dict[str, int]: ...
@@ -239,32 +239,32 @@ class BaseMachine(ABC):
     ) -> EntryResult:
         if stamped_term != term:
             return EntryResult(refused=True)
-        self.clock_ms = self.reading_ms(elapsed_ms)
-        self._advance(self.clock_ms)
+        self.clock_ms = self.clock_at(elapsed_ms)
+        self._advance_clock(self.clock_ms)
         if control is not None:
             self._apply_control(control)
-        answers = [self._group_request(group_request) for group_request in group_requests]
-        return EntryResult(answers, self._finish())
+        answers = [self._apply_group_request(group_request) for group_request in group_requests]
+        return EntryResult(answers, self._finish_entry())
 
     def _apply_control(self, control: Control) -> None:
         while self.level < control.level:
             self.level += 1
-            self._raised()
+            self._on_level_raised()
         if (
             self.level >= levels.REVOKING
             and levels.STAMP_MIN <= control.stamp <= levels.STAMP_MAX
             and control.stamp > self.stamp
         ):
             self.stamp = control.stamp
-            self._lifted()
+            self._on_stamp_raised()
 
-    def _group_request(self, group_request: bytes) -> bytes:
+    def _apply_group_request(self, group_request: bytes) -> bytes:
         decode = decode_attributed if self.level >= levels.COORDINATING else decode_group_request
         try:
             batches: Sequence[Stamped] = decode(group_request)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return encode([])
-        return encode([self._batch(stamped) for stamped in batches])
+        return encode([self._apply_batch(stamped) for stamped in batches])
 
     def read(self, group_request: bytes, budget: ReadBudget | None = None) -> bytes:
         """Execute the reads of a group request without changing the state.
@@ -275,7 +275,7 @@ class BaseMachine(ABC):
         budget = budget or ReadBudget()
         try:
             batches = decode_attributed(group_request)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return encode([])
         return encode([self._read(stamped, budget) for stamped in batches])
 
@@ -284,13 +284,13 @@ class BaseMachine(ABC):
         deadline."""
         return self.timers.next_due()
 
-    def reading_ms(self, elapsed_ms: int) -> int:
+    def clock_at(self, elapsed_ms: int) -> int:
         """Return the group clock's value for a log entry built ``elapsed_ms`` after the leader's election. The clock
         never moves back."""
         return max(self.clock_ms, self.base_ms + elapsed_ms)
 
 
-def whole(stamped: Stamped) -> bool:
+def is_well_formed(stamped: Stamped) -> bool:
     """Return whether all columns of a batch have the same length."""
     batch = stamped.batch
     count = len(batch.kinds)
@@ -306,11 +306,11 @@ def whole(stamped: Stamped) -> bool:
     )
 
 
-def all_answered(count: int, status: int) -> Answers:
+def uniform_answers(count: int, status: int) -> Answers:
     """Return a response with the same status for all ``count`` operations of a batch."""
     return Answers(bytes([status]) * count, [0] * count, [0] * count, {})
 
 
-def _in_one_piece(machine: BaseMachine, chunks: Iterable[bytes]) -> Iterator[None]:
+def _load_in_one_step(machine: BaseMachine, chunks: Iterable[bytes]) -> Iterator[None]:
     machine.restore(chunks)
     yield from ()

@@ -32,10 +32,10 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, Failures, GroupUsage
 
-from .base import BaseMachine, ReadBudget, all_answered, whole
+from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
 from .handlers.dispatch import Dispatcher
 from .handlers.expiry import Expiry
-from .handlers.inspection import Inspection, Place
+from .handlers.inspection import Inspection, LockKey
 from .handlers.moves import Moves
 from .handlers.responses import PLAIN_OPTIONS, refused
 from .meta_state.quota_shares import Amounts, Usage
@@ -43,45 +43,45 @@ from .move_records import MoveStatus
 from .records import NEVER_RESTORED, Genesis
 from .snapshots import reader
 from .snapshots.format import VERSION, VERSION_OF_LEVEL_1, Head
-from .snapshots.writer import Export, canonical
+from .snapshots.writer import Export, canonical_rows
 from .table.account import Account
-from .table.callers import describe
+from .table.callers import set_process
 from .table.dismantling import dismantle
 from .table.lock_table import LockTable
 from .table.row_table import Observer
 from .table.rows import Answer, Client, Tenant
 from .table.work import UNLIMITED
 
-SHOWN_PER_ENTRY_MAX: Final = 1000
+NOTIFIED_PER_ENTRY_MAX: Final = 1000
 """The maximum number of locks that one log entry reports to the observer as changed because their session was
 revoked."""
 
 
 class LockMachine(BaseMachine):
     def __init__(self, genesis: Genesis) -> None:
-        born = encode([genesis.cluster, genesis.group, list(genesis.slots), list(genesis.quota_shares)])
-        super().__init__(born + encode(genesis.stamp) if genesis.stamp else born, genesis.level)
+        encoded = encode([genesis.cluster, genesis.group, list(genesis.slots), list(genesis.quota_shares)])
+        super().__init__(encoded + encode(genesis.stamp) if genesis.stamp else encoded, genesis.level)
         self.stamp = genesis.stamp
         owned = bytearray(SLOTS)
         for slot in genesis.slots:
             owned[slot] = 1
         self._observer: Observer | None = None
-        self.noteworthy: set[int] = set()
-        """The tenants that exhausted a quota share or received a new one since the last :meth:`take_noteworthy`. Not
+        self.tenants_to_report: set[int] = set()
+        """The tenants that exhausted a quota share or received a new one since the last :meth:`take_tenants_to_report`. Not
         replicated."""
         self.on_discard: Callable[[Iterator[None]], None] | None = None
         """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
         collector must free that state."""
-        self._use(LockTable(level=genesis.level, stamp=genesis.stamp))
+        self._set_table(LockTable(level=genesis.level, stamp=genesis.stamp))
         self._lock_table.owned = bytes(owned)
         for quota_share in genesis.quota_shares:
             self._lock_table.tenant(quota_share.tenant).allot(quota_share)
 
-    def _use(self, lock_table: LockTable) -> None:
+    def _set_table(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
         lock_table.observer = self._observer
-        self.noteworthy.clear()
-        lock_table.noteworthy = self.noteworthy
+        self.tenants_to_report.clear()
+        lock_table.tenants_to_report = self.tenants_to_report
         self.timers = lock_table.timers
         self._expiry = Expiry(lock_table)
         self._inspection = Inspection(lock_table)
@@ -90,44 +90,44 @@ class LockMachine(BaseMachine):
 
     # The implementation of BaseMachine.
 
-    def _advance(self, clock_ms: int) -> None:
+    def _advance_clock(self, clock_ms: int) -> None:
         lock_table = self._lock_table
         lock_table.clock = clock_ms
-        lock_table.budget = limits.FREED_PER_ENTRY_MAX
+        lock_table.frees_left = limits.FREED_PER_ENTRY_MAX
         work = lock_table.work
         work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED else UNLIMITED)
         if lock_table.timers.quiet_until <= clock_ms:
-            due = lock_table.timers.take_of_all(clock_ms, work.steps_max)
-            work.steps_left -= len(due)
-            self._expiry.expire(due)
-            for number in lock_table.timers.tenants_with_due(clock_ms):
-                work.strain(lock_table.tenants[number])
+            expired = lock_table.timers.take_due_fairly(clock_ms, work.steps_max)
+            work.steps_left -= len(expired)
+            self._expiry.expire(expired)
+            for tenant_number in lock_table.timers.tenants_with_due(clock_ms):
+                work.require_slow_path(lock_table.tenants[tenant_number])
         if lock_table.unfreed:
-            self._expiry.settle()
+            self._expiry.free_ended()
 
-    def _raised(self) -> None:
-        self._lock_table.rise()
+    def _on_level_raised(self) -> None:
+        self._lock_table.upgrade_level()
 
-    def _lifted(self) -> None:
-        self._lock_table.lift(self.stamp)
+    def _on_stamp_raised(self) -> None:
+        self._lock_table.raise_counters(self.stamp)
 
-    def _finish(self) -> list[Event]:
+    def _finish_entry(self) -> list[Event]:
         lock_table = self._lock_table
         if lock_table.unfreed:
-            self._expiry.settle()
-        if lock_table.woken or lock_table.unblocked or lock_table.sweeps:
+            self._expiry.free_ended()
+        if lock_table.newly_claimable or lock_table.unblocked or lock_table.sweeps:
             self._dispatcher.claims.backlog.serve()
         if lock_table.work.deferred:
             self._dispatcher.claims.backlog.resume()
-        if lock_table.unshown:
-            lock_table.show_unshown(SHOWN_PER_ENTRY_MAX)
+        if lock_table.unreported_holds:
+            lock_table.notify_unreported(NOTIFIED_PER_ENTRY_MAX)
         events, lock_table.events = lock_table.events, []
         return events
 
     @property
     def backlog(self) -> bool:
         lock_table = self._lock_table
-        if lock_table.unfreed or lock_table.work.deferred or lock_table.unshown:
+        if lock_table.unfreed or lock_table.work.deferred or lock_table.unreported_holds:
             return True
         return lock_table.timers.has_due(lock_table.clock)
 
@@ -135,39 +135,39 @@ class LockMachine(BaseMachine):
     def is_timing(self) -> bool:
         return self._lock_table.has_deadlines() or self._lock_table.closed_ms() > 0
 
-    def work_of(self, number: int) -> int:
+    def work_of(self, tenant_number: int) -> int:
         """Return how many rows this replica has expired, freed, dequeued or examined for a tenant.
 
         The count is deterministic, so tests can bound an entry's work without timing it.
         """
-        tenant = self._lock_table.tenants.get(number)
+        tenant = self._lock_table.tenants.get(tenant_number)
         return 0 if tenant is None else tenant.work
 
     def expire_unlogged(self, tenant: int, client: int, lease: int) -> None:
         """Expire a lease as if its deadline had passed. This bypasses the log, so it is safe only without replicas."""
         owner = self._lock_table.client(tenant, client)
-        found = owner.leases.get(lease) if owner is not None else None
-        if found is not None and not found.dead:
-            self._lock_table.end_lease(found, found.revoked or int(Reason.EXPIRED))
+        lease_row = owner.leases.get(lease) if owner is not None else None
+        if lease_row is not None and not lease_row.end_reason:
+            self._lock_table.end_lease(lease_row, lease_row.revoked or int(Reason.EXPIRED))
 
     # Batches.
 
-    def _batch(self, stamped: Stamped) -> Answers:
+    def _apply_batch(self, stamped: Stamped) -> Answers:
         batch = stamped.batch
         kinds = batch.kinds
         count = len(kinds)
-        if not whole(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant < 0:
-            return all_answered(count, Status.INVALID)
+        if not is_well_formed(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant < 0:
+            return uniform_answers(count, Status.INVALID)
         if stamped.tenant == 0:
-            return self._system(batch, memoryview(stamped.slots).cast("H"))
+            return self._apply_system_batch(batch, memoryview(stamped.slots).cast("H"))
         if batch.client == 0:
             return self._register(stamped.tenant, batch)
         if REGISTRATION in batch.options and self.level >= DISTRIBUTED:
-            client = self._register_chosen(stamped.tenant, batch.client, batch.options[REGISTRATION])
+            client = self._register_with_number(stamped.tenant, batch.client, batch.options[REGISTRATION])
         else:
             client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
-            return all_answered(count, Status.UNREGISTERED)
+            return uniform_answers(count, Status.UNREGISTERED)
         self._dispatcher.claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
         return self._dispatcher.apply(client, stamped)
 
@@ -178,34 +178,34 @@ class LockMachine(BaseMachine):
         """
         if batch.kinds == bytes([Kind.REGISTER]):
             row = self._lock_table.tenant(tenant)
-            if not row.is_gone:
+            if not row.is_deleted:
                 client = self._lock_table.register(row)
                 if self.level >= HARDENED:
-                    describe(client, batch.options.get(0, PLAIN_OPTIONS).change)
+                    set_process(client, batch.options.get(0, PLAIN_OPTIONS).change)
                 return Answers(bytes([Status.OK]), [client.number], [0], {})
-        return all_answered(len(batch.kinds), Status.UNREGISTERED)
+        return uniform_answers(len(batch.kinds), Status.UNREGISTERED)
 
-    def _register_chosen(self, tenant: int, number: int, registration: Options) -> Client | None:
-        """Return the client that chose ``number``, and create it if it is new. Return None to reject its batch.
+    def _register_with_number(self, tenant: int, client_number: int, registration: Options) -> Client | None:
+        """Return the client that chose ``client_number``, and create it if it is new. Return None to reject its batch.
 
         A late copy must not create a forgotten client again, because its operations would be applied twice. A
         registration must therefore be newer than those of all forgotten clients. That holds whatever the clocks show.
         """
         nonce, chosen_ms = registration.request, registration.limit
-        if not CHOSEN_CLIENT_MIN <= number <= TOKEN_MAX or len(nonce) != NONCE_BYTES:
+        if not CHOSEN_CLIENT_MIN <= client_number <= TOKEN_MAX or len(nonce) != NONCE_BYTES:
             return None
-        client = self._lock_table.client(tenant, number)
+        client = self._lock_table.client(tenant, client_number)
         if client is not None:
             return client if client.nonce == nonce and client.chosen_ms == chosen_ms else None
         row = self._lock_table.tenant(tenant)
-        if row.is_gone or chosen_ms <= row.forgotten_ms:
+        if row.is_deleted or chosen_ms <= row.forgotten_ms:
             return None
-        client = self._lock_table.add_client(row, number)
+        client = self._lock_table.add_client(row, client_number)
         client.nonce, client.chosen_ms = nonce, chosen_ms
-        describe(client, registration.change)
+        set_process(client, registration.change)
         return client
 
-    def _system(self, batch: OperationBatch, slots: memoryview) -> Answers:
+    def _apply_system_batch(self, batch: OperationBatch, slots: memoryview) -> Answers:
         """Apply a batch from tenant 0, which stands for the service itself."""
         statuses = bytearray()
         for position, kind in enumerate(batch.kinds):
@@ -224,10 +224,10 @@ class LockMachine(BaseMachine):
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), {})
 
-    def _recall(self, number: int, slot: int, name: str) -> None:
-        tenant = self._lock_table.tenants.get(number)
+    def _recall(self, tenant_number: int, slot: int, name: str) -> None:
+        tenant = self._lock_table.tenants.get(tenant_number)
         lock = self._lock_table.find(tenant, slot, name) if tenant is not None else None
-        hold = self._lock_table.unsettled(lock) if lock is not None else None
+        hold = self._lock_table.unsettled_hold(lock) if lock is not None else None
         if hold is not None:
             self._lock_table.recall(hold)
 
@@ -237,10 +237,12 @@ class LockMachine(BaseMachine):
 
         The leader must propose these requests, because a read cannot change the replicated state.
         """
-        wanted = list(self._inspection.wanted)
-        self._inspection.wanted.clear()
-        parts = [wanted[at : at + OPERATIONS_PER_BATCH_MAX] for at in range(0, len(wanted), OPERATIONS_PER_BATCH_MAX)]
-        return [encode([_recalling(part)]) for part in parts]
+        locks = list(self._inspection.pending_recalls)
+        self._inspection.pending_recalls.clear()
+        parts = [
+            locks[start : start + OPERATIONS_PER_BATCH_MAX] for start in range(0, len(locks), OPERATIONS_PER_BATCH_MAX)
+        ]
+        return [encode([_build_recall_batch(part)]) for part in parts]
 
     # Moves.
 
@@ -259,54 +261,54 @@ class LockMachine(BaseMachine):
 
     # Usage reporting for the leader. The counters used only for it are not replicated.
 
-    def take_noteworthy(self) -> set[int]:
-        taken = set(self.noteworthy)
-        self.noteworthy.clear()
-        return taken
+    def take_tenants_to_report(self) -> set[int]:
+        tenants = set(self.tenants_to_report)
+        self.tenants_to_report.clear()
+        return tenants
 
-    def last_token_of(self, number: int) -> int:
-        return self._lock_table.tenants[number].last_token
+    def last_token_of(self, tenant_number: int) -> int:
+        return self._lock_table.tenants[tenant_number].last_token
 
-    def skip_tokens(self, number: int, last_token: int) -> None:
+    def skip_tokens(self, tenant_number: int, last_token: int) -> None:
         """Continue a tenant's tokens above ``last_token``. This bypasses the log, so only the test kit may call it."""
-        tenant = self._lock_table.tenants[number]
+        tenant = self._lock_table.tenants[tenant_number]
         tenant.last_token = max(tenant.last_token, last_token)
 
     def tenant_numbers(self) -> list[int]:
         return list(self._lock_table.tenants)
 
-    def usage_of(self, number: int) -> Amounts:
+    def usage_of(self, tenant_number: int) -> Amounts:
         """Return the tenant's held locks, waiters and sessions in this group."""
-        tenant = self._lock_table.tenants.get(number) or Tenant(number)
+        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
         return (tenant.held, tenant.waiters, tenant.sessions)
 
-    def take_usage(self, number: int) -> Usage:
+    def take_usage(self, tenant_number: int) -> Usage:
         """Return the tenant's usage and the number of quota rejections since the last call."""
-        tenant = self._lock_table.tenants.get(number) or Tenant(number)
+        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
         held, waiters, sessions = tenant.refused
         tenant.refused = [0, 0, 0]
-        return Usage(number, tenant.version, self.usage_of(number), (held, waiters, sessions))
+        return Usage(tenant_number, tenant.version, self.usage_of(tenant_number), (held, waiters, sessions))
 
-    def totals_of(self, number: int) -> Totals:
+    def totals_of(self, tenant_number: int) -> Totals:
         """Return the tenant's cumulative usage in this group. All totals are 0 below level 4."""
-        tenant = self._lock_table.tenants.get(number)
+        tenant = self._lock_table.tenants.get(tenant_number)
         return (tenant.account if tenant and self.level >= COORDINATING else Account()).totals(self.clock_ms)
 
-    def failures_of(self, number: int) -> Failures:
+    def failures_of(self, tenant_number: int) -> Failures:
         """Return the tenant's cumulative failures in this group. All counts are 0 below level 5."""
-        tenant = self._lock_table.tenants.get(number)
+        tenant = self._lock_table.tenants.get(tenant_number)
         failures = tenant.account.copy_failures() if tenant is not None and self.level >= HARDENED else None
         return Failures() if failures is None else failures
 
-    def failure_counts(self, number: int) -> dict[str, int]:
+    def failure_counts(self, tenant_number: int) -> dict[str, int]:
         """Return the tenant's timeouts and its rejections by quota, without the counts that are 0."""
-        counts = dict(zip(GROUP_REFUSALS, self.totals_of(number).refusals, strict=True))
-        counts.update(zip(FAILURES, self.failures_of(number).counts, strict=True))
+        counts = dict(zip(GROUP_REFUSALS, self.totals_of(tenant_number).refusals, strict=True))
+        counts.update(zip(FAILURES, self.failures_of(tenant_number).counts, strict=True))
         return {name: count for name, count in counts.items() if count and name not in FAILED_ACQUIRES}
 
-    def share_of(self, number: int) -> Amounts:
+    def share_of(self, tenant_number: int) -> Amounts:
         """Return the tenant's quota share of held locks, waiters and sessions in this group."""
-        tenant = self._lock_table.tenants.get(number) or Tenant(number)
+        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
         return (tenant.held_max, tenant.waiters_max, tenant.sessions_max)
 
     # Watching.
@@ -318,48 +320,53 @@ class LockMachine(BaseMachine):
     def view(self, tenant: int, slot: int, name: str, budget: ReadBudget) -> LockView:
         """Return the current view of a lock, in the form that reads return."""
         budget.rows_left -= 1
-        found = self._lock_table.tenants.get(tenant)  # a read must not create a row
-        return self._inspection.look(found, slot, name, budget) if found is not None else LockView(name, 0, 0, [])
+        row = self._lock_table.tenants.get(tenant)  # a read must not create a row
+        return self._inspection.read_lock(row, slot, name, budget) if row is not None else LockView(name, 0, 0, [])
 
     # Reads.
 
-    def knows(self, tenant: int, client: int) -> bool:
+    def has_client(self, tenant: int, client: int) -> bool:
         return self._lock_table.client(tenant, client) is not None
 
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers:
         batch = stamped.batch
         count = len(batch.kinds)
-        if stamped.tenant == 0 and whole(stamped) and set(batch.kinds) == {Kind.USAGE} and self.level >= COORDINATING:
+        if (
+            stamped.tenant == 0
+            and is_well_formed(stamped)
+            and set(batch.kinds) == {Kind.USAGE}
+            and self.level >= COORDINATING
+        ):
             usage = [
-                GroupUsage(self.totals_of(number), self.usage_of(number), self.failures_of(number))
-                for number in batch.tokens
+                GroupUsage(self.totals_of(tenant_number), self.usage_of(tenant_number), self.failures_of(tenant_number))
+                for tenant_number in batch.tokens
             ]
             return Answers(bytes(count), [0] * count, [0] * count, dict(enumerate(usage)))
-        if not whole(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant <= 0:
-            return all_answered(count, Status.INVALID)
+        if not is_well_formed(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant <= 0:
+            return uniform_answers(count, Status.INVALID)
         tenant = self._lock_table.tenants.get(stamped.tenant) or Tenant(stamped.tenant)
         client = self._lock_table.client(stamped.tenant, batch.client)
         slots = memoryview(stamped.slots).cast("H")
-        answers = [self._read_one(tenant, client, batch, slots[at], at, budget) for at in range(count)]
+        answers = [self._read_one(tenant, client, batch, slots[index], index, budget) for index in range(count)]
         return Answers(
             bytes([answer[0] for answer in answers]),
             [answer[1] for answer in answers],
             [answer[2] for answer in answers],
-            {at: answer[3] for at, answer in enumerate(answers) if answer[3] is not None},
+            {index: answer[3] for index, answer in enumerate(answers) if answer[3] is not None},
         )
 
     def _read_one(
-        self, tenant: Tenant, client: Client | None, batch: OperationBatch, slot: int, at: int, budget: ReadBudget
+        self, tenant: Tenant, client: Client | None, batch: OperationBatch, slot: int, index: int, budget: ReadBudget
     ) -> Answer:
         if budget.spent:
             return refused(Status.AGAIN)
-        kind = batch.kinds[at]
+        kind = batch.kinds[index]
         # HISTORY is not among these kinds, because the history of a name stays behind when its slot moves.
         if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self.owns(slot):
             return refused(Status.MOVED)
-        given: Options = batch.options.get(at, PLAIN_OPTIONS)
-        return self._inspection.answer(
-            tenant, client, kind, slot, batch.names[at], batch.leases[at], batch.tokens[at], given,
+        options: Options = batch.options.get(index, PLAIN_OPTIONS)
+        return self._inspection.read(
+            tenant, client, kind, slot, batch.names[index], batch.leases[index], batch.tokens[index], options,
             budget,
         )  # fmt: skip
 
@@ -370,15 +377,15 @@ class LockMachine(BaseMachine):
 
         Entries may be applied between chunks. Only one export may be in progress at a time.
         """
-        known = (
+        common_fields = (
             self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index,
             self._lock_table.owned,
         )  # fmt: skip
         if self.level < REVOKING:
-            return iter(Export(self._lock_table, (VERSION_OF_LEVEL_1, *known)))
-        head: tuple[Any, ...] = (VERSION, *known, self.level, self.stamp, self._lock_table.served)
+            return iter(Export(self._lock_table, (VERSION_OF_LEVEL_1, *common_fields)))
+        head: tuple[Any, ...] = (VERSION, *common_fields, self.level, self.stamp, self._lock_table.last_freed_tenant)
         if self.level >= DELEGATING:
-            head = (*head, self._lock_table.lifted_ms)
+            head = (*head, self._lock_table.stamped_at)
         if self._lock_table.restored != NEVER_RESTORED:
             head = (*head, self._lock_table.restored)
         return iter(Export(self._lock_table, head))
@@ -393,9 +400,9 @@ class LockMachine(BaseMachine):
             pass
 
     def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
-        return reader.read(chunks, self._adopt, self._discard)
+        return reader.read(chunks, self._install_snapshot, self._discard)
 
-    def _adopt(self, lock_table: LockTable, head: Head) -> None:
+    def _install_snapshot(self, lock_table: LockTable, head: Head) -> None:
         if len(head.owned) != SLOTS:
             raise ValueError(f"the snapshot is corrupt: its header must list {SLOTS} slots, got {len(head.owned)}")
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
@@ -403,7 +410,7 @@ class LockMachine(BaseMachine):
         self.level, self.stamp = head.level, head.stamp
         lock_table.owned = head.owned
         replaced = self._lock_table
-        self._use(lock_table)
+        self._set_table(lock_table)
         self._discard(replaced)
 
     def _discard(self, lock_table: LockTable) -> None:
@@ -413,7 +420,7 @@ class LockMachine(BaseMachine):
     def rows_digest(self) -> bytes:
         """Return a digest of all rows, which depends only on the current state. This costs as much as a snapshot."""
         digest = blake2b(digest_size=16)
-        for chunk in canonical(self._lock_table):
+        for chunk in canonical_rows(self._lock_table):
             digest.update(chunk)
         return digest.digest()
 
@@ -429,11 +436,11 @@ class LockMachine(BaseMachine):
         }
 
 
-def _recalling(locks: list[Place]) -> Stamped:
+def _build_recall_batch(locks: list[LockKey]) -> Stamped:
     count = len(locks)
-    none = [0] * count
+    zeros = [0] * count
     slots = b"".join(slot.to_bytes(2, "little") for _, slot, _ in locks)
     names, tenants = [name for _, _, name in locks], [tenant for tenant, _, _ in locks]
     return Stamped(
-        0, slots, OperationBatch(0, 0, bytes([Kind.RECALL]) * count, none, names, none, tenants, none, none, {})
+        0, slots, OperationBatch(0, 0, bytes([Kind.RECALL]) * count, zeros, names, zeros, tenants, zeros, zeros, {})
     )

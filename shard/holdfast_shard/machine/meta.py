@@ -27,7 +27,7 @@ from holdfast.protocol.changes import (
 )
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument
 from holdfast.protocol.frames import (
-    UNREADABLE,
+    DECODE_ERRORS,
     Answers,
     Event,
     Kind,
@@ -41,17 +41,17 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING, DISTRIBUTED, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
-from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, owners_of
+from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, slot_owners
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
-from .base import BaseMachine, ReadBudget, all_answered, whole
+from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
 from .meta_state.audit import ALL, View
 from .meta_state.joins import Join, decode_join
 from .meta_state.key_use import KeyUse
 from .meta_state.layout import LayoutState, decode_arrangement
 from .meta_state.quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
-from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, table_after
+from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_valid_move, may_begin, table_after
 from .meta_state.tenancy import Tenancy
 from .meta_state.text_rules import TextRules
 from .records import MetaHead
@@ -61,7 +61,7 @@ SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3
 ADDRESS_BYTES_MAX: Final = 256
 SHARES_PER_CHUNK: Final = 5000
-_PLAIN: Final = Options()
+_DEFAULT_OPTIONS: Final = Options()
 
 
 _decode_head: Final = decoder(MetaHead)
@@ -78,7 +78,7 @@ class MetaMachine(BaseMachine):
         self._record = replace(record, tenants=())
         """The cluster record without its tenants. The record's version also increases when a tenant changes."""
         self.tenancy = Tenancy(record.tenants, level, python)
-        self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
+        self.quota_shares = QuotaShares(*_quota_share_inputs(record, self.tenancy))
         self._key_use = KeyUse()
         self._layout = LayoutState(record)
 
@@ -127,21 +127,21 @@ class MetaMachine(BaseMachine):
         ordered = tuple(tenants[number] for number in sorted(tenants))
         return replace(self._record, tenants=ordered, key_expiries=dict(self.tenancy.expiries))
 
-    def _advance(self, clock_ms: int) -> None:
+    def _advance_clock(self, clock_ms: int) -> None:
         """Do nothing, because the meta machine has no deadlines."""
 
-    def _raised(self) -> None:
+    def _on_level_raised(self) -> None:
         self.tenancy.rules = TextRules(self.level, self._python)
         if self.level == REVOKING:
-            self.tenancy.rise()
+            self.tenancy.upgrade_level()
 
-    def _lifted(self) -> None:
+    def _on_stamp_raised(self) -> None:
         """Do nothing, because the meta machine issues no tokens."""
 
-    def _finish(self) -> list[Event]:
+    def _finish_entry(self) -> list[Event]:
         return []
 
-    def knows(self, tenant: int, client: int) -> bool:
+    def has_client(self, tenant: int, client: int) -> bool:
         return False
 
     @property
@@ -152,41 +152,41 @@ class MetaMachine(BaseMachine):
     def is_timing(self) -> bool:
         return self.clock_ms < self._key_use.rates_until_ms
 
-    def _batch(self, stamped: Stamped) -> Answers:
+    def _apply_batch(self, stamped: Stamped) -> Answers:
         batch = stamped.batch
-        if not whole(stamped) or stamped.tenant != 0:
-            return all_answered(len(batch.kinds), Status.INVALID)
+        if not is_well_formed(stamped) or stamped.tenant != 0:
+            return uniform_answers(len(batch.kinds), Status.INVALID)
         statuses = bytearray()
         details: dict[int, Any] = {}
-        for at, kind in enumerate(batch.kinds):
+        for index, kind in enumerate(batch.kinds):
             if kind == Kind.ANNOUNCE:
-                statuses.append(self._announce(batch.tokens[at], batch.names[at]))
+                statuses.append(self._on_announce(batch.tokens[index], batch.names[index]))
             elif kind == Kind.CHANGE:
-                details[at] = changed = self._change(batch.options.get(at, _PLAIN).change)
+                details[index] = changed = self._on_change(batch.options.get(index, _DEFAULT_OPTIONS).change)
                 statuses.append(Status.INVALID if changed.code else Status.OK)
             elif kind == Kind.REPORT:
-                statuses.append(self._report(batch.options.get(at, _PLAIN).change))
+                statuses.append(self._on_quota_report(batch.options.get(index, _DEFAULT_OPTIONS).change))
             elif kind == Kind.METER and self.level >= COORDINATING:
-                statuses.append(self._meter(batch.options.get(at, _PLAIN).change))
+                statuses.append(self._on_router_report(batch.options.get(index, _DEFAULT_OPTIONS).change))
             elif kind == Kind.ARRANGE and self.level >= HARDENED:
-                statuses.append(self._arrange(batch.options.get(at, _PLAIN).change))
+                statuses.append(self._on_arrange(batch.options.get(index, _DEFAULT_OPTIONS).change))
             elif kind == Kind.JOIN and self.level >= HARDENED:
-                statuses.append(self._join(batch.options.get(at, _PLAIN).change))
+                statuses.append(self._on_join(batch.options.get(index, _DEFAULT_OPTIONS).change))
             elif kind == Kind.MOVE and self.layout.wanted_groups:
-                statuses.append(self._record_move(batch.options.get(at, _PLAIN).change))
+                statuses.append(self._on_move(batch.options.get(index, _DEFAULT_OPTIONS).change))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
 
-    def _announce(self, node: int, address: str) -> int:
+    def _on_announce(self, node: int, address: str) -> int:
         """Record a node's address. This is idempotent, so it needs no client or sequence number."""
         record = self._record
-        known = {entry.node: entry for entry in record.nodes}
-        if node not in known or not self._is_address(address):
+        nodes = {entry.node: entry for entry in record.nodes}
+        if node not in nodes or not self._is_address(address):
             return Status.INVALID
-        if known[node].address != address:
-            known[node] = NodeRecord(node, address, known[node].identity)
-            self._record = replace(record, version=record.version + 1, nodes=tuple(known.values()))
+        if nodes[node].address != address:
+            nodes[node] = NodeRecord(node, address, nodes[node].identity)
+            self._record = replace(record, version=record.version + 1, nodes=tuple(nodes.values()))
         return Status.OK
 
     def _is_address(self, address: str) -> bool:
@@ -202,14 +202,14 @@ class MetaMachine(BaseMachine):
             raise InvalidArgument(f"a node's address must be HOST:PORT with at most {ADDRESS_BYTES_MAX} characters")
         return replaced
 
-    def _join(self, encoded: bytes) -> int:
+    def _on_join(self, encoded: bytes) -> int:
         """Give a new node its number. The same identity keeps its number, so the operation may be repeated."""
         try:
             join = decode_join(encoded)
             replaced = self.check_join(join)
-        except (*UNREADABLE, HoldfastError):
+        except (*DECODE_ERRORS, HoldfastError):
             return Status.INVALID
-        if self.layout.node_with(join.identity) is None:
+        if self.layout.node_by_identity(join.identity) is None:
             node = self._layout.join(join, replaced, self.version + 1)
             nodes = (*self._record.nodes, NodeRecord(node, join.address, join.identity))
             self._record = self._layout.applied_to(replace(self._record, nodes=nodes))
@@ -223,61 +223,61 @@ class MetaMachine(BaseMachine):
             )
         return Status.OK
 
-    def _change(self, encoded: bytes) -> Changed:
+    def _on_change(self, encoded: bytes) -> Changed:
         if len(encoded) > CHANGE_BYTES_MAX:
             return Changed(0, 0, int(Code.TOO_LARGE), f"a change has at most {CHANGE_BYTES_MAX} bytes")
         try:
             change = _decode_change_at(self.level, encoded)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             # The response is part of the digest, and the wording of the error depends on the msgspec version.
             message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
-        answer, touched = self.tenancy.change(change, version, self._layout)
-        if self.level >= HARDENED and not answer.code and _ends_backup(change):
+        response, has_changed = self.tenancy.change(change, version, self._layout)
+        if self.level >= HARDENED and not response.code and _is_backup_completion(change):
             self._layout.backed_up_ms = max(change.when_ms, 0)
-        if touched:
+        if has_changed:
             self._record = replace(self._record, version=version)
             if self.layout.version == version:
-                self._follow_layout()
-            tenant = self.tenancy.tenants.get(answer.tenant)
+                self._on_layout_changed()
+            tenant = self.tenancy.tenants.get(response.tenant)
             if tenant is None:
-                self.quota_shares.remove(answer.tenant)
-                self._key_use.remove(answer.tenant)
+                self.quota_shares.remove(response.tenant)
+                self._key_use.remove(response.tenant)
             elif tenant.number != OPERATOR:
                 self.quota_shares.set_quotas(tenant.number, tenant.quotas)
-        return answer
+        return response
 
-    def _arrange(self, encoded: bytes) -> int:
+    def _on_arrange(self, encoded: bytes) -> int:
         try:
             arrangement = decode_arrangement(encoded)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return Status.INVALID
         status = self._layout.arrange(arrangement, self.version + 1, self.level, self.stamp)
         if self.layout.version > self.version:
-            self._follow_layout()
+            self._on_layout_changed()
         return status
 
-    def _follow_layout(self) -> None:
+    def _on_layout_changed(self) -> None:
         self._record = self._layout.applied_to(self._record)
-        self._follow_slots()
+        self._on_slots_changed()
 
-    def _follow_slots(self) -> None:
-        self.quota_shares.follow(*_without_slots(self._record, self._layout))
+    def _on_slots_changed(self) -> None:
+        self.quota_shares.set_empty_groups(*_groups_without_slots(self._record, self._layout))
 
-    def _record_move(self, encoded: bytes) -> int:
+    def _on_move(self, encoded: bytes) -> int:
         try:
             record = decode_move_record(encoded)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return Status.INVALID
         if isinstance(record, MoveEnd):
             return self._end_move(record)
         if not may_begin(self._layout.moves, record):
             return Status.STALE
-        if not is_possible(record, self.table, self.quota_shares.groups):
+        if not is_valid_move(record, self.table, self.quota_shares.groups):
             return Status.INVALID
         self._layout.moves = MoveLog(record.number, record)
-        self._follow_slots()
+        self._on_slots_changed()
         return Status.OK
 
     def _end_move(self, end: MoveEnd) -> int:
@@ -291,21 +291,21 @@ class MetaMachine(BaseMachine):
             table = table_after(self.table, end.slots, move.target)
             self._record = replace(self._record, version=self.version + 1, table=table)
             self.quota_shares.shift(move.number, move.source, move.target, end.held)
-        self._follow_slots()
+        self._on_slots_changed()
         return Status.OK
 
-    def _report(self, encoded: bytes) -> int:
+    def _on_quota_report(self, encoded: bytes) -> int:
         try:
             report = decode_report(encoded)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return Status.INVALID
         self.quota_shares.report(report, self.level)
         return Status.OK
 
-    def _meter(self, encoded: bytes) -> int:
+    def _on_router_report(self, encoded: bytes) -> int:
         try:
             report = decode_full_router_report(encoded) if self.level >= HARDENED else decode_router_report(encoded)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return Status.INVALID
         self._key_use.add(report, self.tenancy.tenants, self.clock_ms)
         return Status.OK
@@ -313,46 +313,46 @@ class MetaMachine(BaseMachine):
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers:
         batch = stamped.batch
         count = len(batch.kinds)
-        if whole(stamped) and stamped.tenant == 0:
+        if is_well_formed(stamped) and stamped.tenant == 0:
             if batch.kinds == bytes([Kind.AUDIT]):
-                return self._audit(batch)
+                return self._read_audit(batch)
             if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING:
-                return self._usage(batch)
-        return all_answered(count, Status.INVALID)
+                return self._read_usage(batch)
+        return uniform_answers(count, Status.INVALID)
 
-    def _usage(self, batch: OperationBatch) -> Answers:
-        found = {
-            at: self._key_use.of(tenant, self.clock_ms, with_keys=batch.leases[at] == WITH_KEYS)
-            for at, tenant in enumerate(batch.tokens)
+    def _read_usage(self, batch: OperationBatch) -> Answers:
+        usage = {
+            index: self._key_use.tenant_usage(tenant, self.clock_ms, with_keys=batch.leases[index] == WITH_KEYS)
+            for index, tenant in enumerate(batch.tokens)
         }
-        return replace(all_answered(len(found), Status.OK), details=found)
+        return replace(uniform_answers(len(usage), Status.OK), details=usage)
 
-    def _audit(self, batch: OperationBatch) -> Answers:
+    def _read_audit(self, batch: OperationBatch) -> Answers:
         """Return a page of the audit log.
 
         The ``leases`` column carries the requesting tenant, and the ``tokens`` column carries the sequence number below
         which the page starts. The options carry the limit and the filter.
         """
-        options = batch.options.get(0, _PLAIN)
+        options = batch.options.get(0, _DEFAULT_OPTIONS)
         try:
-            wanted = decode_audit_filter(options.change) if options.change else ALL
-        except UNREADABLE:
-            return all_answered(1, Status.INVALID)
-        page = self.tenancy.audit.page(batch.leases[0], batch.tokens[0], options.limit, wanted)
+            audit_filter = decode_audit_filter(options.change) if options.change else ALL
+        except DECODE_ERRORS:
+            return uniform_answers(1, Status.INVALID)
+        page = self.tenancy.audit.page(batch.leases[0], batch.tokens[0], options.limit, audit_filter)
         return Answers(bytes([Status.OK]), [0], [0], {0: page})
 
     def export(self) -> Iterator[bytes]:
-        known = (self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index)
-        head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *known)
+        common_fields = (self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index)
+        head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *common_fields)
         if self.level >= REVOKING:
-            head = (SNAPSHOT_VERSION, *known, self.level, self.stamp)
+            head = (SNAPSHOT_VERSION, *common_fields, self.level, self.stamp)
         layout, key_use = self._layout.rows(), self._key_use_rows()
         if layout:
             head = (*head, len(key_use), len(layout))
         elif key_use:
             head = (*head, len(key_use))
         shares = self.quota_shares.export()
-        parts = [shares[at : at + SHARES_PER_CHUNK] for at in range(0, len(shares), SHARES_PER_CHUNK)]
+        parts = [shares[start : start + SHARES_PER_CHUNK] for start in range(0, len(shares), SHARES_PER_CHUNK)]
         return map(
             encode, chain([head, _stored(self._record), len(parts)], parts, self.tenancy.rows(), layout, key_use)
         )
@@ -367,20 +367,20 @@ class MetaMachine(BaseMachine):
         cases the state is unchanged.
         """
         try:
-            first, second, third, *rows = chunks
-            check_version(first, SNAPSHOT_VERSION_OF_LEVEL_1, SNAPSHOT_VERSION)
-            head, record = _decode_head(first), decode_meta(second)
+            head_chunk, record_chunk, count_chunk, *rows = chunks
+            check_version(head_chunk, SNAPSHOT_VERSION_OF_LEVEL_1, SNAPSHOT_VERSION)
+            head, record = _decode_head(head_chunk), decode_meta(record_chunk)
             check_level(head.level)
-            parts = _decode_count(third)
-            shares = [row for chunk in rows[:parts] for row in decode_share_rows(chunk)]
-            end = len(rows) - head.key_use_rows
-            middle = end - head.layout_rows
-            tenancy = Tenancy.of(rows[parts:middle], head.level, self._python)
-            layout = LayoutState.restored(record, rows[middle:end])
-            key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
-            quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
-            quota_shares.filling, quota_shares.drained = _without_slots(record, layout)
-        except (*UNREADABLE, ValueError, LookupError) as error:
+            shares_end = _decode_count(count_chunk)
+            shares = [row for chunk in rows[:shares_end] for row in decode_share_rows(chunk)]
+            layout_end = len(rows) - head.key_use_rows
+            tenancy_end = layout_end - head.layout_rows
+            tenancy = Tenancy.from_rows(rows[shares_end:tenancy_end], head.level, self._python)
+            layout = LayoutState.from_rows(record, rows[tenancy_end:layout_end])
+            key_use = KeyUse.from_rows(rows[layout_end:]) if head.level >= COORDINATING else KeyUse()
+            quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, tenancy), shares)
+            quota_shares.filling, quota_shares.drained = _groups_without_slots(record, layout)
+        except (*DECODE_ERRORS, ValueError, LookupError) as error:
             raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
         self.digest, self.digest_index = head.digest, head.digest_index
@@ -388,14 +388,14 @@ class MetaMachine(BaseMachine):
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
         self._key_use, self._layout = key_use, layout
 
-    def reform(self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0) -> None:
+    def reset_cluster(self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0) -> None:
         """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
         log: a restore uses it to prepare the first snapshot of a new cluster from a backup of ``backed_up_ms``."""
         self._record = replace(record, tenants=())
-        self._layout = self._layout.reformed(record)
+        self._layout = self._layout.for_restored_cluster(record)
         self._layout.backed_up_ms = backed_up_ms
-        self.quota_shares = QuotaShares.restored(*_shared_out(record, self.tenancy), shares)
-        self.quota_shares.filling, self.quota_shares.drained = _without_slots(record, self._layout)
+        self.quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, self.tenancy), shares)
+        self.quota_shares.filling, self.quota_shares.drained = _groups_without_slots(record, self._layout)
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(_stored(self._record)), digest_size=16)
@@ -419,23 +419,23 @@ def _decode_change_at(level: int, encoded: bytes) -> Change:
     return decode_change_without_expiry(encoded) if level >= HARDENED else decode_tenancy_change(encoded)
 
 
-def _ends_backup(change: Change) -> bool:
+def _is_backup_completion(change: Change) -> bool:
     note = change.action
     return isinstance(note, Note) and (note.tenant, note.action) == (OPERATOR, AUDIT_ACTION) and bool(note.outcome)
 
 
-def _shared_out(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int], dict[int, Quotas], int]:
+def _quota_share_inputs(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int], dict[int, Quotas], int]:
     """Return the lock groups, each tenant's quotas and the next tenant number. The operator is omitted: it takes no
     locks."""
     quotas = {number: tenant.quotas for number, tenant in tenancy.tenants.items() if number != OPERATOR}
     return [entry.group for entry in record.groups if entry.group != META_GROUP], quotas, tenancy.next_number
 
 
-def _without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
+def _groups_without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
     """Return the lock groups that await their first slot, and those that have been drained."""
     layout, move = state.current, state.moves.open
     if not layout.wanted_groups:
         return set(), set()
-    empty = {entry.group for entry in record.groups} - {META_GROUP, *owners_of(record.table)}
+    empty = {entry.group for entry in record.groups} - {META_GROUP, *slot_owners(record.table)}
     drained = {group for group in empty if group > layout.wanted_groups and (move is None or group != move.target)}
     return empty - drained, drained

@@ -22,10 +22,10 @@ class Forwarder:
         """The connections to the nodes that accept tunnels, by node."""
         self._routers: dict[int, Connection] = {}
         """The connections of routers, by a number that is never reused."""
-        self._numbers = itertools.count(1)
+        self._router_addresses = itertools.count(1)
 
     def add_router(self, connection: Connection) -> None:
-        address = next(self._numbers)
+        address = next(self._router_addresses)
         _register(self._routers, address, connection)
         connection.receivers[Msg.TO_NODE] = partial(_forward, connection, address, self._peers, Msg.TO_NODE)
 
@@ -46,13 +46,13 @@ def _register(connections: dict[int, Connection], address: int, connection: Conn
 
 
 def _forward(
-    source: Connection, address: int, targets: dict[int, Connection], kind: Msg, group: int, number: int, body: bytes
+    source: Connection, address: int, targets: dict[int, Connection], kind: Msg, group: int, tunnel_id: int, body: bytes
 ) -> None:
     """Pass a segment to the connection that it names, with the ``address`` of its source in place of that name."""
     segment = decode_segment(body)
     target = targets.get(segment.address)
     if target is None or target.closed:
-        reject(source, Msg.TO_ROUTER if kind is Msg.TO_NODE else Msg.TO_NODE, number, segment)
+        reject(source, Msg.TO_ROUTER if kind is Msg.TO_NODE else Msg.TO_NODE, tunnel_id, segment)
     else:
         segment.address = address
-        target.send(kind, 0, number, encode(segment))
+        target.send(kind, 0, tunnel_id, encode(segment))

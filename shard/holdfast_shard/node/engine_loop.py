@@ -42,7 +42,7 @@ TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S: Final = 0.01
 """The time limit for consecutive rounds, so that a busy leader still notices votes and broken connections."""
-MARK_AFTER_S: Final = 1.0
+SYNC_RECORD_AFTER_S: Final = 1.0
 """The idle time after which the journal writes a sync record to prove that all earlier records are durable."""
 TIMER_MIN_S: Final = 0.001
 """The shortest timer delay. Event loops have millisecond resolution, so a shorter timer could fire early and spin."""
@@ -54,14 +54,14 @@ class EngineLoop:
     Each turn passes the pending input through the engine and the journal, and sends the resulting messages.
     ``on_results`` is called before each sync, with the services whose replies must not wait for it. ``on_progress`` is
     called after each turn that has something to report, with the groups whose replicas have changed, and must send the
-    output of the services in ``active``. ``on_fatal`` is called once if the node cannot continue.
+    output of the services in ``active_services``. ``on_fatal`` is called once if the node cannot continue.
     """
 
     def __init__(
         self,
         formation: Formation,
         node: int,
-        surroundings: NodeEnvironment,
+        environment: NodeEnvironment,
         *,
         config: ReplicaConfig,
         fresh: bool,
@@ -73,8 +73,8 @@ class EngineLoop:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._turn_end = turn_end()
-        self._now = surroundings.monotonic
-        disk = surroundings.disk
+        self._now = environment.monotonic
+        disk = environment.disk
         self._on_messages = on_messages
         self._on_results = on_results
         self._on_progress = on_progress
@@ -98,7 +98,7 @@ class EngineLoop:
         self.timer_calls = 0
         """The number of delays that have been added to ``recent_lateness``."""
         self._formation = formation
-        self._surroundings = surroundings
+        self._environment = environment
         self._stamp = stamp
         self._geneses = formation.geneses()
         self.journal, recovered = Journal.open(disk, segment_bytes=config.segment_bytes)
@@ -112,63 +112,63 @@ class EngineLoop:
             journal=self.journal,
             recovered=recovered,
             snapshots={group: SnapshotStore(disk, group) for group in groups},
-            rng=surroundings.rng,
+            rng=environment.rng,
             config=config,
             now=self._now(),
-            stopwatch=surroundings.stopwatch,
+            stopwatch=environment.stopwatch,
             fresh=fresh,
             caught_up=self._caught_up,
         )
         self._levels: dict[int, int] = {}
         """The last known level of each group. A new level is reported as a change of that group."""
-        self.active: list[GroupService] = []
+        self.active_services: list[GroupService] = []
         """The services that have work or output. A turn visits only these."""
         self.services: dict[int, GroupService] = {}
         self._alarms: list[tuple[float, int]] = []
         """A heap of (time, group) pairs, at which the services that are not active must be visited."""
-        self._alarm_of: dict[int, float] = {}
+        self._alarm_times: dict[int, float] = {}
         """The time of each group's valid alarm. It is never after the service's turn is due, but often before."""
-        self._loads: deque[LoadJob] = deque()
+        self._load_jobs: deque[LoadJob] = deque()
         """The snapshots to load. Only the first is loading, because its group has two states in memory meanwhile."""
-        self.has_usage_news = False
+        self.has_urgent_usage = False
         """Whether a group that this node leads has quota usage to report urgently. The node resets this."""
-        self.is_fresh = fresh
+        self.is_catching_up = fresh
         """Whether this node replaces a lost disk and has not caught up yet. The node resets this."""
         self._meta: Replica | None = None
         self._meta_index = -1
         """The meta group's applied index at the end of the last turn."""
         for group in groups:
-            self._serve(group)
+            self._create_service(group)
         self._remove_empty()
 
     # Replicas. Add and remove them only between turns. Disk errors propagate to the caller.
 
-    def with_state(self) -> dict[int, Replica]:
+    def replicas_with_state(self) -> dict[int, Replica]:
         """Return the replicas, except those that still wait for their first snapshot."""
         return {group: replica for group, replica in self.host.replicas.items() if replica.has_state}
 
     def add_replica(self, group: int) -> GroupService:
         """Create a replica that waits for a snapshot from the group's leader, and return its service."""
         machine = self.machines[group] = self._new_machine(group)
-        self.host.add_replica(group, machine, SnapshotStore(self._surroundings.disk, group), self._now())
+        self.host.add_replica(group, machine, SnapshotStore(self._environment.disk, group), self._now())
         self.wake()
-        return self._serve(group)
+        return self._create_service(group)
 
-    def found_replica(self, group: int, origin: Origin) -> GroupService:
+    def bootstrap_replica(self, group: int, origin: Origin) -> GroupService:
         """Create one of the first replicas of an added group, and return its service."""
-        store = SnapshotStore(self._surroundings.disk, group)
-        if self.is_fresh:
+        store = SnapshotStore(self._environment.disk, group)
+        if self.is_catching_up:
             self._note_caught_up(group)  # The lost disk never had this group, and this replica may be its only voter.
         write_first_snapshot(store, self._formation.cluster, origin)
         machine = self.machines[group] = self._new_machine(group)
         self.host.found_replica(group, machine, store, self._now())
         self.wake()
-        return self._serve(group)
+        return self._create_service(group)
 
     def remove_replica(self, group: int) -> GroupService:
         """Delete a replica and return its service, whose last replies the caller must send."""
         service = self._remove(group)
-        # A replica is cyclic garbage, which is never freed once it has been frozen (``settle_collector``). Free the
+        # A replica is cyclic garbage, which is never freed once it has been frozen (``tune_collector``). Free the
         # rows, but only after the caller has read its last metrics from them.
         self._loop.call_soon(service.machine.restore, self._new_machine(group).export())
         self.wake()
@@ -176,7 +176,7 @@ class EngineLoop:
 
     def may_always_vote(self, replica: Replica) -> bool:
         """Return whether a replica may vote, and whether this node's disk says so if it replaces a lost one."""
-        return replica.may_vote and (not self.is_fresh or replica.group in self._caught_up)
+        return replica.may_vote and (not self.is_catching_up or replica.group in self._caught_up)
 
     def note_caught_up_groups(self) -> None:
         """Record the groups in which this replacement may vote, because another group may never catch up."""
@@ -186,27 +186,27 @@ class EngineLoop:
 
     def _note_caught_up(self, group: int) -> None:
         if group not in self._caught_up:
-            note_group_caught_up(self._surroundings.disk, group)
+            note_group_caught_up(self._environment.disk, group)
             self._caught_up.add(group)
 
     def _remove_empty(self) -> None:
         """Remove the replicas that have no state. They would accept a snapshot, although no layout may want them."""
-        for group in sorted(self.services.keys() - self.with_state().keys()):
+        for group in sorted(self.services.keys() - self.replicas_with_state().keys()):
             self._remove(group)
 
     def _new_machine(self, group: int) -> Machine:
         if group == META_GROUP:
             formation = self._formation
-            return MetaMachine(formation.meta(), formation.first_level, self._surroundings.replay_as_python)
+            return MetaMachine(formation.meta(), formation.first_level, self._environment.replay_as_python)
         # An added group always starts from a snapshot.
         machine = LockMachine(self._geneses.get(group) or Genesis(self._formation.cluster, group, ()))
-        machine.on_discard = self._surroundings.on_discard
+        machine.on_discard = self._environment.on_discard
         return machine
 
-    def _serve(self, group: int) -> GroupService:
+    def _create_service(self, group: int) -> GroupService:
         replica, machine = self.host.replicas[group], self.machines[group]
-        service = GroupService(group, replica, machine, self.host.propose, self._stamp, self.active)
-        self.services[group], self._levels[group], self._alarm_of[group] = service, machine.level, inf
+        service = GroupService(group, replica, machine, self.host.propose, self._stamp, self.active_services)
+        self.services[group], self._levels[group], self._alarm_times[group] = service, machine.level, inf
         if group == META_GROUP:
             self._meta, self._meta_index = replica, -1
         return service
@@ -216,9 +216,9 @@ class EngineLoop:
         self.host.remove_replica(group, self._now())
         service.close()
         if service.is_active:
-            self.active.remove(service)
+            self.active_services.remove(service)
         del self.machines[group], self._levels[group]
-        self._alarm_of[group] = inf
+        self._alarm_times[group] = inf
         if group == META_GROUP:
             self._meta = None
         return service
@@ -237,7 +237,7 @@ class EngineLoop:
         """Schedule a turn for the end of this event loop iteration, so that it handles all input of the iteration."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            self._turn_end.put_off(self._turn)
+            self._turn_end.defer(self._run_turn)
 
     def tick(self) -> None:
         """Write the time to the log of each group that this node leads. Call this before a graceful shutdown."""
@@ -246,7 +246,7 @@ class EngineLoop:
             for service in self.services.values():
                 service.tick(now)
 
-        self._drive(write_times)
+        self._run_and_wake(write_times)
 
     def transfer(self, group: int, target: int) -> None:
         """Hand a group that this node leads over to ``target``. Write the time first, so that no deadline moves."""
@@ -255,13 +255,13 @@ class EngineLoop:
             self.services[group].tick(now)
             self.host.transfer(group, target, now)
 
-        self._drive(hand_over)
+        self._run_and_wake(hand_over)
 
     def set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
         """Make a group that this node leads replicate to ``nodes`` as well."""
-        self._drive(lambda now: self.host.set_learners(group, nodes, now))
+        self._run_and_wake(lambda now: self.host.set_learners(group, nodes, now))
 
-    def _drive(self, action: Callable[[float], None]) -> None:
+    def _run_and_wake(self, action: Callable[[float], None]) -> None:
         """Call ``action`` with the present time and schedule a turn, unless the engine has stopped."""
         if self._stopped or self.host.halted:
             return
@@ -287,42 +287,42 @@ class EngineLoop:
 
     # Turns.
 
-    def _turn(self) -> None:
+    def _run_turn(self) -> None:
         self._scheduled = False
         if self._stopped:
             return
         try:
-            self._work()
+            self._process_turn()
         except BaseException as error:  # noqa: BLE001 - any error leaves the node in an unknown state
             self._fail(error)
 
-    def _work(self) -> None:
+    def _process_turn(self) -> None:
         host, journal = self.host, self.journal
-        began = now = self._now()
-        if not journal.marked and began >= self._synced_at + MARK_AFTER_S:
+        started_at = now = self._now()
+        if not journal.ends_with_sync_record and started_at >= self._synced_at + SYNC_RECORD_AFTER_S:
             # Append the sync record before the engine's step, which registers every write that needs a sync.
-            journal.mark()
+            journal.append_sync_record()
         self._run_alarms(now)
         for _ in range(TURNS_MAX):
             host.step(now)
             if host.applied:
                 self._deliver_applied(now)
-            for service in self.active:
+            for service in self.active_services:
                 if service.due_at <= now:
-                    service.turn(now)
+                    service.run_turn(now)
             host.step(now)
             # Send before the local sync, so that the followers write in parallel with the leader.
             if messages := host.take_messages():
                 self._on_messages(messages)
             if journal.appended > journal.durable:
                 if self._has_results():
-                    self._on_results(self.active)
-                began_sync = self._now()
+                    self._on_results(self.active_services)
+                sync_started_at = self._now()
                 journal.flush()
                 journal.sync()
                 now = self._synced_at = self._now()
-                self.recent_syncs.append(now - began_sync)
-                self.syncs.add(now - began_sync)
+                self.recent_syncs.append(now - sync_started_at)
+                self.syncs.add(now - sync_started_at)
                 host.synced(journal.durable, now)
                 # A follower acknowledges before the step in which it applies entries.
                 if messages := host.take_messages():
@@ -333,13 +333,13 @@ class EngineLoop:
             if not host.applied or not self._deliver_applied(now):
                 break
             now = self._now()
-            if now - began > TURN_S:
+            if now - started_at > TURN_S:
                 break
         if host.jobs:
             for job in host.take_snapshot_jobs():
                 self._start_job(job)
         changed = host.take_changed()
-        if self._has_meta_advanced() or changed or self.has_usage_news or self.is_fresh or self._has_output():
+        if self._has_meta_advanced() or changed or self.has_urgent_usage or self.is_catching_up or self._has_output():
             self._on_progress(changed)
         self._schedule_next_turn(changed, now)
 
@@ -351,31 +351,31 @@ class EngineLoop:
         return True
 
     def _has_output(self) -> bool:
-        return any(service.has_output for service in self.active)
+        return any(service.has_output for service in self.active_services)
 
     def _has_results(self) -> bool:
-        return any(bool(service.replies) or bool(service.events) for service in self.active)
+        return any(bool(service.replies) or bool(service.events) for service in self.active_services)
 
     def _deliver_applied(self, now: float) -> bool:
         """Pass the applied entries to their group services. Return whether any service now has more work."""
-        more = False
+        has_more_work = False
         for group, entry in self.host.take_applied():
             service = self.services[group]
-            more = service.applied(entry, now) or more
+            has_more_work = service.on_applied(entry, now) or has_more_work
             machine = service.machine
             if machine.level != self._levels[group]:
                 self._levels[group] = machine.level
                 self.host.changed.add(group)
-            if isinstance(machine, LockMachine) and machine.noteworthy and self.host.replicas[group].ready:
-                self.has_usage_news = True
-        return more
+            if isinstance(machine, LockMachine) and machine.tenants_to_report and self.host.replicas[group].ready:
+                self.has_urgent_usage = True
+        return has_more_work
 
     def _run_alarms(self, now: float) -> None:
         """Activate the services whose turn is due, and postpone the alarms that turn out to be early."""
         while self._alarms and self._alarms[0][0] <= now:
-            at, group = heapq.heappop(self._alarms)
-            if at == self._alarm_of[group]:
-                self._alarm_of[group] = inf
+            due_at, group = heapq.heappop(self._alarms)
+            if due_at == self._alarm_times[group]:
+                self._alarm_times[group] = inf
                 service = self.services[group]
                 if service.due_at <= now:
                     service.activate()
@@ -384,48 +384,48 @@ class EngineLoop:
                     self._set_alarm(service)
 
     def _set_alarm(self, service: GroupService) -> None:
-        if service.due_at < self._alarm_of[service.group]:
-            self._alarm_of[service.group] = service.due_at
+        if service.due_at < self._alarm_times[service.group]:
+            self._alarm_times[service.group] = service.due_at
             heapq.heappush(self._alarms, (service.due_at, service.group))
 
     def _schedule_next_turn(self, changed: set[int], now: float) -> None:
-        """Remove the idle services from ``active``, compute when the next turn is due, and set the timer."""
-        at = inf if self.journal.marked else self._synced_at + MARK_AFTER_S
-        visited = self.active.copy()
-        self.active.clear()
+        """Remove the idle services from ``active_services``, compute when the next turn is due, and set the timer."""
+        due_at = inf if self.journal.ends_with_sync_record else self._synced_at + SYNC_RECORD_AFTER_S
+        visited = self.active_services.copy()
+        self.active_services.clear()
         for service in visited:
             service.is_active = False
             if service.due_at <= now:
-                service.rest(now)
+                service.schedule_next_turn(now)
             if service.due_at <= now:
                 service.activate()
-                at = 0.0
+                due_at = 0.0
             else:
                 self._set_alarm(service)
-                if service.watches is not None and service.watches.undelivered:
+                if service.watches is not None and service.watches.has_undelivered:
                     service.activate()
         for group in changed:
             self.services[group].wake()
-            at = 0.0
-        self._idle_until = at
-        self._arm(now)
+            due_at = 0.0
+        self._idle_until = due_at
+        self._arm_timer(now)
 
-    def _arm(self, now: float) -> None:
+    def _arm_timer(self, now: float) -> None:
         """Set the timer for the next turn, unless it is already set for an earlier time.
 
         Most turns move the next turn to a later time. The earlier timer is left in place, because cancelling it would
         cost an extra event loop iteration.
         """
-        at = min(self.host.wakeup, self._idle_until)
+        due_at = min(self.host.wakeup, self._idle_until)
         if self._alarms:
-            at = min(at, self._alarms[0][0])
-        if at <= now:
+            due_at = min(due_at, self._alarms[0][0])
+        if due_at <= now:
             self.wake()
-        elif at < self._timer_at:
+        elif due_at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_at = at
-            self._timer = self._loop.call_later(max(at - now, TIMER_MIN_S), self._on_timer)
+            self._timer_at = due_at
+            self._timer = self._loop.call_later(max(due_at - now, TIMER_MIN_S), self._on_timer)
 
     def _on_timer(self) -> None:
         now = self._now()
@@ -433,14 +433,14 @@ class EngineLoop:
         self.timer_calls += 1
         self._timer, self._timer_at = None, inf
         # Often the timer fires only to advance lease time, and no turn is needed.
-        self.host.count_time(now)
+        self.host.advance_uptime(now)
         self._run_alarms(now)
-        self._arm(now)
+        self._arm_timer(now)
 
     def _start_job(self, job: SnapshotJob | LoadJob) -> None:
         if isinstance(job, LoadJob):
-            self._loads.append(job)
-            if len(self._loads) > 1:
+            self._load_jobs.append(job)
+            if len(self._load_jobs) > 1:
                 return
         self._run_job(job)
 
@@ -456,10 +456,10 @@ class EngineLoop:
             is_awaited = isinstance(job, LoadJob) or job.is_awaited
             self._loop.call_later(AWAITED_PAUSE_S if is_awaited else SNAPSHOT_PAUSE_S, self._run_job, job)
         elif isinstance(job, LoadJob):
-            self._loads.popleft()
+            self._load_jobs.popleft()
             self.wake()
-            if self._loads:
-                self._loop.call_soon(self._run_job, self._loads[0])
+            if self._load_jobs:
+                self._loop.call_soon(self._run_job, self._load_jobs[0])
 
     def stop(self) -> None:
         self._stopped = True
@@ -472,7 +472,7 @@ class EngineLoop:
         if not self.host.halted:
             self.journal.flush()
             self.journal.sync()
-            self.journal.mark()
+            self.journal.append_sync_record()
             self.journal.flush()
             self.journal.sync()
         self.journal.close()

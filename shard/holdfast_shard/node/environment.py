@@ -20,16 +20,16 @@ class Clocks:
     def __init__(self, wall: Callable[[], float], monotonic: Callable[[], float]) -> None:
         self._wall = wall
         self._monotonic = monotonic
-        self._ahead_s: dict[int, float] = {}
+        self._peer_offsets_s: dict[int, float] = {}
         """Each peer's wall clock minus the local monotonic clock, as of the peer's last HELLO or WELCOME."""
 
-    def heard(self, node: int, wall_ms: int) -> None:
+    def record_peer_time(self, node: int, wall_ms: int) -> None:
         """Record the wall-clock time that a peer reported. A ``wall_ms`` of 0 means that it did not report one."""
         if wall_ms > 0:
-            self._ahead_s[node] = wall_ms / 1000 - self._monotonic()
+            self._peer_offsets_s[node] = wall_ms / 1000 - self._monotonic()
 
     def forget(self, node: int) -> None:
-        self._ahead_s.pop(node, None)
+        self._peer_offsets_s.pop(node, None)
 
     @property
     def wall_ms(self) -> int:
@@ -40,7 +40,7 @@ class Clocks:
         """Return the median Unix time. If there are two middle values, use the earlier one, because a timestamp that
         has been written to the log can never be taken back."""
         now = self._monotonic()
-        return median_low([self._wall(), *(now + ahead for ahead in self._ahead_s.values())])
+        return median_low([self._wall(), *(now + offset for offset in self._peer_offsets_s.values())])
 
     def ahead_s(self) -> float:
         """Return the number of seconds by which this node's wall clock is ahead of the median."""

@@ -22,7 +22,7 @@ from .serving.service import GroupService
 log = logging.getLogger("holdfast.node")
 
 
-class ReplicaKeeper:
+class ReplicaManager:
     """Keeps the replicas of this node in line with the layout.
 
     ``on_added`` and ``on_removed`` receive the service of each replica that has been created or deleted.
@@ -48,7 +48,7 @@ class ReplicaKeeper:
         if self.version:
             disk.sync_directory()  # The last process may have been killed before it synced the name.
 
-    def follow(self, layout: Layout) -> None:
+    def apply_layout(self, layout: Layout) -> None:
         """Create and delete replicas according to ``layout``, unless it is old. Disk errors propagate to the caller.
 
         The genesis changes nothing, because a node falls back to it when it knows no layout.
@@ -65,7 +65,7 @@ class ReplicaKeeper:
             log.info("deleted a replica", extra={"group": group, "layout": layout.version})
         for group in sorted(wanted.keys() - present):
             origin = self.origin_to_start_from(wanted[group])
-            self._on_added(self._engine.found_replica(group, origin) if origin else self._engine.add_replica(group))
+            self._on_added(self._engine.bootstrap_replica(group, origin) if origin else self._engine.add_replica(group))
             log.info("created a replica", extra={"group": group, "layout": layout.version})
 
     def origin_to_start_from(self, group: GroupLayout) -> Origin | None:

@@ -19,53 +19,53 @@ class LeadershipLog:
     def __init__(self, node: int, groups: Iterable[int] = ()) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[int, asyncio.TimerHandle] = {}
+        self._warning_timers: dict[int, asyncio.TimerHandle] = {}
         """The pending warning timers of the groups that have no leader."""
-        self._reported: set[int] = set()
+        self._warned_groups: set[int] = set()
         """The groups that have been logged as having no leader."""
-        self._led_terms: dict[int, int] = {}
+        self._leader_terms: dict[int, int] = {}
         """The last term in which each group had a known leader."""
         self.changes = dict.fromkeys(groups, 0)
         """The number of leader changes in each group since its first known leader."""
         for group in groups:
-            self._wait(group)
+            self._start_warning_timer(group)
 
-    def changed(self, before: GroupRole | None, now: GroupRole) -> None:
-        self.changes.setdefault(now.group, 0)
-        led = before is not None and before.node == self._node
-        if now.node == self._node and not led:
-            log.info("elected as leader", extra={"group": now.group, "term": now.term})
-        elif led and now.node != self._node:
-            log.info("no longer leader", extra={"group": now.group, "term": now.term, "leader": now.node or None})
-        if now.node == 0:
-            self._wait(now.group)
+    def on_role_changed(self, before: GroupRole | None, role: GroupRole) -> None:
+        self.changes.setdefault(role.group, 0)
+        was_leader = before is not None and before.node == self._node
+        if role.node == self._node and not was_leader:
+            log.info("elected as leader", extra={"group": role.group, "term": role.term})
+        elif was_leader and role.node != self._node:
+            log.info("no longer leader", extra={"group": role.group, "term": role.term, "leader": role.node or None})
+        if role.node == 0:
+            self._start_warning_timer(role.group)
             return
         # A term has at most one leader, so losing and regaining contact within a term is not a leader change.
-        self.changes[now.group] += self._led_terms.get(now.group, now.term) != now.term
-        self._led_terms[now.group] = now.term
-        if now.group in self._waiting:
-            self._waiting.pop(now.group).cancel()
-        if now.group in self._reported:
-            self._reported.remove(now.group)
-            log.info("the group has a leader again", extra={"group": now.group, "leader": now.node})
+        self.changes[role.group] += self._leader_terms.get(role.group, role.term) != role.term
+        self._leader_terms[role.group] = role.term
+        if role.group in self._warning_timers:
+            self._warning_timers.pop(role.group).cancel()
+        if role.group in self._warned_groups:
+            self._warned_groups.remove(role.group)
+            log.info("the group has a leader again", extra={"group": role.group, "leader": role.node})
 
     def remove(self, group: int) -> None:
         """Forget a group whose replica was deleted."""
-        if group in self._waiting:
-            self._waiting.pop(group).cancel()
-        self._reported.discard(group)
-        self._led_terms.pop(group, None)
+        if group in self._warning_timers:
+            self._warning_timers.pop(group).cancel()
+        self._warned_groups.discard(group)
+        self._leader_terms.pop(group, None)
         self.changes.pop(group, None)
 
-    def _wait(self, group: int) -> None:
-        if group not in self._waiting and group not in self._reported:
-            self._waiting[group] = self._loop.call_later(LEADERLESS_S, self._report, group)
+    def _start_warning_timer(self, group: int) -> None:
+        if group not in self._warning_timers and group not in self._warned_groups:
+            self._warning_timers[group] = self._loop.call_later(LEADERLESS_S, self._warn_leaderless, group)
 
-    def _report(self, group: int) -> None:
-        del self._waiting[group]
-        self._reported.add(group)
+    def _warn_leaderless(self, group: int) -> None:
+        del self._warning_timers[group]
+        self._warned_groups.add(group)
         log.warning("the group has no leader: most of its nodes are down or cannot be reached", extra={"group": group})
 
     def close(self) -> None:
-        for timer in self._waiting.values():
+        for timer in self._warning_timers.values():
             timer.cancel()

@@ -12,8 +12,8 @@ from itertools import islice
 from typing import Final
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
-from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, UNREADABLE, Event, encode
-from holdfast.protocol.levels import HARDENED, KNOWN, OLDEST
+from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, DECODE_ERRORS, Event, encode
+from holdfast.protocol.levels import HARDENED, OLDEST, SUPPORTED_LEVELS
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -33,19 +33,19 @@ from holdfast.protocol.messages import (
     decode_watch,
     refusal_of,
 )
-from holdfast.protocol.security.tls import Certificates, names_shown
+from holdfast.protocol.security.tls import Certificates, peer_dns_names
 from holdfast.protocol.stream import Connection, turn_end
 from holdfast.servers._tunnels import Tunnel
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ._forwarding import Forwarder
-from .cluster.admission import Admission
+from .cluster.admission import ServerAdmission
 from .cluster.members import Members
 from .cluster.old_copies import WriteNumbers
 from .environment import Clocks
 from .relay import Relay
 from .serving.senders import Sender
-from .serving.service import GroupService, Told, read_group_request
+from .serving.service import GroupService, LevelCallback, read_group_request
 from .serving.timing import Timing
 
 REMIND_EVERY_S: Final = 1.0
@@ -54,20 +54,20 @@ REMIND_EVERY_S: Final = 1.0
 After a reminder, all of the router's clients poll for their pending results. A router that often stops reading, because
 a few clients receive large responses, must not trigger that every time.
 """
-ROUTES_KEPT: Final = 100_000
+ROUTES_SOFT_MAX: Final = 100_000
 """The number of client routes per group above which eviction starts. Only the routes of clients that the group has
 forgotten are evicted."""
 
 _OPS: Final = int(Msg.OPS)
 _ANSWERS: Final = int(Msg.ANSWERS)
 
-Client = tuple[int, int]
+ClientKey = tuple[int, int]
 """A client's identity within a group: (tenant, client number)."""
 
 log = logging.getLogger("holdfast.node")
 
 
-class Caller:
+class InboundConnection:
     """One accepted connection."""
 
     def __init__(self, connection: Connection) -> None:
@@ -79,7 +79,7 @@ class Caller:
         """Whether the caller is a router that has connected through another node."""
         self.level = OLDEST
         """The newest level that the caller supports."""
-        self.missed: set[int] = set()
+        self.missed_groups: set[int] = set()
         """The groups whose events were dropped because the caller was not reading."""
         self.reminded = False
         """Whether the caller was sent a reminder within the last ``REMIND_EVERY_S``."""
@@ -89,7 +89,7 @@ class Listener:
     def __init__(
         self,
         members: Members,
-        admission: Admission,
+        admission: ServerAdmission,
         writes: WriteNumbers,
         services: dict[int, GroupService],
         *,
@@ -103,7 +103,7 @@ class Listener:
         greeting: Callable[[int], list[tuple[Msg, bytes]]],
         on_balancer: Callable[[Connection], None],
         clocks: Clocks,
-        on_level: Callable[[int, int, int, Told], None],
+        on_level: Callable[[int, int, int, LevelCallback], None],
         on_backup: Callable[[bytes], bytes],
         on_join: Callable[[Connection, bytes], None],
     ) -> None:
@@ -114,7 +114,7 @@ class Listener:
         connection that has begun with JOIN.
         """
         self._admission = admission
-        self._writes = writes
+        self._write_numbers = writes
         self._node = members.record.node
         self._services = services
         self._clock = clock
@@ -125,7 +125,7 @@ class Listener:
         self._on_peer_closed = on_peer_closed
         self._status = status
         self._roles = roles
-        self._greeting = greeting
+        self._initial_messages = greeting
         self._on_balancer = on_balancer
         self._clocks = clocks
         self._on_level = on_level
@@ -137,15 +137,17 @@ class Listener:
         self._relay = Relay(self._loop.call_later)
         self.forwarder = Forwarder(self._accept)
         self._acceptor = Acceptor(
-            self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
+            self._accept, tls=(lambda: tls.server_context) if tls is not None else None, on_failed=self._new.log_refused
         )
         self.tenant_ids: dict[int, str] = {}
         """The tenant IDs last received from the quota balancer. Only nodes outside the meta group receive them."""
-        self._callers: dict[Connection, Caller] = {}
-        self._routes: dict[int, OrderedDict[Client, Caller]] = {group: OrderedDict() for group in services}
+        self._callers: dict[Connection, InboundConnection] = {}
+        self._routes: dict[int, OrderedDict[ClientKey, InboundConnection]] = {
+            group: OrderedDict() for group in services
+        }
         """The router that last sent a request for each client, by group. Events are sent there, on a best-effort
         basis."""
-        self._former: dict[int, dict[Client, Caller]] = {group: {} for group in services}
+        self._previous_routes: dict[int, dict[ClientKey, InboundConnection]] = {group: {} for group in services}
         """The previous router of each client, by group.
 
         It receives events too, because the last request may be a delayed duplicate from before the client switched
@@ -169,7 +171,7 @@ class Listener:
     def _on_open(self, connection: Connection) -> None:
         # A rejected connection is not registered as a caller, so its messages are ignored.
         if self._new.enter(connection):
-            self._callers[connection] = Caller(connection)
+            self._callers[connection] = InboundConnection(connection)
 
     def _on_flow(self, connection: Connection) -> None:
         """When a router resumes reading, resend the roles of the groups whose events it missed.
@@ -177,15 +179,15 @@ class Listener:
         This reminder makes the router's clients poll for their pending results.
         """
         caller = self._callers.get(connection)
-        if caller is None or not caller.missed or connection.paused or caller.reminded:
+        if caller is None or not caller.missed_groups or connection.paused or caller.reminded:
             return
-        roles = [role for role in self._roles() if role.group in caller.missed]
-        caller.missed.clear()
+        roles = [role for role in self._roles() if role.group in caller.missed_groups]
+        caller.missed_groups.clear()
         connection.send(Msg.ROLES, 0, 0, encode(roles))
         caller.reminded = True
         self._loop.call_later(REMIND_EVERY_S, self._remind_again, caller)
 
-    def _remind_again(self, caller: Caller) -> None:
+    def _remind_again(self, caller: InboundConnection) -> None:
         """End the minimum interval between two reminders, and send another reminder if the caller has missed more
         events."""
         caller.reminded = False
@@ -203,7 +205,7 @@ class Listener:
         if caller.role == Role.NODE:
             self._on_peer_closed(caller.node, connection)
         elif caller.role in (Role.ROUTER, Role.BALANCER):
-            self._relay.disconnected(caller.identity, connection)
+            self._relay.on_disconnected(caller.identity, connection)
             for service in self._services.values():
                 service.drop_caller(caller)
             for group in self._services:
@@ -211,7 +213,7 @@ class Listener:
 
     # Messages.
 
-    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+    def _on_message(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
         caller = self._callers.get(connection)
         if caller is None:
             return
@@ -223,174 +225,180 @@ class Listener:
             self._on_hello(caller, kind, body)
         elif body is None:
             self._refuse(
-                connection, request, Refusal(Code.TOO_LARGE, f"a message must be at most {MESSAGE_BYTES_MAX} bytes")
+                connection, request_id, Refusal(Code.TOO_LARGE, f"a message must be at most {MESSAGE_BYTES_MAX} bytes")
             )
         elif kind == Msg.WATCH and caller.role == Role.ROUTER:
-            self._on_watch(caller, group, request, body)
+            self._on_watch(caller, group, request_id, body)
         elif kind in (Msg.REQUIRE, Msg.RISE) and caller.role == Role.ROUTER:
-            self._on_levels(connection, kind, group, request, body)
+            self._on_level_request(connection, kind, group, request_id, body)
         elif kind in (Msg.ROUTERS, Msg.RELAY) and caller.role == Role.ROUTER:
-            self._on_relay(caller, kind, request, body)
+            self._on_relay(caller, kind, request_id, body)
         elif kind == Msg.BACKUP and caller.role == Role.ROUTER:
-            connection.send(Msg.BACKUP, 0, request, self._on_backup(body))
+            connection.send(Msg.BACKUP, 0, request_id, self._on_backup(body))
         elif kind == Msg.STATUS:
-            self._on_status(connection, request, body)
+            self._on_status(connection, request_id, body)
         elif kind == Msg.TENANT_IDS and caller.role == Role.BALANCER:
-            self._on_tenant_ids(connection, request, body)
+            self._on_tenant_ids(connection, request_id, body)
         elif kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, b"")
+            connection.send(Msg.PONG, 0, request_id, b"")
         elif kind == Msg.PONG:
             pass  # the connection has already recorded it as a sign of life
         else:
             self._refuse(
-                connection, request, Refusal(Code.BAD_MESSAGE, f"a {caller.role} must not send message kind {kind}")
+                connection, request_id, Refusal(Code.BAD_MESSAGE, f"a {caller.role} must not send message kind {kind}")
             )
 
-    def _on_relay(self, caller: Caller, kind: int, request: int, body: bytes) -> None:
+    def _on_relay(self, caller: InboundConnection, kind: int, request_id: int, body: bytes) -> None:
         try:
             if kind == Msg.RELAY:
                 self._relay.forward(body)
             elif caller.identity:
-                self._relay.described(caller.identity, caller.connection, body)
-        except UNREADABLE as error:
-            self._refuse(caller.connection, request, Refusal(Code.BAD_MESSAGE, f"invalid message for routers: {error}"))
+                self._relay.on_description(caller.identity, caller.connection, body)
+        except DECODE_ERRORS as error:
+            self._refuse(
+                caller.connection, request_id, Refusal(Code.BAD_MESSAGE, f"invalid message for routers: {error}")
+            )
 
-    def _on_tenant_ids(self, connection: Connection, request: int, body: bytes) -> None:
+    def _on_tenant_ids(self, connection: Connection, request_id: int, body: bytes) -> None:
         try:
             self.tenant_ids = decode_tenant_ids(body)
-        except UNREADABLE as error:
-            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"invalid tenant IDs: {error}"))
+        except DECODE_ERRORS as error:
+            self._refuse(connection, request_id, Refusal(Code.BAD_MESSAGE, f"invalid tenant IDs: {error}"))
 
-    def _on_status(self, connection: Connection, request: int, body: bytes) -> None:
+    def _on_status(self, connection: Connection, request_id: int, body: bytes) -> None:
         try:
             tenants = decode_tenants(body) if body else []
-        except UNREADABLE as error:
-            self._refuse(connection, request, Refusal(Code.BAD_MESSAGE, f"invalid status request: {error}"))
+        except DECODE_ERRORS as error:
+            self._refuse(connection, request_id, Refusal(Code.BAD_MESSAGE, f"invalid status request: {error}"))
         else:
-            connection.send(Msg.STATUS, 0, request, encode(self._status(tenants)))
+            connection.send(Msg.STATUS, 0, request_id, encode(self._status(tenants)))
 
-    def _on_group_request(self, caller: Caller, kind: int, group: int, request: int, body: bytes) -> None:
+    def _on_group_request(self, caller: InboundConnection, kind: int, group: int, request_id: int, body: bytes) -> None:
         connection = caller.connection
         service = self._services.get(group)
         if service is None:
             self._refuse(
-                connection, request, Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"), group
+                connection, request_id, Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"), group
             )
             return
         try:
-            group_request, senders = read_group_request(caller, request, body, self._clock())
+            group_request, senders = read_group_request(caller, request_id, body, self._clock())
         except HoldfastError as error:
-            self._refuse(connection, request, refusal_of(error), group)
+            self._refuse(connection, request_id, refusal_of(error), group)
             return
         if group_request.traceparent:
             group_request.timing = Timing(group_request.traceparent, self._clock)
-        self._learn(group, caller, senders)
+        self._update_routes(group, caller, senders)
         if kind == _OPS:
             service.write(group_request)
         else:
             service.read(group_request)
         self._on_input()
 
-    def _on_watch(self, caller: Caller, group: int, request: int, body: bytes) -> None:
+    def _on_watch(self, caller: InboundConnection, group: int, request_id: int, body: bytes) -> None:
         service = self._services.get(group)
         if service is None or service.watches is None:
             self._refuse_watch(
-                caller, group, request, Code.NO_SUCH_GROUP, f"this node has no replica of lock group {group}"
+                caller, group, request_id, Code.NO_SUCH_GROUP, f"this node has no replica of lock group {group}"
             )
             return
         try:
-            asked = decode_watch(body)
-        except UNREADABLE as error:
-            self._refuse_watch(caller, group, request, Code.BAD_MESSAGE, f"invalid watch request: {error}")
+            watch = decode_watch(body)
+        except DECODE_ERRORS as error:
+            self._refuse_watch(caller, group, request_id, Code.BAD_MESSAGE, f"invalid watch request: {error}")
             return
-        service.watches.ask(caller, request, asked, service.leading_term)
+        service.watches.on_request(caller, request_id, watch, service.leading_term)
         service.activate()
         self._on_input()
 
-    def _on_levels(self, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
-        def told(refusal: Refusal | None) -> None:
-            connection.send(Msg(kind), group, request, encode(refusal))
+    def _on_level_request(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes) -> None:
+        def respond(refusal: Refusal | None) -> None:
+            connection.send(Msg(kind), group, request_id, encode(refusal))
 
         try:
             level = decode_level(body)
-        except UNREADABLE as error:
-            told(Refusal(Code.BAD_MESSAGE, f"invalid level: {error}"))
+        except DECODE_ERRORS as error:
+            respond(Refusal(Code.BAD_MESSAGE, f"invalid level: {error}"))
         else:
-            self._on_level(kind, group, level, told)
+            self._on_level(kind, group, level, respond)
             self._on_input()
 
-    def _refuse_watch(self, caller: Caller, group: int, request: int, code: Code, text: str) -> None:
+    def _refuse_watch(self, caller: InboundConnection, group: int, request_id: int, code: Code, text: str) -> None:
         """Reject a watch with a WATCHED message. A REFUSED message could be mistaken for the response to a group
         request with the same request ID."""
-        caller.connection.send(Msg.WATCHED, group, request, encode(Watched(False, [], Refusal(code, text))))
+        caller.connection.send(Msg.WATCHED, group, request_id, encode(Watched(False, [], Refusal(code, text))))
 
-    def _learn(self, group: int, caller: Caller, senders: list[Sender]) -> None:
-        routes, former, machine = self._routes[group], self._former[group], self._services[group].machine
+    def _update_routes(self, group: int, caller: InboundConnection, senders: list[Sender]) -> None:
+        routes, previous_routes, machine = (
+            self._routes[group],
+            self._previous_routes[group],
+            self._services[group].machine,
+        )
         for sender in senders:
             key = (sender.tenant, sender.batch.client)
             before = routes.get(key)
             # A client that chose its number may be registering in this batch.
-            if before is caller or not (key[1] >= CHOSEN_CLIENT_MIN or machine.knows(key[0], key[1])):
+            if before is caller or not (key[1] >= CHOSEN_CLIENT_MIN or machine.has_client(key[0], key[1])):
                 continue
             if before is not None:
-                former[key] = before
+                previous_routes[key] = before
             routes[key] = caller
-            if len(routes) > ROUTES_KEPT:
-                self._drop_forgotten(group)
+            if len(routes) > ROUTES_SOFT_MAX:
+                self._evict_stale_routes(group)
 
     def add_group(self, group: int) -> None:
         """Prepare for the requests to a new replica."""
-        self._routes[group], self._former[group] = OrderedDict(), {}
+        self._routes[group], self._previous_routes[group] = OrderedDict(), {}
 
     def remove_group(self, service: GroupService) -> None:
         """Send the last replies of a deleted replica, and forget its routes."""
         self._send_results(service)
-        del self._routes[service.group], self._former[service.group]
+        del self._routes[service.group], self._previous_routes[service.group]
 
-    def _remove_routes(self, group: int, caller: Caller) -> None:
+    def _remove_routes(self, group: int, caller: InboundConnection) -> None:
         """Remove the routes through a closed connection. Clients with a previous router fall back to that one."""
-        routes, former = self._routes[group], self._former[group]
-        for key in [key for key, via in former.items() if via is caller]:
-            del former[key]
-        for key in [key for key, via in routes.items() if via is caller]:
-            if key in former:
-                routes[key] = former.pop(key)
+        routes, previous_routes = self._routes[group], self._previous_routes[group]
+        for key in [key for key, router in previous_routes.items() if router is caller]:
+            del previous_routes[key]
+        for key in [key for key, router in routes.items() if router is caller]:
+            if key in previous_routes:
+                routes[key] = previous_routes.pop(key)
             else:
                 del routes[key]
 
-    def _drop_forgotten(self, group: int) -> None:
+    def _evict_stale_routes(self, group: int) -> None:
         """Check the two oldest routes, and evict those whose clients the group has forgotten."""
         routes, machine = self._routes[group], self._services[group].machine
         for key in list(islice(routes, 2)):
-            if machine.knows(*key):
+            if machine.has_client(*key):
                 routes.move_to_end(key)
             else:
                 del routes[key]
-                self._former[group].pop(key, None)
+                self._previous_routes[group].pop(key, None)
 
-    def _on_hello(self, caller: Caller, kind: int, body: bytes | None) -> None:
+    def _on_hello(self, caller: InboundConnection, kind: int, body: bytes | None) -> None:
         connection = caller.connection
         try:
-            hello = self._new.hello(connection, kind, body)
+            hello = self._new.read_hello(connection, kind, body)
             self._admission.check_hello(hello)
             if caller.is_forwarded and hello.role != Role.ROUTER:
                 raise Unauthenticated(f"the role in a tunnel must be router, got {hello.role}")
             if self._tls is not None:
-                self._admission.check_names(hello.role, hello.node, names_shown(connection.transport))
+                self._admission.check_names(hello.role, hello.node, peer_dns_names(connection.transport))
         except HoldfastError as error:
-            self._new.turn_away(connection, refusal_of(error))
+            self._new.refuse(connection, refusal_of(error))
             return
-        if why := self._why_it_must_stop(hello):
-            self._new.log_refused(host_of(connection), why)
-            self._welcome(connection, hello)
+        if reason := self._stop_reason(hello):
+            self._new.log_refused(host_of(connection), reason)
+            self._send_welcome(connection, hello)
             connection.close()
             return
         caller.role, caller.node, caller.identity = hello.role, hello.node, hello.identity
         caller.level = hello.levels[1]
         if hello.role == Role.NODE:
-            self._clocks.heard(hello.node, hello.wall_ms)
+            self._clocks.record_peer_time(hello.node, hello.wall_ms)
         connection.body_bytes_max = MESSAGE_BYTES_MAX
-        self._welcome(connection, hello)
+        self._send_welcome(connection, hello)
         if hello.role == Role.NODE:
             self._on_peer(hello, connection)
         if hello.to not in (0, self._node):
@@ -398,45 +406,45 @@ class Listener:
             connection.close()
             return
         if hello.role in (Role.ROUTER, Role.BALANCER):
-            for asked in (Msg.OPS, Msg.READ):
-                connection.receivers[asked] = partial(self._on_group_request, caller, asked)
+            for request_kind in (Msg.OPS, Msg.READ):
+                connection.receivers[request_kind] = partial(self._on_group_request, caller, request_kind)
         if hello.role in (Role.ROUTER, Role.NODE, Role.BALANCER):
-            connection.watch()
+            connection.start_pinging()
         if hello.role == Role.ROUTER:
-            for kind, said in self._greeting(hello.meta_version):
-                connection.send(kind, 0, 0, said)
+            for kind, payload in self._initial_messages(hello.meta_version):
+                connection.send(kind, 0, 0, payload)
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             if hello.identity:  # a node that announces its address uses this role without an identity
-                self._relay.connected(hello.identity, connection)
+                self._relay.on_connected(hello.identity, connection)
                 self.forwarder.add_router(connection)
         elif hello.role == Role.BALANCER:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             self._on_balancer(connection)
 
-    def _why_it_must_stop(self, hello: Hello) -> str:
+    def _stop_reason(self, hello: Hello) -> str:
         """Return why the calling node gets only WELCOME, from which it learns that it must stop, or an empty string."""
         if self._admission.is_removed(hello):
             return f"node {hello.node} has been removed from the cluster"
         if hello.role == Role.NODE:
             try:
-                self._writes.admit(hello.node, hello.identity, hello.writes)
+                self._write_numbers.admit(hello.node, hello.identity, hello.writes)
             except HoldfastError as error:
                 return str(error)
         return ""
 
-    def _welcome(self, connection: Connection, hello: Hello) -> None:
+    def _send_welcome(self, connection: Connection, hello: Hello) -> None:
         members = self._members
         welcome = Welcome(
-            PROTOCOL_VERSION, hello.cluster, 0, self._node, members.record.identity, levels=KNOWN,
-            wall_ms=self._clocks.wall_ms, members=members.encoded() if hello.levels[1] >= HARDENED else b"",
-            writes=self._writes.for_handshake(hello.node) if hello.role == Role.NODE else b"",
+            PROTOCOL_VERSION, hello.cluster, 0, self._node, members.record.identity, levels=SUPPORTED_LEVELS,
+            wall_ms=self._clocks.wall_ms, members=members.encode_addresses() if hello.levels[1] >= HARDENED else b"",
+            writes=self._write_numbers.for_handshake(hello.node) if hello.role == Role.NODE else b"",
         )  # fmt: skip
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
 
-    def _refuse(self, connection: Connection, request: int, refusal: Refusal, group: int = 0) -> None:
-        connection.send(Msg.REFUSED, group, request, encode(refusal))
+    def _refuse(self, connection: Connection, request_id: int, refusal: Refusal, group: int = 0) -> None:
+        connection.send(Msg.REFUSED, group, request_id, encode(refusal))
 
-    def older_than(self, level: int) -> list[str]:
+    def callers_below_level(self, level: int) -> list[str]:
         """Return the role and the node number or host of each connected caller that does not support ``level``."""
         return [
             f"{caller.role} {caller.node or host_of(connection)}"
@@ -446,16 +454,16 @@ class Listener:
 
     # Output.
 
-    def answer(self, services: list[GroupService]) -> None:
+    def send_output(self, services: list[GroupService]) -> None:
         """Send the pending replies, events and watch notices of these group services at the end of the turn."""
         for service in services:
             self._send_results(service)
-            if service.watches is not None and service.watches.busy:
-                for notice in service.take_notices(service.watches, _listens):
-                    assert isinstance(notice.caller, Caller)
+            if service.watches is not None and service.watches.is_active:
+                for notice in service.take_notices(service.watches, _is_reading):
+                    assert isinstance(notice.caller, InboundConnection)
                     notice.caller.connection.send(Msg.WATCHED, service.group, notice.request, encode(notice.watched))
 
-    def answer_now(self, services: list[GroupService]) -> None:
+    def flush_results(self, services: list[GroupService]) -> None:
         """Send the pending replies and events immediately, with one write for each router."""
         for service in services:
             self._send_results(service)
@@ -469,9 +477,9 @@ class Listener:
             replies, service.replies = service.replies, []
             for reply in replies:
                 caller = reply.caller
-                assert isinstance(caller, Caller)
+                assert isinstance(caller, InboundConnection)
                 if reply.timing is not None:
-                    caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.answered()))
+                    caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.finish()))
                 if reply.answers is not None:
                     caller.connection.send(_ANSWERS, group, reply.request, reply.answers)
                 elif reply.refusal is not None:
@@ -481,19 +489,19 @@ class Listener:
             self._send_events(group, events)
 
     def _send_events(self, group: int, events: list[Event]) -> None:
-        routes, former = self._routes[group], self._former[group]
-        by_caller: dict[Caller, list[Event]] = {}
+        routes, previous_routes = self._routes[group], self._previous_routes[group]
+        by_caller: dict[InboundConnection, list[Event]] = {}
         for event in events:
             client = (event.tenant, event.client)
-            for caller in (routes.get(client), former.get(client)):
+            for caller in (routes.get(client), previous_routes.get(client)):
                 if caller is not None:
                     by_caller.setdefault(caller, []).append(event)
-        for caller, mine in by_caller.items():
+        for caller, caller_events in by_caller.items():
             # Drop the events for a router that is not reading. Its clients recover by using tickets and change numbers.
             if caller.connection.paused:
-                caller.missed.add(group)
+                caller.missed_groups.add(group)
             else:
-                caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
+                caller.connection.send(Msg.EVENTS, group, 0, encode(caller_events))
 
     def broadcast(self, kind: Msg, body: bytes, role: Role = Role.ROUTER, level: int = OLDEST) -> bool:
         """Send a message to all callers with this role that support ``level``. Return whether there was any."""
@@ -523,8 +531,8 @@ class Listener:
             connection.close()
 
 
-def _listens(caller: object) -> bool:
+def _is_reading(caller: object) -> bool:
     """Return whether the caller is reading from its connection. A router that is not reading is told about missed
     events when it resumes."""
-    assert isinstance(caller, Caller)
+    assert isinstance(caller, InboundConnection)
     return not caller.connection.paused

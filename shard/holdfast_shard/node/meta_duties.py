@@ -14,7 +14,7 @@ from .control.controller import Controller
 from .engine_loop import EngineLoop
 from .environment import Clocks
 from .listener import Listener
-from .meta_group import AuditFile, MetaWatch
+from .meta_group import AuditFile, MetaPublisher
 from .quotas import QuotaBalancer
 
 
@@ -47,7 +47,7 @@ class MetaDuties:
         self._controller = controller
         self._index = 0
         """The last index that :meth:`after_turn` has processed."""
-        self.watch = MetaWatch(
+        self.publisher = MetaPublisher(
             machine,
             replica,
             AuditFile(disk),
@@ -65,10 +65,10 @@ class MetaDuties:
             members=members,
             on_input=engine.wake,
             on_leading=on_leading,
-            on_link=controller.linked,
+            on_link=controller.on_connected,
             now=now,
         )
-        self._share()
+        self._update_members()
 
     @property
     def addresses(self) -> dict[int, str]:
@@ -83,17 +83,17 @@ class MetaDuties:
         if self.machine.applied_index == self._index and not has_changed:
             return False
         self._index = self.machine.applied_index
-        is_news = self.watch.after_turn()
-        if is_news:
-            self._share()
+        record_changed = self.publisher.after_turn()
+        if record_changed:
+            self._update_members()
         self.balancer.after_turn()
-        self._controller.follow(self.machine if self.balancer.leads else None)
-        return is_news
+        self._controller.on_meta_state(self.machine if self.balancer.is_leader else None)
+        return record_changed
 
-    def _share(self) -> None:
-        self._members.follow(self.addresses, self.machine.version, self.machine.layout)
+    def _update_members(self) -> None:
+        self._members.merge_record(self.addresses, self.machine.version, self.machine.layout)
 
     def close(self) -> None:
-        self.watch.close()
+        self.publisher.close()
         self.balancer.close()
-        self._controller.follow(None)
+        self._controller.on_meta_state(None)

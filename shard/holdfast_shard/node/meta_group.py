@@ -15,11 +15,11 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.changes import json_of
+from holdfast.protocol.changes import audit_record_json
 from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
 from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
 from holdfast.protocol.security.tls import Certificates
-from holdfast.servers.visits import FAILURES, visitor_hello
+from holdfast.servers.visits import CONNECTION_ERRORS, router_hello
 from holdfast_shard.machine.meta_state.audit import Audit
 
 from ..formation import Formation
@@ -33,7 +33,7 @@ from .environment import Clocks
 BEAT_S = 1.0
 
 
-class MetaWatch:
+class MetaPublisher:
     """Sends the meta group's cluster record to routers. A router gets the full record when it connects, and every
     change after that.
 
@@ -56,31 +56,31 @@ class MetaWatch:
         self._broadcast = broadcast
         self._routers = routers
         self._clocks = clocks or Clocks(time.time, time.monotonic)
-        self._told = machine.record
-        self._leads = False
+        self._published = machine.record
+        self._is_leader = False
         self._index_at_start = replica.applied_index
-        self._has_followed = False
+        self._is_confirmed = False
         """Whether this replica has caught up with a leader since the node started."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def greeting(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
+    def initial_messages(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
         """Return the messages to send to a router that has just connected with this version of the record."""
-        said = [(Msg.META, encode(self._told))] if self._told.version > known_version else []
-        if self._has_followed:
-            said.append(self._heartbeat())
-        return said
+        messages = [(Msg.META, encode(self._published))] if self._published.version > known_version else []
+        if self._is_confirmed:
+            messages.append(self._heartbeat())
+        return messages
 
     def after_turn(self) -> bool:
         """Publish the changes after an engine turn. Return whether the meta record has changed."""
-        self._audit.follow(self._machine.tenancy.audit)
-        changed = self._machine.version != self._told.version
+        self._audit.append_new(self._machine.tenancy.audit)
+        changed = self._machine.version != self._published.version
         if changed:
             record = self._machine.record
-            self._broadcast(Msg.TENANTS, encode(delta_between(self._told, record)))
-            self._told = record
-        if self._replica.ready != self._leads or (not self._has_followed and self._has_caught_up()):
-            self._leads, self._has_followed = self._replica.ready, True
-            self._tick()
+            self._broadcast(Msg.TENANTS, encode(delta_between(self._published, record)))
+            self._published = record
+        if self._replica.ready != self._is_leader or (not self._is_confirmed and self._has_caught_up()):
+            self._is_leader, self._is_confirmed = self._replica.ready, True
+            self._send_heartbeat()
         return changed
 
     def _has_caught_up(self) -> bool:
@@ -96,14 +96,14 @@ class MetaWatch:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _tick(self) -> None:
+    def _send_heartbeat(self) -> None:
         self._stop_timer()
         self._broadcast(*self._heartbeat())
-        self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._send_heartbeat)
 
     def _heartbeat(self) -> tuple[Msg, bytes]:
-        version = self._told.version
-        if self._leads:
+        version = self._published.version
+        if self._is_leader:
             clocks = self._clocks
             return Msg.BEAT, encode(Beat(version, self._routers(), clocks.wall_ms, int(clocks.unix_s() * 1000)))
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
@@ -128,14 +128,14 @@ class AuditFile:
         self._disk = disk
         self._seq = 0
         if disk.exists(AUDIT_FILE):
-            self._seq, keep = _last_of(disk, AUDIT_FILE)
-            if keep < _size_of(disk):
-                disk.truncate(AUDIT_FILE, keep)
+            self._seq, valid_bytes = _find_last_record(disk, AUDIT_FILE)
+            if valid_bytes < _audit_file_size(disk):
+                disk.truncate(AUDIT_FILE, valid_bytes)
         if self._seq == 0:
             renamed = [name for name in disk.names() if name.startswith(AUDIT_FILE) and name != AUDIT_FILE]
-            self._seq = max((_last_of(disk, name)[0] for name in renamed), default=0)
+            self._seq = max((_find_last_record(disk, name)[0] for name in renamed), default=0)
 
-    def follow(self, audit: Audit) -> None:
+    def append_new(self, audit: Audit) -> None:
         """Append the new audit records to the file.
 
         After a snapshot is installed, the state may lack some records. A line in the file then lists those records as
@@ -146,10 +146,10 @@ class AuditFile:
         lines: list[bytes] = []
         last = self._seq
         for record in audit.since(last):
-            lines += _missing(last, record.seq)
-            lines.append(msgspec.json.encode(json_of(record)))
+            lines += _gap_lines(last, record.seq)
+            lines.append(msgspec.json.encode(audit_record_json(record)))
             last = record.seq
-        lines += _missing(last, audit.seq + 1)
+        lines += _gap_lines(last, audit.seq + 1)
         # Reopen the file for each write, because it may have been renamed. Writes are rare.
         file = self._disk.append(AUDIT_FILE)
         try:
@@ -159,14 +159,14 @@ class AuditFile:
         self._seq = audit.seq
 
 
-def _missing(after: int, before: int) -> list[bytes]:
+def _gap_lines(after: int, before: int) -> list[bytes]:
     """Return a line that reports the gap between two sequence numbers, or an empty list if there is no gap."""
     if before == after + 1:
         return []
     return [msgspec.json.encode({"seq": before - 1, "missing": [after + 1, before - 1]})]
 
 
-def _size_of(disk: Disk) -> int:
+def _audit_file_size(disk: Disk) -> int:
     file = disk.open(AUDIT_FILE)
     try:
         return file.size
@@ -174,7 +174,7 @@ def _size_of(disk: Disk) -> int:
         file.close()
 
 
-def _last_of(disk: Disk, name: str) -> tuple[int, int]:
+def _find_last_record(disk: Disk, name: str) -> tuple[int, int]:
     """Return the sequence number of the last complete line (0 if there is none) and the offset at which it ends."""
     file = disk.open(name)
     try:
@@ -183,11 +183,11 @@ def _last_of(disk: Disk, name: str) -> tuple[int, int]:
     finally:
         file.close()
     while (end := tail.rfind(b"\n")) >= 0:
-        begin = tail.rfind(b"\n", 0, end) + 1
+        line_start = tail.rfind(b"\n", 0, end) + 1
         try:
-            return _decode_seq(tail[begin:end]).seq, start + end + 1
+            return _decode_seq(tail[line_start:end]).seq, start + end + 1
         except msgspec.DecodeError:
-            tail = tail[:begin]
+            tail = tail[:line_start]
     return 0, start
 
 
@@ -200,43 +200,46 @@ async def announce(
     node: int,
     address: str,
     *,
-    listening: str,
-    known: Callable[[], str | None],
+    listen_address: str,
+    recorded_address: Callable[[], str | None],
     changed: asyncio.Event,
     members: Members,
     tls: Certificates | None,
 ) -> None:
     """Register ``address`` as the address of ``node`` in the meta group. Repeating this does not create a new version.
 
-    ``known`` returns the address according to the local replica of the meta group, or None if this node has no such
-    replica. ``listening`` is the address at which this node can reach itself.
+    ``recorded_address`` returns the address according to the local replica of the meta group, or None if this node has no such
+    replica. ``listen_address`` is the address at which this node can reach itself.
 
     Right after a start, the local replica is stale: an announcement from an earlier start may still be applied. With a
     local replica, this function therefore checks again on each ``changed`` until it is cancelled. Without one, it
     returns as soon as the leader has applied the announcement.
     """
-    columns = OperationBatch(0, 0, bytes([Kind.ANNOUNCE]), [0], [address], [0], [node], [0], [0], {})
-    group_request = encode([Stamped(0, b"\xff\xff", columns)])
+    batch = OperationBatch(0, 0, bytes([Kind.ANNOUNCE]), [0], [address], [0], [node], [0], [0], {})
+    group_request = encode([Stamped(0, b"\xff\xff", batch)])
     while True:
         changed.clear()
-        if known() == address:
+        if recorded_address() == address:
             await changed.wait()
-        elif await _tell(formation, members, listening, group_request, tls) and known() is None:
+        elif (
+            await _send_announcement(formation, members, listen_address, group_request, tls)
+            and recorded_address() is None
+        ):
             return
         else:
             await asyncio.sleep(RETRY_S)
 
 
-async def _tell(
-    formation: Formation, members: Members, listening: str, group_request: bytes, tls: Certificates | None
+async def _send_announcement(
+    formation: Formation, members: Members, listen_address: str, group_request: bytes, tls: Certificates | None
 ) -> bool:
     """Send the request to each member in turn until the leader applies it. Return whether that succeeded."""
     body = encode(GroupRequestBody([], msgspec.Raw(group_request)))
-    messages = [(Msg.HELLO, 0, visitor_hello(formation)), (Msg.OPS, META_GROUP, body)]
-    for member, known in members.meta_addresses().items():
-        address = listening if member == members.record.node else known
-        with suppress(*FAILURES):
-            response = await exchange(address, members.toward(member, tls), messages, Msg.ANSWERS, ANSWER_TIMEOUT_S)
+    messages = [(Msg.HELLO, 0, router_hello(formation)), (Msg.OPS, META_GROUP, body)]
+    for member, member_address in members.meta_addresses().items():
+        address = listen_address if member == members.record.node else member_address
+        with suppress(*CONNECTION_ERRORS):
+            response = await exchange(address, members.tls_for(member, tls), messages, Msg.ANSWERS, ANSWER_TIMEOUT_S)
             if any(each.statuses == bytes([Status.OK]) for each in decode_answer_list(response)[:1]):
                 return True
     return False

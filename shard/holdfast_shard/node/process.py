@@ -26,14 +26,14 @@ from ..formation import (
     load_directory,
     note_caught_up,
     note_journal,
-    renew_formation,
+    overwrite_formation,
     require_journal,
-    requiring,
+    with_required_level,
 )
 from ..machine import META_GROUP
 from ..raft import ReplicaConfig
 from .backups import SnapshotServer
-from .cluster.admission import Admission
+from .cluster.admission import ServerAdmission
 from .cluster.joins import JoinServer
 from .cluster.members import Members
 from .cluster.old_copies import OldCopy, WriteNumbers
@@ -43,14 +43,14 @@ from .control.eligibility import Eligibility
 from .control.executor import StepExecutor
 from .engine_loop import EngineLoop
 from .environment import Clocks, NodeEnvironment
-from .keeper import ReplicaKeeper
+from .keeper import ReplicaManager
 from .listener import Listener
 from .meta_duties import MetaDuties
 from .meta_group import announce
 from .quotas import UsageReporter
 from .roles import Roles
 from .serving.requests import GroupRequest
-from .serving.service import GroupService, Told
+from .serving.service import GroupService, LevelCallback
 from .telemetry.readiness import why_incomplete, why_unready
 from .telemetry.status import is_compiled, status_of
 
@@ -71,7 +71,7 @@ This is below the engine's default, because the log is held in memory and is app
 
 CONFIG = ReplicaConfig(kept_tail_bytes=LOG_TAIL_BYTES, snapshot_log_bytes=LOG_TAIL_BYTES)
 
-HANDOVER_LOOK_S = 0.005
+HANDOVER_POLL_S = 0.005
 
 log = logging.getLogger("holdfast.node")
 
@@ -85,7 +85,7 @@ class Node:
 
     ``listen`` overrides the address from the formation. ``advertise`` is the address that other servers connect to, if
     it differs from ``listen``. ``tls`` secures both incoming and outgoing connections. With ``keep_leaders``,
-    the controller moves no leadership to or from this node. ``hints`` are further addresses at which to look for the
+    the controller moves no leadership to or from this node. ``seeds`` are further addresses at which to look for the
     cluster while no peer is connected. The node reports ``zone`` to the controller.
 
     The constructor and :meth:`serve` raise :class:`NodeRemoved` if the node has been removed from the cluster, and
@@ -94,25 +94,25 @@ class Node:
 
     def __init__(
         self,
-        surroundings: NodeEnvironment,
+        environment: NodeEnvironment,
         listen: str | None = None,
         advertise: str | None = None,
         config: ReplicaConfig = CONFIG,
         tls: Certificates | None = None,
         *,
         keep_leaders: bool = False,
-        hints: Sequence[str] = (),
+        seeds: Sequence[str] = (),
         zone: str = "",
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._now = surroundings.monotonic
+        self._now = environment.monotonic
         self.tls = tls
-        self._hints = hints
+        self._seeds = seeds
         self._config = config
-        disk = self._disk = surroundings.disk
+        disk = self._disk = environment.disk
         self.formation, self.record = load_directory(disk)
-        self.listening = listen or self.record.address
-        self.address = advertise or self.listening
+        self.listen_address = listen or self.record.address
+        self.address = advertise or self.listen_address
         """The address at which other servers reach this node. A host name is not resolved, because its IP may
         change."""
         self._advertised = advertise is not None
@@ -125,52 +125,52 @@ class Node:
         self._meta: MetaDuties | None = None
         self._metrics: NodeMetrics | None = None
         self._meta_changed = asyncio.Event()
-        self.clocks = Clocks(surroundings.wall, surroundings.monotonic)
+        self.clocks = Clocks(environment.wall, environment.monotonic)
         self.members = Members(
             self.formation,
             self.record,
             disk,
-            on_moved=self._peer_moved,
-            on_nodes=self._follow_nodes,
+            on_moved=self._on_peer_moved,
+            on_nodes=self._on_nodes_changed,
             publish=self._publish_members,
-            on_layout=self._follow_layout,
+            on_layout=self._on_layout,
         )
         self._check_membership(self.members.layout)
-        self._writes = WriteNumbers(
+        self._write_numbers = WriteNumbers(
             self.record.identity,
             disk,
             synced=lambda: self.engine.journal.durable,
             identities=self.members.identities,
             is_enabled=lambda: self.formation.requires >= HARDENED,
             publish=lambda body: self.peers.publish(Msg.WRITES, body),
-            on_old_copy=self._fatal,
+            on_old_copy=self._on_fatal,
         )
         self.peers: Peers = Peers(
             self.formation,
             number,
             tls=tls,
             members=self.members,
-            writes=self._writes,
-            requires=lambda: self.formation.requires,
+            writes=self._write_numbers,
+            required_level=lambda: self.formation.requires,
             clocks=self.clocks,
-            on_connected=self._peer_connected,
-            on_disconnected=self._peer_disconnected,
+            on_connected=self._on_peer_connected,
+            on_disconnected=self._on_peer_disconnected,
             on_unfinished=lambda peer: self.engine.host.receiving(peer),  # noqa: PLW0108 - created below
             silence_s_min=config.election_max_s,
         )
         self.engine = EngineLoop(
             self.formation,
             number,
-            surroundings,
+            environment,
             config=config,
             fresh=disk.exists(FRESH_FILE),
             stamp=self._stamp,
             on_messages=self.peers.send,
-            on_results=lambda services: self.listener.answer_now(services),  # noqa: PLW0108 - created below
-            on_progress=self._progress,
-            on_fatal=self._fatal,
+            on_results=lambda services: self.listener.flush_results(services),  # noqa: PLW0108 - created below
+            on_progress=self._on_progress,
+            on_fatal=self._on_fatal,
         )
-        self._writes.check()
+        self._write_numbers.check()
         self.peers.on_message = self.engine.receive
         note_journal(disk)
         if self.engine.journal.torn is not None:
@@ -178,8 +178,8 @@ class Node:
                 "removed an incomplete record from the end of the journal",
                 extra={"torn": str(self.engine.journal.torn)},
             )
-        self.keeper = ReplicaKeeper(
-            self.record, disk, self.engine, on_added=self._replica_added, on_removed=self._replica_removed
+        self.replica_manager = ReplicaManager(
+            self.record, disk, self.engine, on_added=self._on_replica_added, on_removed=self._on_replica_removed
         )
         self.roles = Roles(number, self.engine, self._publish_roles)
         self._reporter = UsageReporter(
@@ -189,7 +189,7 @@ class Node:
         self.executor = StepExecutor(
             number,
             self.engine,
-            self.keeper,
+            self.replica_manager,
             self._now,
             keeps_leaders=keep_leaders,
             eligibility=self.eligibility,
@@ -197,64 +197,66 @@ class Node:
         )
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine, self.clocks, self.controller)
-        admission = Admission(self.formation, self.members, lambda: self.formation.requires)
+        admission = ServerAdmission(self.formation, self.members, lambda: self.formation.requires)
         self._joins = JoinServer(
             lambda: self.formation,
             self.members,
             admission,
             tls=tls,
             clocks=self.clocks,
-            leading=lambda: self._meta.machine if self._meta is not None and self._meta.balancer.leads else None,
+            meta_if_leader=lambda: (
+                self._meta.machine if self._meta is not None and self._meta.balancer.is_leader else None
+            ),
             propose=self._propose_to_meta,
-            down=self._down,
+            down_nodes=self._down_nodes,
         )
         self.listener: Listener = Listener(
             self.members,
             admission,
-            self._writes,
+            self._write_numbers,
             self.engine.services,
             clock=self._now,
             tls=tls,
             on_input=self.engine.wake,
-            on_peer=self.peers.accepted,
-            on_peer_closed=self.peers.closed,
+            on_peer=self.peers.on_accepted,
+            on_peer_closed=self.peers.on_closed,
             status=self.status,
             roles=self.roles.current,
-            greeting=lambda version: [] if self._meta is None else self._meta.watch.greeting(version),
-            on_balancer=self._meta_leader_connected,
+            greeting=lambda version: [] if self._meta is None else self._meta.publisher.initial_messages(version),
+            on_balancer=self._on_meta_leader_connected,
             clocks=self.clocks,
             on_level=self._on_level,
             on_backup=self._snapshots.respond,
             on_join=self._joins.serve,
         )
-        self.peers.on_link = self._peer_linked
+        self.peers.on_link = self._on_peer_link
         self._start_meta_duties()
-        self.keeper.follow(self.members.layout)
+        self.replica_manager.apply_layout(self.members.layout)
 
-    def _meta_leader_connected(self, connection: Connection) -> None:
+    def _on_meta_leader_connected(self, connection: Connection) -> None:
         self.executor.serve(connection)
-        self._reporter.begin()
+        self._reporter.report_all()
 
     def _propose_to_meta(self, group_request: bytes) -> None:
         self.engine.services[META_GROUP].write(GroupRequest(None, 0, group_request))
         self.engine.wake()
 
     def _send_report(self, report: Report) -> bool:
-        heard = self.listener.broadcast(Msg.USE, encode(report), CallerRole.BALANCER)
-        if self._meta is not None and self._meta.balancer.leads:
+        delivered = self.listener.broadcast(Msg.USE, encode(report), CallerRole.BALANCER)
+        if self._meta is not None and self._meta.balancer.is_leader:
             self._meta.balancer.report(report)
-            heard = True
-        return heard
+            delivered = True
+        return delivered
 
     async def run(self) -> tuple[str, int]:
         """Start listening and join the Raft groups. Return the bound address."""
-        host, port = split_address(self.listening, port_min=0)
+        host, port = split_address(self.listen_address, port_min=0)
         address = await self.listener.listen(host, port)
-        self.listening = f"{address[0]}:{address[1]}"
+        self.listen_address = f"{address[0]}:{address[1]}"
         if port == 0 and not self._advertised:
             self.address = f"{host}:{address[1]}"
         self.members.start(self.address, self.clocks.wall_ms)
-        self._writes.start()
+        self._write_numbers.start()
         self.peers.start()
         self.engine.wake()
         return address
@@ -274,10 +276,10 @@ class Node:
         )
         return self._metrics.instruments
 
-    def heed_signals(self) -> None:
+    def install_signal_handlers(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before reporting that the process is ready."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self.stop)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signum, self.stop)
 
     def stop(self) -> None:
         """Make :meth:`serve` shut the node down."""
@@ -288,7 +290,7 @@ class Node:
         tasks = [
             asyncio.create_task(self._announce(), name="announce"),
             asyncio.create_task(self._watch_certificates(), name="certificates"),
-            asyncio.create_task(self.peers.seek(self._hints), name="seek"),
+            asyncio.create_task(self.peers.discover(self._seeds), name="seek"),
             asyncio.create_task(self.eligibility.run(), name="eligibility"),
         ]
         await self._stopping.wait()
@@ -307,8 +309,8 @@ class Node:
             self.formation,
             self.record.node,
             self.address,
-            listening=self.listening,
-            known=lambda: None if self._meta is None else self._meta.addresses.get(self.record.node),
+            listen_address=self.listen_address,
+            recorded_address=lambda: None if self._meta is None else self._meta.addresses.get(self.record.node),
             changed=self._meta_changed,
             members=self.members,
             tls=self.tls,
@@ -317,13 +319,13 @@ class Node:
     async def _watch_certificates(self) -> None:
         if self.tls is None:
             return
-        now = asyncio.Event()
-        self._loop.add_signal_handler(signal.SIGHUP, now.set)
+        reload_now = asyncio.Event()
+        self._loop.add_signal_handler(signal.SIGHUP, reload_now.set)
         await watch_certificates(
             [self.tls],
-            now=now,
+            now=reload_now,
             on_loaded=lambda: log.info("certificates were read again"),
-            on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
+            on_error=lambda reason: log.error("certificates cannot be used", extra={"why": reason}),
         )
 
     async def _hand_over(self) -> None:
@@ -335,7 +337,7 @@ class Node:
             if self._loop.time() >= deadline:
                 return
             self.engine.wake()
-            await asyncio.sleep(HANDOVER_LOOK_S)
+            await asyncio.sleep(HANDOVER_POLL_S)
 
     async def close(self) -> None:
         self.roles.leadership.close()
@@ -343,7 +345,7 @@ class Node:
         if self._meta is not None:
             self._meta.close()
         self.members.close()
-        self._writes.close()
+        self._write_numbers.close()
         self._joins.close()
         await self.peers.close()
         await self.listener.close()
@@ -359,69 +361,69 @@ class Node:
             log.error("clocks of most nodes are wrong; fencing tokens not advanced", extra={"unix_s": unix_s})
         return stamp
 
-    def _on_level(self, kind: int, group: int, level: int, told: Told) -> None:
-        """Handle a router's REQUIRE or RISE request during an upgrade, and pass the result to ``told``."""
+    def _on_level(self, kind: int, group: int, level: int, respond: LevelCallback) -> None:
+        """Handle a router's REQUIRE or RISE request during an upgrade, and pass the result to ``respond``."""
         service = self.engine.services.get(group)
         if not OLDEST <= level <= NEWEST:
-            told(Refusal(Code.INVALID, f"node {self.record.node} supports levels {OLDEST} to {NEWEST}, got {level}"))
+            respond(Refusal(Code.INVALID, f"node {self.record.node} supports levels {OLDEST} to {NEWEST}, got {level}"))
         elif kind == Msg.REQUIRE:
-            told(self._require(level))
+            respond(self._require_level(level))
         elif service is None:
-            told(Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"))
+            respond(Refusal(Code.NO_SUCH_GROUP, f"group {group} has no replica on this node"))
         elif level > self.formation.requires:
-            told(Refusal(Code.CONFLICT, f"node {self.record.node} does not require level {level} yet"))
+            respond(Refusal(Code.CONFLICT, f"node {self.record.node} does not require level {level} yet"))
         else:
-            service.rise(level, told)
+            service.raise_level(level, respond)
 
-    def _require(self, level: int) -> Refusal | None:
+    def _require_level(self, level: int) -> Refusal | None:
         """Require ``level`` from now on. Releases that do not support that level can then neither use this data
         directory nor connect to this node."""
-        older = self.listener.older_than(level)
-        if older:
-            return Refusal(Code.CONFLICT, f"{older[0]} does not support level {level}: upgrade it first")
+        outdated = self.listener.callers_below_level(level)
+        if outdated:
+            return Refusal(Code.CONFLICT, f"{outdated[0]} does not support level {level}: upgrade it first")
         if level > self.formation.requires:
-            after = requiring(self.formation, level)
+            formation = with_required_level(self.formation, level)
             try:
-                renew_formation(self._disk, after)
+                overwrite_formation(self._disk, formation)
             except DiskError as error:
                 return Refusal(Code.UNAVAILABLE, f"node {self.record.node} cannot write the level to its disk: {error}")
-            self.formation = after
+            self.formation = formation
             log.info("an upgrade has begun", extra={"level": level})
         return None
 
     # Callbacks between the engine and the sockets.
 
-    def _peer_linked(self, peer: int, connection: Connection, level: int) -> None:
+    def _on_peer_link(self, peer: int, connection: Connection, level: int) -> None:
         self.listener.forwarder.add_peer(peer, connection, level)
         self.eligibility.add_peer(peer, connection, level)
 
-    def _peer_connected(self, peer: int) -> None:
+    def _on_peer_connected(self, peer: int) -> None:
         self.executor.connected_at[peer] = self._now()
         self.engine.host.connected(peer, self._now())
         self.engine.wake()
 
-    def _peer_disconnected(self, peer: int) -> None:
+    def _on_peer_disconnected(self, peer: int) -> None:
         self.executor.connected_at.pop(peer, None)
         self.eligibility.remove_peer(peer)
         self.engine.host.disconnected(peer, self._now())
         self.engine.wake()
 
-    def _progress(self, changed: set[int]) -> None:
-        self.listener.answer(self.engine.active)
+    def _on_progress(self, changed: set[int]) -> None:
+        self.listener.send_output(self.engine.active_services)
         if changed:
-            self.roles.changed(changed)
+            self.roles.on_changed(changed)
             if META_GROUP in changed:
                 self._start_meta_duties()
         if self._meta is not None and self._meta.after_turn(has_changed=META_GROUP in changed):
             self._meta_changed.set()
-        if self.engine.is_fresh and self._has_caught_up():
-            self.engine.is_fresh = False
+        if self.engine.is_catching_up and self._has_caught_up():
+            self.engine.is_catching_up = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
-        elif self.engine.is_fresh and self.formation.requires >= HARDENED:
+        elif self.engine.is_catching_up and self.formation.requires >= HARDENED:
             self.engine.note_caught_up_groups()
-        if self.engine.has_usage_news:
-            self.engine.has_usage_news = self._reporter.after_turn()
+        if self.engine.has_urgent_usage:
+            self.engine.has_urgent_usage = self._reporter.after_turn()
 
     def _has_caught_up(self) -> bool:
         """Return whether this replacement has all the replicas that the lost disk had, and each of them may vote."""
@@ -429,13 +431,15 @@ class Node:
         if self.formation.requires >= HARDENED and not self.executor.knows_layout:
             return False
         replicas = self.engine.host.replicas.values()
-        return not self.keeper.is_outdated(self.members.layout) and all(replica.may_vote for replica in replicas)
+        return not self.replica_manager.is_outdated(self.members.layout) and all(
+            replica.may_vote for replica in replicas
+        )
 
     def _publish_roles(self, body: bytes) -> None:
         self.listener.broadcast(Msg.ROLES, body)
         self.listener.broadcast(Msg.ROLES, body, CallerRole.BALANCER)
 
-    def _fatal(self, error: BaseException) -> None:
+    def _on_fatal(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
             if not isinstance(error, NodeRemoved | OldCopy):
@@ -445,14 +449,14 @@ class Node:
 
     # Replicas that come and go.
 
-    def _follow_layout(self, layout: Layout) -> None:
+    def _on_layout(self, layout: Layout) -> None:
         if self._failure is not None:
             return
         try:
             self._check_membership(layout)
-            self.keeper.follow(layout)
+            self.replica_manager.apply_layout(layout)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self._fatal(error)
+            self._on_fatal(error)
 
     def _check_membership(self, layout: Layout) -> None:
         if layout.is_removed(self.record.node):
@@ -461,13 +465,13 @@ class Node:
                 f"{self._disk.place}, which contains the cluster's secret. An empty directory can join as a new node"
             )
 
-    def _replica_added(self, service: GroupService) -> None:
+    def _on_replica_added(self, service: GroupService) -> None:
         self.listener.add_group(service.group)
         self._reporter.add_group(service.group, service.machine, self.engine.host.replicas[service.group])
         if self._metrics is not None:
             self._metrics.tenants.add_group(service)
 
-    def _replica_removed(self, service: GroupService) -> None:
+    def _on_replica_removed(self, service: GroupService) -> None:
         self.listener.remove_group(service)
         self.roles.remove(service.group)
         self._reporter.remove_group(service.group)
@@ -491,30 +495,30 @@ class Node:
             members=self.members,
             listener=self.listener,
             controller=self.controller,
-            on_leading=self._reporter.begin,
+            on_leading=self._reporter.report_all,
             now=self._now,
             clocks=self.clocks,
         )
-        for kind, body in self._meta.watch.greeting():
+        for kind, body in self._meta.publisher.initial_messages():
             self.listener.broadcast(kind, body)
 
     # Addresses and status.
 
-    def _peer_moved(self, peer: int) -> None:
+    def _on_peer_moved(self, peer: int) -> None:
         self.peers.redial(peer)
 
     def _publish_members(self, body: bytes) -> None:
         self.peers.publish(Msg.MEMBERS, body)
         self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
 
-    def _follow_nodes(self) -> None:
-        self.peers.follow_nodes()
+    def _on_nodes_changed(self) -> None:
+        self.peers.sync_nodes()
         if self._meta is not None:
-            self._meta.balancer.follow_nodes()
+            self._meta.balancer.sync_nodes()
 
-    def _down(self) -> list[int]:
+    def _down_nodes(self) -> list[int]:
         view = self.controller.view
-        return [peer for peer in self.peers.down() if view is not None and peer not in view.up]
+        return [peer for peer in self.peers.down_nodes() if view is not None and peer not in view.up]
 
     def why_incomplete(self) -> str:
         """Return why this node does not vote yet in all groups that want it, or an empty string if it does."""
@@ -523,7 +527,7 @@ class Node:
     async def why_unready(self) -> str:
         """Return why stopping another node would not be safe yet, or an empty string if this node is ready."""
         layout, number = self.members.layout, self.record.node
-        if self.keeper.is_outdated(layout) or layout.node(number) is None:
+        if self.replica_manager.is_outdated(layout) or layout.node(number) is None:
             return "the node has not learned the current members yet"
         if behind := await why_unready(self.engine.host.replicas, self._voting_groups()):
             return behind
@@ -550,7 +554,7 @@ def listening_line(node: Node) -> dict[str, object]:
     return {
         "event": "listening",
         "node": node.record.node,
-        "address": node.listening,
+        "address": node.listen_address,
         "advertised": node.address,
         "compiled": is_compiled(),
         "pid": os.getpid(),

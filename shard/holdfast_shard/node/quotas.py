@@ -18,7 +18,7 @@ import msgspec
 
 from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
-from holdfast.protocol.levels import COORDINATING, KNOWN
+from holdfast.protocol.levels import COORDINATING, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast.protocol.security.tls import Certificates
@@ -55,19 +55,21 @@ SHARES_PER_REQUEST_MAX = 1000
 log = logging.getLogger("holdfast.node")
 
 
-class _Sent(NamedTuple):
+class _SendAttempt(NamedTuple):
     content: object
-    at: float
+    sent_at: float
     retry_s: float
 
 
-def _start_attempt(attempts: dict[tuple[int, int], _Sent], key: tuple[int, int], content: object, now: float) -> bool:
+def _start_attempt(
+    attempts: dict[tuple[int, int], _SendAttempt], key: tuple[int, int], content: object, now: float
+) -> bool:
     """Record that ``content`` is sent now and return True, unless an earlier attempt may still take effect."""
     last = attempts.get(key)
     if last is None or last.content != content:
-        attempts[key] = _Sent(content, now, RETRY_S)
-    elif now - last.at >= last.retry_s:
-        attempts[key] = _Sent(content, now, min(2 * last.retry_s, RETRY_MAX_S))
+        attempts[key] = _SendAttempt(content, now, RETRY_S)
+    elif now - last.sent_at >= last.retry_s:
+        attempts[key] = _SendAttempt(content, now, min(2 * last.retry_s, RETRY_MAX_S))
     else:
         return False
     return True
@@ -107,89 +109,89 @@ class QuotaBalancer:
         self._on_leading = on_leading
         self._on_link = on_link
         self._now = now
-        self._leads = False
+        self._is_leader = False
         self._applied = 0
-        self._links: dict[int, Connection] = {}
+        self._connections: dict[int, Connection] = {}
         """The open connections to the other nodes, by node number."""
         self._leaders: dict[int, tuple[int, int]] = {}
         """The last known leader of each group, as (term, node)."""
-        self._ids_told: dict[int, int] = {}
+        self._sent_id_versions: dict[int, int] = {}
         """For each node, the version of the meta group's record from which it was last sent the tenant IDs."""
-        self._dialing: dict[int, asyncio.Task[None]] = {}
+        self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._usages: dict[tuple[int, int], Usage] = {}
         """The newest usage report for each (group, tenant), kept until the meta state machine has applied it."""
-        self._proposed: dict[tuple[int, int], _Sent] = {}
-        self._carried: dict[tuple[int, int], _Sent] = {}
+        self._proposed_usages: dict[tuple[int, int], _SendAttempt] = {}
+        self._sent_shares: dict[tuple[int, int], _SendAttempt] = {}
         """The last share version sent for each (group, tenant), with the leader to which it was sent."""
 
     def after_turn(self) -> None:
         """Start, stop or wake the balancer, according to the meta group's state after an engine turn."""
-        if self._replica.ready != self._leads:
-            self._leads = self._replica.ready
-            if self._leads:
-                self._begin()
+        if self._replica.ready != self._is_leader:
+            self._is_leader = self._replica.ready
+            if self._is_leader:
+                self._start()
             else:
                 self.close()
-        if self._leads and self._machine.applied_index != self._applied:
+        if self._is_leader and self._machine.applied_index != self._applied:
             self._applied = self._machine.applied_index
             self._wake(GATHER_S)
 
     @property
-    def leads(self) -> bool:
-        return self._leads
+    def is_leader(self) -> bool:
+        return self._is_leader
 
-    def follow_nodes(self) -> None:
+    def sync_nodes(self) -> None:
         """Keep a connection to exactly the other nodes of the cluster, while this node leads."""
         others = self._members.book.current.keys() - {self._node}
-        for node in sorted(self._dialing.keys() - others):
-            self._dialing.pop(node).cancel()
-        for node in sorted(others - self._dialing.keys()) if self._leads else ():
-            self._dialing[node] = asyncio.create_task(self._dial(node), name=f"balance quotas at node {node}")
+        for node in sorted(self._dial_tasks.keys() - others):
+            self._dial_tasks.pop(node).cancel()
+        for node in sorted(others - self._dial_tasks.keys()) if self._is_leader else ():
+            self._dial_tasks[node] = asyncio.create_task(self._dial(node), name=f"balance quotas at node {node}")
 
     async def _dial(self, node: int) -> None:
-        await self._dialer(node).run()
+        await self._create_dialer(node).run()
 
-    def _begin(self) -> None:
-        self.follow_nodes()
+    def _start(self) -> None:
+        self.sync_nodes()
         self._on_leading()
         self._wake(GATHER_S)
 
     def close(self) -> None:
         """Stop balancing and discard all state. The next leader receives full reports."""
-        for task in self._dialing.values():
+        for task in self._dial_tasks.values():
             task.cancel()
-        self._dialing.clear()
-        for connection in list(self._links.values()):
+        self._dial_tasks.clear()
+        for connection in list(self._connections.values()):
             connection.close()
-        self._links.clear()
+        self._connections.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for memory in (self._leaders, self._usages, self._proposed, self._carried, self._ids_told):
-            memory.clear()
+        for table in (self._leaders, self._usages, self._proposed_usages, self._sent_shares, self._sent_id_versions):
+            table.clear()
 
     # Input.
 
     def report(self, report: Report) -> None:
         """Accept a usage report from the local reporter or from another node."""
-        for use in report.uses:
-            self._usages[(report.group, use.tenant)] = use
+        for usage in report.uses:
+            self._usages[(report.group, usage.tenant)] = usage
         self._wake(GATHER_S)
 
-    def _dialer(self, node: int) -> Dialer:
+    def _create_dialer(self, node: int) -> Dialer:
         formation, members = self._formation, self._members
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             is_expected = (welcome.cluster, welcome.node) == (formation.cluster, node)
             if not is_expected or not members.is_member(node, welcome.identity):
                 raise WrongCluster("a different node answers at this address")
-            self._links[node] = connection
-            self._ids_told.pop(node, None)
+            self._connections[node] = connection
+            self._sent_id_versions.pop(node, None)
             self._on_link(node, connection, welcome)
 
-        def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
+        def on_message(connection: Connection, kind: int, group: int, request_id: int, body: bytes) -> None:
             if kind == Msg.USE:
                 self.report(decode_report(body))
             elif kind == Msg.ROLES:
@@ -197,12 +199,12 @@ class QuotaBalancer:
                     if role.node == node and role.ready and role.term >= self._leaders.get(role.group, (0, 0))[0]:
                         self._leaders[role.group] = (role.term, node)
                 self._wake(GATHER_S)
-            elif kind == Msg.REFUSED and request == 0:
+            elif kind == Msg.REFUSED and request_id == 0:
                 connection.abort(decode_refusal(body).error())
 
         def on_closed(connection: Connection) -> None:
-            if self._links.get(node) is connection:
-                del self._links[node]
+            if self._connections.get(node) is connection:
+                del self._connections[node]
 
         return Dialer(
             lambda: members.book.address_of(node),
@@ -213,14 +215,14 @@ class QuotaBalancer:
                 formation.cluster,
                 self._node,
                 members.record.identity,
-                levels=KNOWN,
+                levels=SUPPORTED_LEVELS,
             ),
-            tls=lambda: members.toward(node, self._tls),
+            tls=lambda: members.tls_for(node, self._tls),
             on_welcome=on_welcome,
             on_message=on_message,
             on_closed=on_closed,
-            on_trouble=lambda why: log.warning(
-                "cannot reach node; quota shares not updated", extra={"peer": node, "why": why}
+            on_error=lambda reason: log.warning(
+                "cannot reach node; quota shares not updated", extra={"peer": node, "why": reason}
             ),
         )
 
@@ -228,20 +230,20 @@ class QuotaBalancer:
 
     def _wake(self, delay_s: float) -> None:
         due_at = self._now() + delay_s
-        if not self._leads or (self._timer is not None and self._due_at <= due_at):
+        if not self._is_leader or (self._timer is not None and self._due_at <= due_at):
             return
         if self._timer is not None:
             self._timer.cancel()
         self._due_at = due_at
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._work)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._run_round)
 
-    def _work(self) -> None:
+    def _run_round(self) -> None:
         self._timer = None
         now = self._now()
-        self._propose(now)
-        self._carry(now)
+        self._propose_usages(now)
+        self._send_shares(now)
         self._send_tenant_ids()
-        if self._usages or self._carried:
+        if self._usages or self._sent_shares:
             self._wake(RETRY_S)
 
     def _send_tenant_ids(self) -> None:
@@ -249,51 +251,53 @@ class QuotaBalancer:
         machine = self._machine
         if machine.level < COORDINATING:
             return
-        for node, link in self._links.items():
-            if node not in self._replica.voters and self._ids_told.get(node) != machine.version:
-                if link.paused:
+        for node, connection in self._connections.items():
+            if node not in self._replica.voters and self._sent_id_versions.get(node) != machine.version:
+                if connection.paused:
                     self._wake(RETRY_S)
                     continue
-                self._ids_told[node] = machine.version
-                link.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
+                self._sent_id_versions[node] = machine.version
+                connection.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
 
-    def _propose(self, now: float) -> None:
+    def _propose_usages(self, now: float) -> None:
         """Propose the usage reports that the meta group has not applied yet."""
         quota_shares = self._machine.quota_shares
         by_group: dict[int, list[Usage]] = {}
         count = 0
         # Nothing can be proposed during a leadership transfer.
-        room = self._tenants_per_round() if self._leads_here(META_GROUP) else 0
-        for key, use in list(self._usages.items()):
-            if count >= room:
+        limit = self._tenants_per_round() if self._leads_here(META_GROUP) else 0
+        for key, usage in list(self._usages.items()):
+            if count >= limit:
                 break
-            if not quota_shares.is_news(key[0], use):
+            if not quota_shares.would_change(key[0], usage):
                 del self._usages[key]
-                self._proposed.pop(key, None)
+                self._proposed_usages.pop(key, None)
                 continue
             count += 1  # Reports that are on their way count too, because they may end up in the same entry.
-            if _start_attempt(self._proposed, key, use, now):
-                by_group.setdefault(key[0], []).append(use)
+            if _start_attempt(self._proposed_usages, key, usage, now):
+                by_group.setdefault(key[0], []).append(usage)
         if by_group:
-            reports = [Options(change=encode(Report(group, uses))) for group, uses in by_group.items()]
+            reports = [Options(change=encode(Report(group, usages))) for group, usages in by_group.items()]
             self._send_to_leader(META_GROUP, Kind.REPORT, reports)
 
-    def _carry(self, now: float) -> None:
+    def _send_shares(self, now: float) -> None:
         """Send each group the quota shares that its usage reports have not confirmed yet."""
         quota_shares = self._machine.quota_shares
         unreported: set[tuple[int, int]] = set()
         for group in quota_shares.groups:
-            due: list[QuotaShare] = []
+            to_send: list[QuotaShare] = []
             leader = self._node if self._leads_here(group) else self._leaders.get(group)
             for quota_share in islice(quota_shares.unreported(group), self._tenants_per_round()):
                 key = (group, quota_share.tenant)
                 unreported.add(key)
-                if self._reaches(group) and _start_attempt(self._carried, key, (quota_share.version, leader), now):
-                    due.append(quota_share)
-            for at in range(0, len(due), SHARES_PER_REQUEST_MAX):
-                part = due[at : at + SHARES_PER_REQUEST_MAX]
+                if self._can_reach_leader(group) and _start_attempt(
+                    self._sent_shares, key, (quota_share.version, leader), now
+                ):
+                    to_send.append(quota_share)
+            for start in range(0, len(to_send), SHARES_PER_REQUEST_MAX):
+                part = to_send[start : start + SHARES_PER_REQUEST_MAX]
                 self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=quota_share) for quota_share in part])
-        self._carried = {key: sent for key, sent in self._carried.items() if key in unreported}
+        self._sent_shares = {key: sent for key, sent in self._sent_shares.items() if key in unreported}
         if unreported:
             self._wake(RETRY_S)
 
@@ -302,11 +306,11 @@ class QuotaBalancer:
 
     def _leads_here(self, group: int) -> bool:
         service = self._services.get(group)
-        return service is not None and service.leads
+        return service is not None and service.is_leader
 
-    def _reaches(self, group: int) -> bool:
-        link = self._links.get(self._leaders.get(group, (0, 0))[1])
-        return self._leads_here(group) or (link is not None and not link.paused)
+    def _can_reach_leader(self, group: int) -> bool:
+        connection = self._connections.get(self._leaders.get(group, (0, 0))[1])
+        return self._leads_here(group) or (connection is not None and not connection.paused)
 
     def _send_to_leader(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
         """Send operations to the group's leader. Ignore the response: the meta state machine will show the outcome."""
@@ -315,7 +319,7 @@ class QuotaBalancer:
             self._services[group].write(GroupRequest(None, 0, body))
             self._on_input()
         else:
-            self._links[self._leaders[group][1]].send(
+            self._connections[self._leaders[group][1]].send(
                 Msg.OPS, group, 1, encode(GroupRequestBody([], msgspec.Raw(body)))
             )
 
@@ -324,13 +328,13 @@ SCAN_S = 0.2
 """The interval at which the usage of all tenants in a group is scanned."""
 SCAN_SHARE = 0.02
 """The fraction of a core that scans may use. The scan interval is extended to stay below it."""
-PROMPT_S = 0.02
+REPORT_GAP_S = 0.02
 """The minimum interval between two usage reports for one group. An exhausted quota share is reported within this
 time."""
-WANTED_S = 1.0
+DEMAND_TTL_S = 1.0
 """The time for which a quota rejection counts as a request for a larger share."""
-SMALL = 16
-"""Usage changes below 1/``SMALL`` of a share are not reported, because each report costs a meta group entry."""
+MINOR_CHANGE_DIVISOR = 16
+"""Usage changes below 1/``MINOR_CHANGE_DIVISOR`` of a share are not reported, because each report costs a meta group entry."""
 USES_PER_REPORT_MAX = 1000
 
 
@@ -350,65 +354,65 @@ class UsageReporter:
         now: Callable[[], float],
     ) -> None:
         """Create a reporter. ``send`` must return whether a balancer was connected to receive the report."""
-        self._groups: dict[int, _Group] = {}
+        self._groups: dict[int, _GroupUsageTracker] = {}
         for group, machine in machines.items():
             self.add_group(group, machine, replicas[group])
         self._send = send
         self._now = now
         self._timer: asyncio.TimerHandle | None = None
-        self._listened = False
+        self._has_balancer = False
 
     def add_group(self, group: int, machine: Machine, replica: Replica) -> None:
         if isinstance(machine, LockMachine):
-            self._groups[group] = _Group(group, machine, replica)
+            self._groups[group] = _GroupUsageTracker(group, machine, replica)
 
     def remove_group(self, group: int) -> None:
         self._groups.pop(group, None)
 
-    def begin(self) -> None:
+    def report_all(self) -> None:
         """Report everything again, because a new balancer has connected."""
         for group in self._groups.values():
-            group.forget()
-        self._listened = True
-        self._arm(0.0)
+            group.clear_reported()
+        self._has_balancer = True
+        self._schedule_scan(0.0)
 
     def after_turn(self) -> bool:
         """Report the urgent usage changes after an engine turn, without waiting for the next scan.
 
         Return whether changes remain for a later turn, because their group has just sent a report.
         """
-        if not self._listened:
+        if not self._has_balancer:
             return False
         now = self._now()
-        remain = False
+        has_more = False
         for group in self._groups.values():
-            if group.machine.noteworthy and group.leads():
-                if now >= group.prompt_at:
-                    self._report(group, group.machine.take_noteworthy(), now)
+            if group.machine.tenants_to_report and group.check_leading():
+                if now >= group.next_report_at:
+                    self._report(group, group.machine.take_tenants_to_report(), now)
                 else:
-                    remain = True
-        return remain
+                    has_more = True
+        return has_more
 
     def _scan(self) -> None:
-        began = self._now()
+        started_at = self._now()
         for group in self._groups.values():
-            if group.leads():
-                group.machine.take_noteworthy()
-                numbers = group.machine.tenant_numbers()
-                self._report(group, numbers, began)
-                group.keep(numbers)
-        if self._listened:
-            self._arm(max(SCAN_S, (self._now() - began) / SCAN_SHARE))
+            if group.check_leading():
+                group.machine.take_tenants_to_report()
+                tenants = group.machine.tenant_numbers()
+                self._report(group, tenants, started_at)
+                group.retain_tenants(tenants)
+        if self._has_balancer:
+            self._schedule_scan(max(SCAN_S, (self._now() - started_at) / SCAN_SHARE))
 
-    def _report(self, group: _Group, tenants: set[int] | list[int], now: float) -> None:
-        group.prompt_at = now + PROMPT_S
-        uses = [use for use in (group.news(number, now) for number in tenants) if use is not None]
-        for at in range(0, len(uses), USES_PER_REPORT_MAX):
-            if not self._send(Report(group.number, uses[at : at + USES_PER_REPORT_MAX])):
-                self._listened = False
+    def _report(self, group: _GroupUsageTracker, tenants: set[int] | list[int], now: float) -> None:
+        group.next_report_at = now + REPORT_GAP_S
+        usages = [usage for usage in (group.take_usage_change(tenant, now) for tenant in tenants) if usage is not None]
+        for start in range(0, len(usages), USES_PER_REPORT_MAX):
+            if not self._send(Report(group.number, usages[start : start + USES_PER_REPORT_MAX])):
+                self._has_balancer = False
                 return
 
-    def _arm(self, delay_s: float) -> None:
+    def _schedule_scan(self, delay_s: float) -> None:
         self.close()
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._scan)
 
@@ -417,29 +421,29 @@ class UsageReporter:
             self._timer.cancel()
 
 
-class _Group:
+class _GroupUsageTracker:
     def __init__(self, number: int, machine: LockMachine, replica: Replica) -> None:
         self.number = number
         self.machine = machine
-        self.prompt_at = 0.0
+        self.next_report_at = 0.0
         self._replica = replica
         self._term = 0
-        """The term to which the reports in ``_told`` belong."""
-        self._told: dict[int, Usage] = {}
+        """The term to which the reports in ``_reported`` belong."""
+        self._reported: dict[int, Usage] = {}
         self._demand: dict[int, tuple[float, Amounts]] = {}
         """The quota that each tenant has requested but not received, as (time at which the request expires, additional
         amounts)."""
 
-    def forget(self) -> None:
-        self._told.clear()
+    def clear_reported(self) -> None:
+        self._reported.clear()
 
-    def keep(self, tenants: list[int]) -> None:
+    def retain_tenants(self, tenants: list[int]) -> None:
         """Forget all tenants that are not in ``tenants``, because they have been deleted."""
-        if len(self._told) > len(tenants):
-            self._told = {number: self._told[number] for number in tenants if number in self._told}
-            self._demand = {number: self._demand[number] for number in tenants if number in self._demand}
+        if len(self._reported) > len(tenants):
+            self._reported = {tenant: self._reported[tenant] for tenant in tenants if tenant in self._reported}
+            self._demand = {tenant: self._demand[tenant] for tenant in tenants if tenant in self._demand}
 
-    def leads(self) -> bool:
+    def check_leading(self) -> bool:
         """Return whether this replica is the leader and has applied all entries from earlier terms. If a new term has
         started, also reset the record of what has been reported.
 
@@ -450,42 +454,42 @@ class _Group:
         if self._replica.term != self._term:
             # Discard the earlier quota rejections, because the previous leader has already reported them.
             self._term = self._replica.term
-            self._told.clear()
+            self._reported.clear()
             self._demand.clear()
-            for number in self.machine.take_noteworthy():
-                self.machine.take_usage(number)
+            for tenant in self.machine.take_tenants_to_report():
+                self.machine.take_usage(tenant)
         return True
 
-    def news(self, tenant: int, now: float) -> Usage | None:
-        use = self.machine.take_usage(tenant)
-        if use.wanted != NOTHING:
-            self._demand[tenant] = (now + WANTED_S, use.wanted)
+    def take_usage_change(self, tenant: int, now: float) -> Usage | None:
+        usage = self.machine.take_usage(tenant)
+        if usage.wanted != NOTHING:
+            self._demand[tenant] = (now + DEMAND_TTL_S, usage.wanted)
         until, wanted = self._demand.get(tenant, (now, NOTHING))
         if wanted != NOTHING and until <= now:
             del self._demand[tenant]
             wanted = NOTHING
-        use = Usage(tenant, use.version, use.used, wanted)
-        told = self._told.get(tenant)
-        if told is not None and _is_minor_change(told, use, self.machine.share_of(tenant)):
+        usage = Usage(tenant, usage.version, usage.used, wanted)
+        reported = self._reported.get(tenant)
+        if reported is not None and _is_minor_change(reported, usage, self.machine.share_of(tenant)):
             return None
-        self._told[tenant] = use
-        return use
+        self._reported[tenant] = usage
+        return usage
 
 
-def _is_minor_change(told: Usage, use: Usage, share: Amounts) -> bool:
+def _is_minor_change(reported: Usage, usage: Usage, share: Amounts) -> bool:
     """Return whether the usage has changed too little for the meta group to move any quota.
 
     If a share was reduced below the current usage, the usage is always reported exactly, because that amount stays
     reserved for the group until the usage drops.
     """
-    if (told.version, told.wanted) != (use.version, use.wanted):
+    if (reported.version, reported.wanted) != (usage.version, usage.wanted):
         return False
     return all(
-        before == now
+        before == after
         or (
-            max(before, now) <= limit
-            and SMALL * abs(now - before) < limit
-            and is_nearly_used(before, limit) == is_nearly_used(now, limit)
+            max(before, after) <= limit
+            and MINOR_CHANGE_DIVISOR * abs(after - before) < limit
+            and is_nearly_used(before, limit) == is_nearly_used(after, limit)
         )
-        for before, now, limit in zip(told.used, use.used, share, strict=True)
+        for before, after, limit in zip(reported.used, usage.used, share, strict=True)
     )

@@ -25,14 +25,14 @@ class Relay:
         self._connected: dict[str, tuple[Connection, RouterRecord]] = {}
         self._departed: dict[str, RouterRecord] = {}
 
-    def connected(self, identity: str, connection: Connection) -> None:
+    def on_connected(self, identity: str, connection: Connection) -> None:
         """Add a router. It counts as a router of an earlier release until it describes itself."""
         if identity not in self._connected or not self._connected[identity][1].is_peer:
             self._connected[identity] = connection, RouterRecord(identity, host_of(connection), is_peer=False)
             self._departed.pop(identity, None)
-            self._announce()
+            self._broadcast_routers()
 
-    def described(self, identity: str, connection: Connection, body: bytes) -> None:
+    def on_description(self, identity: str, connection: Connection, body: bytes) -> None:
         """Store a router's description of itself. Raise one of ``UNREADABLE`` if it is malformed.
 
         A router may try several connections at once, and describes itself on the one that it uses.
@@ -41,11 +41,11 @@ class Relay:
         self._connected[identity] = connection, replace(record, identity=identity)
         self._departed.pop(identity, None)
         # A failed router that this one replaces must not reappear when this one is shut down.
-        place = record.host, record.address
-        self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != place}
-        self._announce()
+        endpoint = record.host, record.address
+        self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != endpoint}
+        self._broadcast_routers()
 
-    def disconnected(self, identity: str, connection: Connection) -> None:
+    def on_disconnected(self, identity: str, connection: Connection) -> None:
         if not self._is_current(identity, connection):
             return
         _, record = self._connected.pop(identity)
@@ -57,7 +57,7 @@ class Relay:
             if len(self._departed) > DEPARTED_MAX:
                 del self._departed[next(iter(self._departed))]
             self._call_later(REMEMBERED_S, lambda: self._forget(record))
-        self._announce()
+        self._broadcast_routers()
 
     def forward(self, body: bytes) -> None:
         """Send a message to those of its receivers that are reading. Raise one of ``UNREADABLE`` if it is malformed."""
@@ -73,9 +73,9 @@ class Relay:
     def _forget(self, record: RouterRecord) -> None:
         if self._departed.get(record.identity) is record:
             del self._departed[record.identity]
-            self._announce()
+            self._broadcast_routers()
 
-    def _announce(self) -> None:
+    def _broadcast_routers(self) -> None:
         body = encode([*(record for _, record in self._connected.values()), *self._departed.values()])
         for connection, record in self._connected.values():
             if record.is_peer:

@@ -21,7 +21,7 @@ class Roles:
         self._engine = engine
         self._publish = publish
         self._roles: dict[int, GroupRole] = {}
-        self._empty: set[int] = set()
+        self._awaiting_snapshot: set[int] = set()
         """The groups whose replicas wait for their first snapshot."""
         self._reported_diverged: set[int] = set()
         self.leadership = LeadershipLog(node)
@@ -29,33 +29,33 @@ class Roles:
     def current(self) -> list[GroupRole]:
         return list(self._roles.values())
 
-    def changed(self, groups: set[int]) -> None:
+    def on_changed(self, groups: set[int]) -> None:
         """Log the role changes in these groups, and publish all roles if there were any."""
-        news = False
+        has_changed = False
         for group in sorted(groups):
             replica = self._engine.host.replicas[group]
             if not replica.has_state:
-                self._empty.add(group)
+                self._awaiting_snapshot.add(group)
                 continue
-            if group in self._empty:
-                self._empty.remove(group)
+            if group in self._awaiting_snapshot:
+                self._awaiting_snapshot.remove(group)
                 log.info("received a snapshot", extra={"group": group})
             role = GroupRole(
                 group, replica.term, replica.leader or 0, replica.ready, self._engine.machines[group].level
             )
             if role != self._roles.get(group):
-                self.leadership.changed(self._roles.get(group), role)
+                self.leadership.on_role_changed(self._roles.get(group), role)
                 self._roles[group] = role
-                news = True
+                has_changed = True
             if replica.replication.diverged:
                 self._report_diverged(group, replica.replication.diverged)
-        if news:
+        if has_changed:
             self._publish(encode(self.current()))
 
     def remove(self, group: int) -> None:
         """Forget a group whose replica was deleted."""
         self.leadership.remove(group)
-        self._empty.discard(group)
+        self._awaiting_snapshot.discard(group)
         if self._roles.pop(group, None) is not None:
             self._publish(encode(self.current()))
 

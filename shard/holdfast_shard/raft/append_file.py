@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.protocol._durable import sync_whole
+from holdfast.protocol._durable import full_sync
 
 from .disk_errors import fail
 
 _BUFFERS_PER_CALL: Final = os.sysconf("SC_IOV_MAX")
-AHEAD_BYTES: Final = 1 << 18
+PREALLOCATED_BYTES: Final = 1 << 18
 """The number of zero bytes that are preallocated at a time. A file never ends with more preallocated bytes than
 this."""
-_ZEROS: Final = bytes(AHEAD_BYTES)
-_sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", sync_whole)  # macOS has no fdatasync
+_ZEROS: Final = bytes(PREALLOCATED_BYTES)
+_sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", full_sync)  # macOS has no fdatasync
 
 SLOW_SYNC_S: Final = 0.25
 """The duration above which a sync is logged as slow. A leader cannot grant locks while it waits for a sync."""
@@ -27,7 +27,7 @@ SLOW_SYNC_LOG_S: Final = 60.0
 log = logging.getLogger("holdfast.node")
 
 
-class _SlowSyncs:
+class _SlowSyncLogger:
     """Logs slow syncs, at most once per ``SLOW_SYNC_LOG_S``. Each message gives the number of slow syncs since the
     previous message."""
 
@@ -35,16 +35,16 @@ class _SlowSyncs:
         self._silent_until = 0.0
         self._count = 0
 
-    def add(self, path: Path, began: float, ended: float) -> None:
+    def add(self, path: Path, started_at: float, ended_at: float) -> None:
         self._count += 1
-        if ended < self._silent_until:
+        if ended_at < self._silent_until:
             return
-        extra = {"path": str(path), "latency_ms": round((ended - began) * 1000), "count": self._count}
+        extra = {"path": str(path), "latency_ms": round((ended_at - started_at) * 1000), "count": self._count}
         log.warning("the disk is slow: a sync took long", extra=extra)
-        self._silent_until, self._count = ended + SLOW_SYNC_LOG_S, 0
+        self._silent_until, self._count = ended_at + SLOW_SYNC_LOG_S, 0
 
 
-_slow_syncs: Final = _SlowSyncs()
+_slow_syncs: Final = _SlowSyncLogger()
 
 
 class RealAppendFile:
@@ -52,14 +52,14 @@ class RealAppendFile:
 
     def __init__(self, path: Path, *, ahead: bool) -> None:
         self._path = path
-        self._ahead = ahead
+        self._preallocates = ahead
         self._fd = -1
         try:
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._size = os.fstat(self._fd).st_size
         except OSError as error:
             fail(error, "open", path)
-        self._end = self._size
+        self._allocated_size = self._size
         """The size of the file on disk, including preallocated space."""
 
     @property
@@ -75,14 +75,14 @@ class RealAppendFile:
                 fail(error, "write", self._path)
             self._size += written
             rest = rest[written:]
-        if self._size >= self._end and self._ahead:
-            self._go_ahead()
+        if self._size >= self._allocated_size and self._preallocates:
+            self._preallocate()
 
     def write_all(self, buffers: Sequence[bytes]) -> None:
-        at = 0
-        while at < len(buffers):
-            batch = buffers[at : at + _BUFFERS_PER_CALL]
-            at += _BUFFERS_PER_CALL
+        start = 0
+        while start < len(buffers):
+            batch = buffers[start : start + _BUFFERS_PER_CALL]
+            start += _BUFFERS_PER_CALL
             try:
                 written = os.pwritev(self._fd, batch, self._size)
             except OSError as error:
@@ -90,35 +90,35 @@ class RealAppendFile:
             self._size += written
             if written != sum(len(buffer) for buffer in batch):
                 self.write(b"".join(batch)[written:])
-        if self._size >= self._end and self._ahead:
-            self._go_ahead()
+        if self._size >= self._allocated_size and self._preallocates:
+            self._preallocate()
 
-    def _go_ahead(self) -> None:
-        self._end = self._size
+    def _preallocate(self) -> None:
+        self._allocated_size = self._size
         try:
-            self._end += os.pwrite(self._fd, _ZEROS, self._size)
+            self._allocated_size += os.pwrite(self._fd, _ZEROS, self._size)
         except OSError:
             # Preallocation is optional. If the error persists, the next real write reports it.
-            self._ahead = False
+            self._preallocates = False
 
     def trim(self) -> None:
-        self._ahead = False
-        if self._end > self._size:
+        self._preallocates = False
+        if self._allocated_size > self._size:
             try:
                 os.ftruncate(self._fd, self._size)
             except OSError as error:
                 fail(error, "truncate", self._path)
-            self._end = self._size
+            self._allocated_size = self._size
 
     def sync(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             _sync_data(self._fd)
         except OSError as error:
             fail(error, "sync", self._path)
-        ended = time.monotonic()
-        if ended - began > SLOW_SYNC_S:
-            _slow_syncs.add(self._path, began, ended)
+        ended_at = time.monotonic()
+        if ended_at - started_at > SLOW_SYNC_S:
+            _slow_syncs.add(self._path, started_at, ended_at)
 
     def close(self) -> None:
         if self._fd >= 0:

@@ -35,12 +35,12 @@ class Piece:
 class BulkWindow:
     """The window of one connection. It calls `wake` with each group that should try again to send.
 
-    A deleted replica never confirms its pieces. After `patience_s`, its group therefore stops sending, and its pieces
+    A deleted replica never confirms its pieces. After `timeout_s`, its group therefore stops sending, and its pieces
     no longer block the other groups.
     """
 
-    def __init__(self, patience_s: float, wake: Callable[[int], None]) -> None:
-        self._patience_s = patience_s
+    def __init__(self, timeout_s: float, wake: Callable[[int], None]) -> None:
+        self._timeout_s = timeout_s
         self._wake = wake
         self._sent_bytes = 0
         self._confirmed_bytes = 0
@@ -56,7 +56,7 @@ class BulkWindow:
 
     def allowance(self, group: int, pieces: deque[Piece], now: float) -> int:
         """Return the size of the piece that `group` may send now, or 0. `pieces` are its unconfirmed pieces."""
-        if pieces and now >= pieces[0].sent_at + self._patience_s:
+        if pieces and now >= pieces[0].sent_at + self._timeout_s:
             return 0
         since = now - self._round_trip_s - QUEUE_S
         while self._recent and self._recent[0][0] < since:
@@ -66,7 +66,7 @@ class BulkWindow:
         if self._sent_bytes - self._confirmed_bytes + size <= window:
             return size
         self._waiting.add(group)
-        if now >= self._active_at + self._patience_s:
+        if now >= self._active_at + self._timeout_s:
             self._confirmed_bytes = self._sent_bytes
             self._wake_waiting()
         return 0
@@ -83,13 +83,13 @@ class BulkWindow:
 
         Messages arrive in order, so the earlier pieces of all other groups have left the link too.
         """
-        before = self._confirmed_bytes
+        confirmed_before = self._confirmed_bytes
         while pieces and pieces[0].position <= position:
             piece = pieces.popleft()
             self._confirmed_bytes = max(self._confirmed_bytes, piece.total_bytes)
             if not piece.is_queued or now - piece.sent_at < self._round_trip_s:
                 self._round_trip_s = now - piece.sent_at
-        size = self._confirmed_bytes - before
+        size = self._confirmed_bytes - confirmed_before
         if not size:
             return
         self._active_at = now

@@ -37,7 +37,7 @@ REPLACES: Final = (
 
 CHUNKS_PER_STEP: Final = 16
 """The number of snapshot chunks to write per step when there is no stopwatch to limit the step by time."""
-PATIENCE: Final = 4
+LOG_OVERRUN_FACTOR: Final = 4
 """The factor by which the log may exceed its size limit while the current snapshot is being sent to a follower.
 
 The next snapshot is postponed until then, so that the transfer can finish. The same factor bounds the entries that a
@@ -58,7 +58,7 @@ class SnapshotJob:
         self._compaction = compaction
         self._writer = writer
         # Fetch the first chunk now. A generator does not run until then, and the export must capture the current state.
-        self._first = next(chunks, None)
+        self._first_chunk = next(chunks, None)
         self._chunks = chunks
         self._stopwatch = stopwatch
         self.done = False
@@ -73,16 +73,16 @@ class SnapshotJob:
         """Write chunks for about `budget_s` seconds. Return whether the job has finished or was aborted."""
         if self.done:
             return True
-        if self._first is not None:
-            self._writer.write(self._first)
-            self._first = None
-        ends = self._stopwatch() + budget_s if self._stopwatch else 0.0
+        if self._first_chunk is not None:
+            self._writer.write(self._first_chunk)
+            self._first_chunk = None
+        deadline = self._stopwatch() + budget_s if self._stopwatch else 0.0
         for written, chunk in enumerate(self._chunks, start=1):
             self._writer.write(chunk)
-            if self._stopwatch() >= ends if self._stopwatch else written >= CHUNKS_PER_STEP:
+            if self._stopwatch() >= deadline if self._stopwatch else written >= CHUNKS_PER_STEP:
                 return False
         self.done = True
-        self._compaction.finished(self._writer.finish())
+        self._compaction.on_snapshot_written(self._writer.finish())
         return True
 
     def abort(self) -> None:
@@ -122,7 +122,7 @@ class Compaction:
         self._job: SnapshotJob | None = None
         self._size_at_snapshot = 0
         """The size in bytes of the part of the in-memory log that the newest snapshot covers."""
-        self._job_size = 0
+        self._size_at_job_start = 0
         self.taken = 0
         self.catching_up_from: Callable[[], list[int]] = list
         """The callback that returns the indices after which followers that are catching up need the log."""
@@ -140,7 +140,7 @@ class Compaction:
         """Return the voters as of the newest snapshot. They are the group's first voters unless it lists others."""
         return (self.snapshot.voters if self.snapshot else None) or self._genesis
 
-    def started(self) -> None:
+    def on_log_loaded(self) -> None:
         """Compute how much of the log the snapshot covers. Call this once, after the log has been loaded."""
         covered = self.snapshot.index if self.snapshot else 0
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(covered)
@@ -150,13 +150,13 @@ class Compaction:
         """Whether a snapshot job is running. No other job may begin until it is done."""
         return self._job is not None and not self._job.done
 
-    def due(self) -> SnapshotJob | None:
+    def start_if_due(self) -> SnapshotJob | None:
         """Start and return a snapshot job if the log since the last snapshot exceeds its size limit."""
         if self.is_writing:
             return None
         size = self._replica.log.size_bytes - self._size_at_snapshot
         limit = self._limit_bytes()
-        if size <= limit or (size <= limit * PATIENCE and self.snapshot_transfer.sending):
+        if size <= limit or (size <= limit * LOG_OVERRUN_FACTOR and self.snapshot_transfer.sending):
             return None
         return self.begin()
 
@@ -182,31 +182,31 @@ class Compaction:
         term = self._replica.log.term_at(index)
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
             return None
-        self._job_size = self._replica.log.size_bytes - self._replica.log.bytes_after(index)
+        self._size_at_job_start = self._replica.log.size_bytes - self._replica.log.bytes_after(index)
         self.snapshot_transfer.forget_covered(index)
         voters = self._replica.log.config_at(index)
         writer = self.store.begin(index, term, voters if voters.index else None)
         self._job = SnapshotJob(self, writer, self._machine.export(), self._stopwatch)
         return self._job
 
-    def finished(self, snapshot: Snapshot) -> None:
+    def on_snapshot_written(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.taken += 1
-        self._size_at_snapshot = self._job_size
-        self._drop(snapshot.index)
+        self._size_at_snapshot = self._size_at_job_start
+        self._compact_log(snapshot.index)
         if self._replica.leading:
             self._replica.host.wake(self.group)  # A follower may be waiting for this snapshot.
 
-    def _drop(self, index: int) -> None:
+    def _compact_log(self, index: int) -> None:
         log = self._replica.log
-        start = min(log.tail_start(index, self._config.kept_tail_bytes), self.kept_from(index))
-        before = log.size_bytes
+        start = min(log.tail_start(index, self._config.kept_tail_bytes), self.lowest_needed_index(index))
+        size_before = log.size_bytes
         log.drop_before(start)
-        self._size_at_snapshot -= before - log.size_bytes
+        self._size_at_snapshot -= size_before - log.size_bytes
         if log.first_index > 1:
             self._journal.release(self.group, log.first_index if start == index else log.first_index - 1)
 
-    def kept_from(self, index: int) -> int:
+    def lowest_needed_index(self, index: int) -> int:
         """Return the lowest index, up to `index`, that a learner has or that a snapshot in transit ends at.
 
         The entries after it are kept. A follower that is too far behind is ignored, and will need another snapshot.
@@ -214,7 +214,7 @@ class Compaction:
         positions = self.catching_up_from()
         if not positions:
             return index
-        lowest = self._replica.log.tail_start(index, PATIENCE * self._limit_bytes())
+        lowest = self._replica.log.tail_start(index, LOG_OVERRUN_FACTOR * self._limit_bytes())
         return min([index, *(position for position in positions if position >= lowest)])
 
     def close(self) -> None:
@@ -241,7 +241,7 @@ class Compaction:
         self.snapshot = snapshot
         self.store.remove_older(snapshot.index)
 
-    def replaced(self) -> None:
+    def on_state_replaced(self) -> None:
         """Release the journal's old entries after the leader's snapshot has replaced the state and the log."""
         assert self.snapshot is not None
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(self.snapshot.index)
@@ -251,14 +251,14 @@ class Compaction:
 class _Outgoing:
     """The leader's state for a snapshot that it is sending. Invariant: acknowledged <= sent <= snapshot.size."""
 
-    __slots__ = ("acknowledged", "nudged_at", "pieces", "rewound_to", "sent", "snapshot")
+    __slots__ = ("acknowledged", "acknowledged_at_beat", "pieces", "rewound_to", "sent", "snapshot")
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.sent = 0
         self.acknowledged = 0
         self.pieces: deque[Piece] = deque()
-        self.nudged_at = -1
+        self.acknowledged_at_beat = -1
         self.rewound_to = -1
         """The offset from which the leader last resent the snapshot. After a lost chunk, every later chunk in flight
         makes the follower request that same offset, and one resend is enough."""
@@ -305,7 +305,7 @@ class SnapshotTransfer:
 
     # Leader side.
 
-    def offer(self, peer: int) -> None:
+    def start_sending(self, peer: int) -> None:
         """Start a transfer of the newest snapshot to `peer`. `pump` sends its chunks."""
         snapshot = self._compaction.snapshot
         assert snapshot is not None, "a compacted log must have a snapshot"
@@ -332,7 +332,7 @@ class SnapshotTransfer:
         transfer = self._outgoing.get(peer)
         return transfer is not None and transfer.acknowledged == transfer.snapshot.size
 
-    def accepted(self, peer: int, now: float) -> None:
+    def finish_sending(self, peer: int, now: float) -> None:
         """End the transfer to `peer`, which can now continue from the log."""
         transfer = self._outgoing.pop(peer, None)
         if transfer is not None:
@@ -341,12 +341,12 @@ class SnapshotTransfer:
     def stepped_down(self) -> None:
         self._outgoing.clear()
 
-    def lost(self, peer: int) -> None:
+    def cancel_sending(self, peer: int) -> None:
         """Forget the transfer to `peer` after a connection change. The follower will report the offset from which the
         next transfer can resume."""
         self._outgoing.pop(peer, None)
 
-    def nudge(self, peer: int, match: int) -> None:
+    def on_beat_reply(self, peer: int, match: int) -> None:
         """Handle a heartbeat response during a transfer.
 
         A follower that has confirmed no chunk since its previous response is probably behind a slow link, so the leader
@@ -354,12 +354,12 @@ class SnapshotTransfer:
         """
         transfer = self._outgoing.get(peer)
         if transfer is None or match >= transfer.snapshot.index:
-            self.offer(peer)
+            self.start_sending(peer)
             return
         transfer.rewound_to = -1
-        if transfer.nudged_at == transfer.acknowledged and transfer.sent:
+        if transfer.acknowledged_at_beat == transfer.acknowledged and transfer.sent:
             self._send_chunk(peer, transfer.snapshot, transfer.sent - 1, 1)
-        transfer.nudged_at = transfer.acknowledged
+        transfer.acknowledged_at_beat = transfer.acknowledged
 
     def pump(self, peer: int, now: float) -> None:
         """Send as many chunks to `peer` as flow control allows."""
@@ -369,7 +369,7 @@ class SnapshotTransfer:
         if replica.log.first_index > self.index_sent_to(peer):
             # The entries after the snapshot in transit were compacted, so the follower would need another snapshot
             # right away. Switch to the newest one.
-            self.offer(peer)
+            self.start_sending(peer)
         transfer, window = self._outgoing[peer], replica.host.bulk_window(peer)
         end = min(transfer.snapshot.size, transfer.acknowledged + config.snapshot_window_bytes)
         while transfer.sent < end and (allowance := window.allowance(replica.group, transfer.pieces, now)):
@@ -390,7 +390,7 @@ class SnapshotTransfer:
 
     def on_progress(self, peer: int, message: SnapshotProgress, now: float) -> None:
         transfer = self._outgoing.get(peer)
-        self._replica.alive(peer, now)
+        self._replica.note_alive(peer, now)
         if transfer is None or transfer.snapshot.index != message.index or message.offset > transfer.snapshot.size:
             return
         window = self._replica.host.bulk_window(peer)
@@ -417,14 +417,16 @@ class SnapshotTransfer:
         replica.send(peer, SnapshotProgress(replica.group, replica.term, incoming.identity[0], incoming.offset, False))
         return True
 
-    def ask(self, peer: int, now: float) -> None:
+    def request_snapshot(self, peer: int, now: float) -> None:
         """Tell the leader that this replica has no state, and whether it can receive a snapshot now.
 
         While it is loading a snapshot, it confirms that snapshot instead.
         """
-        replica, last = self._replica, self._tombstone
+        replica, tombstone = self._replica, self._tombstone
         if self._loading is None:
-            replica.send(peer, NeedSnapshot(replica.group, replica.term, last.index, last.term, self.has_turn(now)))
+            replica.send(
+                peer, NeedSnapshot(replica.group, replica.term, tombstone.index, tombstone.term, self.has_turn(now))
+            )
         else:
             snapshot = self._loading.snapshot
             replica.send(peer, SnapshotProgress(replica.group, replica.term, snapshot.index, snapshot.size, False))
@@ -445,45 +447,45 @@ class SnapshotTransfer:
         if not self._elections.follow(peer, message.term, now):
             return
         if replica.is_loading or not (replica.has_state or (self.is_admitted(message) and self.has_turn(now))):
-            self.ask(peer, now)
+            self.request_snapshot(peer, now)
             return
-        if self.not_newer(message):
+        if self.is_stale(message):
             self._drop_incoming()
             # The leader's log contains every committed entry, so the logs match up to the commit index.
             replica.durability.match(message.term, replica.log.commit_index)
             replica.ack_due = True
             return
-        incoming = self._incoming_of(message)
+        incoming = self._get_or_start_incoming(message)
         incoming.chunk_at = now
-        whole = self.chunk_is_whole(message)
-        if message.offset == incoming.offset and whole and message.offset + len(message.data) <= message.size:
+        is_valid = self.is_chunk_valid(message)
+        if message.offset == incoming.offset and is_valid and message.offset + len(message.data) <= message.size:
             incoming.writer.write(message.data)
             incoming.offset += len(message.data)
             if not replica.has_state:
                 replica.host.snapshot_turn.extend(now)
             if incoming.offset == message.size:
-                self._complete(peer, message, incoming)
+                self._finish_receiving(peer, message, incoming)
                 return
-            self._report(peer, message, incoming.offset, resend=False)
-        elif message.offset > incoming.offset or not whole:
-            self._report(peer, message, incoming.offset, resend=True)
+            self._send_progress(peer, message, incoming.offset, resend=False)
+        elif message.offset > incoming.offset or not is_valid:
+            self._send_progress(peer, message, incoming.offset, resend=True)
         else:
             # This chunk was already received. It is a duplicate, or the leader has restarted the transfer and can skip
             # ahead.
-            self._report(peer, message, incoming.offset, resend=False)
+            self._send_progress(peer, message, incoming.offset, resend=False)
 
-    def chunk_is_whole(self, message: SnapshotChunk) -> bool:
+    def is_chunk_valid(self, message: SnapshotChunk) -> bool:
         return bool(message.data) and zlib.crc32(message.data) == message.chunk_crc
 
-    def not_newer(self, message: SnapshotChunk) -> bool:
+    def is_stale(self, message: SnapshotChunk) -> bool:
         """Return whether the snapshot ends at or below the commit index, so that installing it would roll back
         state."""
         return message.index <= self._replica.log.commit_index
 
-    def _report(self, peer: int, message: SnapshotChunk, offset: int, *, resend: bool) -> None:
+    def _send_progress(self, peer: int, message: SnapshotChunk, offset: int, *, resend: bool) -> None:
         self._replica.send(peer, SnapshotProgress(self._replica.group, message.term, message.index, offset, resend))
 
-    def _incoming_of(self, message: SnapshotChunk) -> _Incoming:
+    def _get_or_start_incoming(self, message: SnapshotChunk) -> _Incoming:
         identity = (message.index, message.snapshot_term, message.size, message.crc)
         if self._incoming is None or self._incoming.identity != identity:
             self._drop_incoming()
@@ -508,19 +510,19 @@ class SnapshotTransfer:
             self._incoming.writer.abort()
             self._incoming = None
 
-    def _complete(self, peer: int, message: SnapshotChunk, incoming: _Incoming) -> None:
+    def _finish_receiving(self, peer: int, message: SnapshotChunk, incoming: _Incoming) -> None:
         """Verify a snapshot that has arrived, and begin to load it."""
         self._incoming = None
-        snapshot = self.verified(incoming)
+        snapshot = self.verify(incoming)
         if snapshot is None:
             self._refuse(peer, message.index)
             return
         replica = self._replica
-        self._loading = self._compaction.load(snapshot, partial(self._loaded, peer))
+        self._loading = self._compaction.load(snapshot, partial(self._on_loaded, peer))
         replica.is_loading = True
         replica.host.begin_loading(self._loading)
 
-    def verified(self, incoming: _Incoming) -> Snapshot | None:
+    def verify(self, incoming: _Incoming) -> Snapshot | None:
         """Verify and store the received snapshot. Return None if it is damaged."""
         try:
             return incoming.writer.finish()
@@ -532,7 +534,7 @@ class SnapshotTransfer:
         self.refused += 1
         replica.send(peer, SnapshotProgress(replica.group, replica.term, index, 0, True))
 
-    def _loaded(self, peer: int, snapshot: Snapshot, is_loaded: bool) -> None:
+    def _on_loaded(self, peer: int, snapshot: Snapshot, is_loaded: bool) -> None:
         replica, index = self._replica, snapshot.index
         self._loading, replica.is_loading = None, False
         replica.host.wake(replica.group)
@@ -542,7 +544,7 @@ class SnapshotTransfer:
             return
         self._compaction.adopt(snapshot)
         replica.log.restart_at(index, snapshot.term)
-        replica.engine.committed(index)
+        replica.engine.set_commit_index(index)
         replica.log.applied_index = index
         replica.log.start_voters(self._compaction.voters())
         replica.has_state = True
@@ -554,4 +556,4 @@ class SnapshotTransfer:
         replica.durability.match(replica.term, index)
         replica.ack_due = True
         self.installed += 1
-        self._compaction.replaced()
+        self._compaction.on_state_replaced()

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from holdfast.protocol._durable import sync_whole
+from holdfast.protocol._durable import full_sync
 
 from .append_file import RealAppendFile
 from .disk_errors import DirectoryInUse, DiskError, fail
@@ -196,7 +196,7 @@ class RealDisk:
         try:
             with path.open("r+b") as file:
                 file.truncate(size)
-                sync_whole(file.fileno())
+                full_sync(file.fileno())
         except OSError as error:
             fail(error, "truncate", path)
 
@@ -206,7 +206,7 @@ class RealDisk:
             with path.open("r+b", buffering=0) as file:
                 while part := os.pread(file.fileno(), _PART_BYTES, offset):
                     offset += os.pwrite(file.fileno(), part, offset)
-                sync_whole(file.fileno())
+                full_sync(file.fileno())
         except OSError as error:
             fail(error, "write", path)
 
@@ -224,7 +224,7 @@ class RealDisk:
 
     def sync_directory(self) -> None:
         try:
-            sync_whole(self._fd)
+            full_sync(self._fd)
         except OSError as error:
             fail(error, "sync", self._path)
 

@@ -6,7 +6,7 @@ import errno
 from pathlib import Path
 from typing import Final, NoReturn
 
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class DiskError(Exception):
@@ -29,10 +29,10 @@ class JournalFull(JournalFailed, DiskFull):
     """A journal write or sync failed because the disk is full."""
 
 
-def fail(error: OSError, doing: str, path: Path) -> NoReturn:
+def fail(error: OSError, operation: str, path: Path) -> NoReturn:
     """Raise the DiskError that corresponds to `error`. A FileNotFoundError is raised as it is."""
-    if error.errno in _FULL:
-        raise DiskFull(f"disk full: cannot {doing} {path}: {error.strerror}; free space on that volume") from error
+    if error.errno in _DISK_FULL_ERRNOS:
+        raise DiskFull(f"disk full: cannot {operation} {path}: {error.strerror}; free space on that volume") from error
     if isinstance(error, FileNotFoundError):
         raise error
-    raise DiskError(f"cannot {doing} {path}: {error.strerror or error}") from error
+    raise DiskError(f"cannot {operation} {path}: {error.strerror or error}") from error

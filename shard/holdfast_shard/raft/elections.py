@@ -51,14 +51,14 @@ class Elections:
         self._replica = replica
         self._config = config
         self._rng = rng
-        self._heard_at = -1e9
+        self._leader_seen_at = -1e9
         self._leader_lost = False
         """Whether the last leader has disconnected or resigned, and no leader has sent a message since then."""
-        self._asked_term: int | None = None
-        """The term in which the current pre-vote was started, or None if `_consents` is not collecting responses."""
-        self._consents: set[int] = set()
-        self._consents_expire_at = now
-        self._yielded_in: dict[int, int] = {}
+        self._pre_vote_term: int | None = None
+        """The term in which the current pre-vote was started, or None if `_pre_votes` is not collecting responses."""
+        self._pre_votes: set[int] = set()
+        self._pre_votes_expire_at = now
+        self._yielded_terms: dict[int, int] = {}
         """The last term in which this replica yielded to each peer."""
         self._voted_at = -1e9
         """The time of this replica's vote, for itself or for a peer, in an election whose result it does not know."""
@@ -68,27 +68,27 @@ class Elections:
         """The target node and the deadline of a leadership transfer in progress. Proposals are rejected during a
         transfer."""
         self._handover_sent = False
-        self.deadline = now if replica.voters == (replica.me,) else now + self._part(FIRST_WAIT_S)
+        self.deadline = now if replica.voters == (replica.me,) else now + self._random_delay(FIRST_WAIT_S)
 
-    def _part(self, bounds: tuple[float, float]) -> float:
-        return self._config.election_min_s * self._rng.uniform(*bounds)
+    def _random_delay(self, fractions: tuple[float, float]) -> float:
+        return self._config.election_min_s * self._rng.uniform(*fractions)
 
-    def _timeout(self) -> float:
+    def _random_timeout(self) -> float:
         shortest_s = self._config.election_min_s
         return shortest_s + (self._config.election_max_s - shortest_s) * self._rng.random()
 
-    def _retry(self) -> float:
-        return self._part(BROKEN_RETRY if self._leader_lost else RETRY)
+    def _retry_delay(self) -> float:
+        return self._random_delay(BROKEN_RETRY if self._leader_lost else RETRY)
 
     # Events.
 
-    def heard(self, now: float) -> None:
+    def on_leader_message(self, now: float) -> None:
         """Reset the election timer after a message from the leader of the current term."""
-        self._heard_at = now
+        self._leader_seen_at = now
         self._voted_at = -1e9
         self._leader_lost = False
-        self._asked_term = None
-        self.deadline = now + self._timeout()
+        self._pre_vote_term = None
+        self.deadline = now + self._random_timeout()
 
     def follow(self, peer: int, term: int, now: float) -> bool:
         """Handle a message from the leader of `term`. Return whether this replica now follows that leader."""
@@ -101,12 +101,12 @@ class Elections:
             replica.engine.follow(peer, term, now)
             replica.note_change()
             replica.followed = peer
-        self.heard(now)
+        self.on_leader_message(now)
         return True
 
     def connected(self, now: float) -> None:
         if self._replica.leader is None and not self._replica.leading and not self._awaits_result(now):
-            self.deadline = min(self.deadline, now + self._part(FIRST_WAIT_S))
+            self.deadline = min(self.deadline, now + self._random_delay(FIRST_WAIT_S))
 
     def leader_lost(self, now: float) -> None:
         """Schedule a pre-vote soon, because the leader disconnected or resigned. A random delay avoids split votes."""
@@ -118,69 +118,69 @@ class Elections:
 
     def role_changed(self, old: Role, new: Role, now: float) -> None:
         self.handover = None
-        self._asked_term = None
+        self._pre_vote_term = None
         self._voters.clear()
         if new is Role.LEADER:
             self._voted_at = -1e9
         else:
-            self.deadline = max(self.deadline, now + self._timeout())
+            self.deadline = max(self.deadline, now + self._random_timeout())
 
     def _awaits_result(self, now: float) -> bool:
         """Return whether the election in which this replica has voted may still succeed."""
         return now - self._voted_at < self._config.election_min_s
 
-    def hears_leader(self, now: float) -> bool:
+    def has_live_leader(self, now: float) -> bool:
         """Return whether this replica is the leader or has recently received a message from a live leader."""
         if self._replica.leading:
             return True
-        alive = now - self._heard_at < self._config.election_min_s
+        alive = now - self._leader_seen_at < self._config.election_min_s
         return alive and not self._leader_lost and self._replica.leader is not None
 
     # Timers.
 
-    def due(self, now: float) -> None:
+    def on_deadline(self, now: float) -> None:
         """Handle the expiry of `deadline`: a leader checks its quorum, and any other replica starts a pre-vote."""
         replica = self._replica
         if replica.leading:
-            self._lead(now)
+            self._schedule_quorum_check(now)
             return
-        self.deadline = now + self._retry()
+        self.deadline = now + self._retry_delay()
         if not replica.disk_stalled and self.may_campaign():
-            self._ask(now)
+            self._request_pre_votes(now)
 
     def may_campaign(self) -> bool:
         """Return whether this replica may be a candidate. A candidate counts its own vote, so it must be a voter."""
         return self._replica.may_vote and self._replica.is_voter and not self._replica.is_loading
 
-    def _lead(self, now: float) -> None:
+    def _schedule_quorum_check(self, now: float) -> None:
         """Schedule a quorum check. On its next tick, PySyncObj steps down if no majority has responded recently."""
         self.deadline = self._replica.next_check(now)
         if self.handover and now >= self.handover[1]:
             self.handover = None
             self._replica.note_change()
-        self._replica.count_soon()
+        self._replica.request_tick()
 
-    def resigned(self, now: float) -> None:
+    def announce_resignation(self, now: float) -> None:
         """Notify the followers that this leader has stepped down, so that they need not wait for their timeouts."""
-        self.deadline = now + self._timeout()
+        self.deadline = now + self._random_timeout()
         for peer in self._replica.peers:
             self._replica.send(peer, Resigned(self._replica.group, self._replica.term))
 
-    def _ask(self, now: float) -> None:
+    def _request_pre_votes(self, now: float) -> None:
         replica = self._replica
         # A repeated request continues the same pre-vote, because the responses of distant peers are still in flight.
-        if self._asked_term != replica.term or now >= self._consents_expire_at:
-            self._asked_term = replica.term
-            self._consents = {replica.me}
-            self._consents_expire_at = now + self._config.election_min_s
+        if self._pre_vote_term != replica.term or now >= self._pre_votes_expire_at:
+            self._pre_vote_term = replica.term
+            self._pre_votes = {replica.me}
+            self._pre_votes_expire_at = now + self._config.election_min_s
         log = replica.log
         for peer in replica.peers:
             replica.send(peer, AskPreVote(replica.group, replica.term, log.last_index, log.last_term))
-        self._consented(now)
+        self._campaign_if_majority(now)
 
-    def _consented(self, now: float) -> None:
-        if self._replica.is_majority(len(self._consents)):
-            self._asked_term = None
+    def _campaign_if_majority(self, now: float) -> None:
+        if self._replica.is_majority(len(self._pre_votes)):
+            self._pre_vote_term = None
             self._campaign(now)
 
     def _campaign(self, now: float) -> None:
@@ -194,16 +194,16 @@ class Elections:
         log = self._replica.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index) or not self._replica.may_vote:
             peers = self._replica.peers
-            if self._leader_lost and len(peers) == 2 and peer in peers and self._is_waiting:
+            if self._leader_lost and len(peers) == 2 and peer in peers and self._is_idle_follower:
                 # The only other candidate cannot win (it is usually a spare follower that lags), so campaign without
                 # waiting.
                 self.deadline = now
             return
-        if self._awaits_result(now) or (self.hears_leader(now) and self._replica.leader != peer):
+        if self._awaits_result(now) or (self.has_live_leader(now) and self._replica.leader != peer):
             return
         if self._yields_to(peer, message):
-            self._yielded_in[peer] = self._replica.term
-            self._stand_by(now)
+            self._yielded_terms[peer] = self._replica.term
+            self._postpone_campaign(now)
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
 
     def _yields_to(self, peer: int, message: AskPreVote) -> bool:
@@ -212,26 +212,26 @@ class Elections:
         A peer gets one such chance in each term. Otherwise a peer that cannot reach a majority would block the group.
         """
         replica, log = self._replica, self._replica.log
-        if self._yielded_in.get(peer) == replica.term:
+        if self._yielded_terms.get(peer) == replica.term:
             return False
         is_better = (message.last_term, message.last_index, peer) > (log.last_term, log.last_index, replica.me)
-        return is_better or self._asked_term is None
+        return is_better or self._pre_vote_term is None
 
-    def _stand_by(self, now: float) -> None:
+    def _postpone_campaign(self, now: float) -> None:
         """Abandon this replica's pre-vote, and start no other for an election timeout."""
-        self._asked_term = None
-        self.deadline = now + self._timeout()
+        self._pre_vote_term = None
+        self.deadline = now + self._random_timeout()
 
     @property
-    def _is_waiting(self) -> bool:
+    def _is_idle_follower(self) -> bool:
         """Whether this replica is a follower that has not started a pre-vote or an election."""
-        return self._asked_term is None and self._replica.engine.role is Role.FOLLOWER
+        return self._pre_vote_term is None and self._replica.engine.role is Role.FOLLOWER
 
     def on_pre_vote(self, peer: int, message: PreVote, now: float) -> None:
         replica = self._replica
-        if message.asked_term == self._asked_term == replica.term and not replica.leading and peer in replica.peers:
-            self._consents.add(peer)
-            self._consented(now)
+        if message.asked_term == self._pre_vote_term == replica.term and not replica.leading and peer in replica.peers:
+            self._pre_votes.add(peer)
+            self._campaign_if_majority(now)
 
     def on_request_vote(self, peer: int, message: RequestVote, now: float) -> None:
         if self._replica.may_vote:
@@ -239,14 +239,14 @@ class Elections:
 
     def vote_given(self, now: float) -> None:
         self._voted_at = now
-        self._stand_by(now)
+        self._postpone_campaign(now)
 
     def on_vote(self, peer: int, message: Vote, now: float) -> None:
         """Count a vote. PySyncObj does not detect duplicate votes, so pass it only one per voter and term."""
-        candidate = self._replica.engine.role is Role.CANDIDATE and message.term == self._replica.term
-        if candidate and peer in self._replica.peers and self.is_new_voter(peer):
+        is_candidate = self._replica.engine.role is Role.CANDIDATE and message.term == self._replica.term
+        if is_candidate and peer in self._replica.peers and self.is_new_voter(peer):
             self._voters.add(peer)
-            self._replica.engine.voted(peer, message.term, now)
+            self._replica.engine.count_vote(peer, message.term, now)
 
     def is_new_voter(self, peer: int) -> bool:
         return peer not in self._voters
@@ -255,14 +255,14 @@ class Elections:
         """Do nothing, because receiving the notice has already made the replica adopt the higher term and schedule a
         pre-vote."""
 
-    def take_term(self, term: int, now: float) -> None:
+    def adopt_term(self, term: int, now: float) -> None:
         """Adopt a higher term seen in a peer's message, and schedule a pre-vote in that term without the usual
         timeout."""
-        led = self._replica.leading
-        self._replica.engine.take_term(term)
-        self._heard_at = self._voted_at = -1e9
-        self._asked_term = None
-        self.deadline = now if led else now + self._rng.uniform(0, self._config.broken_link_s)
+        was_leader = self._replica.leading
+        self._replica.engine.adopt_term(term)
+        self._leader_seen_at = self._voted_at = -1e9
+        self._pre_vote_term = None
+        self.deadline = now if was_leader else now + self._rng.uniform(0, self._config.broken_link_s)
 
     def on_resigned(self, peer: int, message: Resigned, now: float) -> None:
         if self._replica.leader == peer and not self._replica.leading:

@@ -24,7 +24,7 @@ from .log import Entry, Log
 socket.inet_ntop = _socket.inet_ntop
 
 SUPPORTED: Final = "0.3.17"
-FAR: Final = 1e18
+INFINITE_TIMEOUT_S: Final = 1e18
 """A timeout so long that the library's own election timer never fires. The `elections` module starts all elections."""
 
 GLOBALS: Final = ("monotonicTime", "createJournal", "createPoller", "Serializer")
@@ -112,29 +112,31 @@ class PeerNode(int, Node):  # type: ignore[misc]  # the library has no types
         return int(self)
 
 
-class Owner(Protocol):
+class EngineCallbacks(Protocol):
     """The callbacks through which the engine reports events. Each runs synchronously inside the call that causes it."""
 
-    def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None: ...
+    def send_vote_request(self, peer: int, term: int, last_index: int, last_term: int) -> None: ...
     def vote_given(self, peer: int, term: int) -> None: ...
     def role_changed(self, old: Role, new: Role) -> None: ...
     def became_leader(self) -> None: ...
     def matched(self, peer: int, index: int) -> None: ...
 
 
-class _OwnerTransport(Transport):  # type: ignore[misc]  # the library has no types
+class _CallbackTransport(Transport):  # type: ignore[misc]  # the library has no types
     """A PySyncObj transport that turns vote messages, the only ones that the library still sends, into callbacks."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, callbacks: EngineCallbacks) -> None:
         super().__init__(None, None, ())
-        self._owner = owner
+        self._callbacks = callbacks
 
     def send(self, node: PeerNode, message: dict[str, Any]) -> bool:
         kind = message["type"]
         if kind == "request_vote":
-            self._owner.vote_requests(node.id, message["term"], message["last_log_index"], message["last_log_term"])
+            self._callbacks.send_vote_request(
+                node.id, message["term"], message["last_log_index"], message["last_log_term"]
+            )
         elif kind == "response_vote":
-            self._owner.vote_given(node.id, message["term"])
+            self._callbacks.vote_given(node.id, message["term"])
         else:
             raise AssertionError(f"PySyncObj sent an unexpected message of type {kind}")
         return True
@@ -152,21 +154,21 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     _SyncObj__raftCommitIndex: int
 
-    def __init__(self, me: int, log: Log, owner: Owner, quorum_s: float, now: float) -> None:
+    def __init__(self, me: int, log: Log, callbacks: EngineCallbacks, quorum_s: float, now: float) -> None:
         require_supported()
         _set_library_globals()
         _clock.now = now
-        self._owner = owner
+        self._callbacks = callbacks
         self._log = log
         self.role = Role.FOLLOWER
         self._peers: set[int] = set()
-        self._transport = _OwnerTransport(owner)
+        self._transport = _CallbackTransport(callbacks)
         super().__init__(PeerNode(me), [], _configuration(log, quorum_s, self._on_state), transport=self._transport)
         self._SyncObj__needLoadDumpFile = False
 
     def _on_state(self, old: int, new: int) -> None:
         self.role = _ROLES[new]
-        self._owner.role_changed(_ROLES[old], _ROLES[new])
+        self._callbacks.role_changed(_ROLES[old], _ROLES[new])
 
     # State.
 
@@ -195,10 +197,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
         The library always counts this node as well, so a replica that is not a voter must never campaign.
         """
-        before, self._peers = self._peers, set(peers)
-        for peer in sorted(before - self._peers):
+        old_peers, self._peers = self._peers, set(peers)
+        for peer in sorted(old_peers - self._peers):
             self._SyncObj__doChangeCluster(("rem", peer, PeerNode(peer)))
-        for peer in sorted(self._peers - before):
+        for peer in sorted(self._peers - old_peers):
             self._SyncObj__doChangeCluster(("add", peer, PeerNode(peer)))
             # The host tracks the real connections. The library only refuses to campaign unless it knows of one.
             self._transport._onNodeConnected(PeerNode(peer))
@@ -216,10 +218,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     def campaign(self, now: float) -> None:
         """Increment the term and request votes from the other voters."""
         _clock.now = now
-        self._SyncObj__raftElectionDeadline = -FAR
+        self._SyncObj__raftElectionDeadline = -INFINITE_TIMEOUT_S
         self._onTick(0)
 
-    def take_term(self, term: int) -> None:
+    def adopt_term(self, term: int) -> None:
         assert term > self.term
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(0)
@@ -235,15 +237,15 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def vote_requested(self, peer: int, term: int, last_index: int, last_term: int, now: float) -> None:
         message = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
-        self._pass(peer, message, now)
+        self._deliver(peer, message, now)
 
-    def voted(self, peer: int, term: int, now: float) -> None:
+    def count_vote(self, peer: int, term: int, now: float) -> None:
         """Count a vote from `peer`. The caller must pass each voter only once per term."""
-        self._pass(peer, {"type": "response_vote", "term": term}, now)
+        self._deliver(peer, {"type": "response_vote", "term": term}, now)
 
     def follow(self, peer: int, term: int, now: float) -> None:
         """Follow `peer` as the leader of `term`."""
-        self._pass(peer, {"type": "append_entries", "term": term, "commit_index": 0}, now)
+        self._deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0}, now)
 
     def append(
         self, peer: int, term: int, commit: int, previous: tuple[int, int], entries: list[Entry], now: float
@@ -260,7 +262,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             "prevLogTerm": previous[1],
             "entries": entries,
         }
-        self._pass(peer, message, now)
+        self._deliver(peer, message, now)
 
     def acknowledged(self, peer: int, index: int, now: float) -> None:
         """Record that another voter has replicated the log up to `index`.
@@ -272,12 +274,12 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         if index > self._SyncObj__raftMatchIndex[peer]:
             self._SyncObj__raftMatchIndex[peer] = index
 
-    def committed(self, index: int) -> None:
+    def set_commit_index(self, index: int) -> None:
         """Raise a follower's commit index to `index`, which the leader has committed and the log matches."""
         assert index > self._SyncObj__raftCommitIndex
         self._SyncObj__raftCommitIndex = index
 
-    def _pass(self, peer: int, message: dict[str, Any], now: float) -> None:
+    def _deliver(self, peer: int, message: dict[str, Any], now: float) -> None:
         _clock.now = now
         self._SyncObj__onMessageReceived(PeerNode(peer), message)
 
@@ -285,7 +287,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802 - the library's name
         SyncObj._SyncObj__onBecomeLeader(self)
-        self._owner.became_leader()
+        self._callbacks.became_leader()
 
     def _SyncObj__sendNextNodeIdx(  # noqa: N802 - the library's name
         self,
@@ -296,7 +298,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     ) -> None:
         assert success, "log mismatches must be rejected before they reach PySyncObj"
         assert nextNodeIdx is not None
-        self._owner.matched(int(node), nextNodeIdx - 1)
+        self._callbacks.matched(int(node), nextNodeIdx - 1)
 
     def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802 - the library's name
         return self._log.last_index
@@ -305,7 +307,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         return self._log.entries(index, count)
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802 - the library's name
-        return FAR
+        return INFINITE_TIMEOUT_S
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 - the library's name
         return False

@@ -14,7 +14,7 @@ import msgspec
 from .bulk_window import BulkWindow
 from .compaction import SnapshotJob
 from .interface import Applied, Proposal, ReplicaHalted, StateMachine
-from .links import Link
+from .links import PeerLink
 from .loading import LoadJob
 from .member import ReplicaHost
 from .messages import (
@@ -93,32 +93,32 @@ class MultiRaftHost(ReplicaHost):
         self._rng = rng
         self._stopwatch = stopwatch
         self._fresh = fresh
-        self._turn_at = now
-        self._turned = 0.0
+        self._last_turn_at = now
+        self._uptime_s = 0.0
         self._write_times: deque[tuple[int, float]] = deque()
         """The (write number, time) pairs of journal writes that are not durable yet, oldest first, at most one per
         step."""
-        self._marked = journal.appended
+        self._last_timed_write = journal.appended
         """The highest write number that was added to `_write_times`."""
-        self._durable = journal.durable
-        self._links: dict[int, Link] = {}
+        self._durable_write = journal.durable
+        self._links: dict[int, PeerLink] = {}
         """The link to each node that has connected, whether or not it shares a group with this one."""
         self._bulk_windows: dict[int, BulkWindow] = {}
         self._awake: dict[int, Replica] = {}
-        self._writing: dict[int, Replica] = {}
+        self._unsynced: dict[int, Replica] = {}
         """The replicas that may have writes that are not durable yet."""
-        self._answering: dict[int, Replica] = {}
+        self._pending_acks: dict[int, Replica] = {}
         """The followers that may need to send an acknowledgement to their leader."""
         self._timers: list[tuple[float, int]] = []
-        self._sleeping: dict[int, float] = {}
+        self._wake_times: dict[int, float] = {}
         """For each group, the time at which the leader must send its delayed entries to the spare followers (those not
         needed for a quorum)."""
-        self._sleeps_until = inf
-        """The earliest time in `_sleeping`."""
-        self._phase = rng.random() * config.heartbeat_s
+        self._next_wake_at = inf
+        """The earliest time in `_wake_times`."""
+        self._beat_offset_s = rng.random() * config.heartbeat_s
         """A random heartbeat offset, so that nodes on the same machine do not all send heartbeats at the same
         moment."""
-        self._beat_at = now
+        self._next_beat_at = now
         self.applied: list[tuple[int, Applied]] = []
         """The (group, entry) pairs that were applied since the last `take_applied`, in order."""
         self._replies: dict[int, dict[int, tuple[int, int, int]]] = {}
@@ -128,21 +128,21 @@ class MultiRaftHost(ReplicaHost):
         """
         self.jobs: list[SnapshotJob | LoadJob] = []
         """The snapshot jobs that were created since the last `take_snapshot_jobs`."""
-        self._led = 0
+        self._leader_count = 0
         """The number of groups that this node leads."""
         self.snapshot_turn = SnapshotTurn()
         self._deleting: dict[int, tuple[int, SnapshotStore]] = {}
         """For each deleted replica whose files still exist, the write number of its tombstone and its snapshots."""
-        self._armed: dict[int, float] = {}
+        self._timer_deadlines: dict[int, float] = {}
         """The time of each group's valid entry in `_timers`."""
         self.replicas: dict[int, Replica] = {}
         for group in sorted(machines):
             stored = recovered.get(group)
             snapshot = snapshots[group].latest(stored.tombstone if stored else None)
             is_fresh = fresh and group not in caught_up
-            self._start(group, machines[group], stored, snapshots[group], snapshot, now, fresh=is_fresh)
+            self._start_replica(group, machines[group], stored, snapshots[group], snapshot, now, fresh=is_fresh)
 
-    def _start(
+    def _start_replica(
         self,
         group: int,
         machine: StateMachine,
@@ -157,7 +157,7 @@ class MultiRaftHost(ReplicaHost):
             group, self.node, self._genesis.get(group, ()), self, machine, self._journal, stored, store, snapshot,
             self._rng, self._config, self._stopwatch, now, fresh,
         )  # fmt: skip
-        self._armed[group] = replica.elections.deadline
+        self._timer_deadlines[group] = replica.elections.deadline
         heapq.heappush(self._timers, (replica.elections.deadline, group))
         self.changed.add(group)
         return replica
@@ -171,12 +171,14 @@ class MultiRaftHost(ReplicaHost):
         """
         assert group not in self.replicas, "the group already has a replica here"
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         try:
             if self._journal.stored(group).tombstone is None:
                 # Otherwise one of the group's first voters would start with an empty log.
                 self._journal.append_tombstone(group, 0, 0)
-            return self._start(group, machine, self._journal.stored(group), snapshots, None, now, fresh=self._fresh)
+            return self._start_replica(
+                group, machine, self._journal.stored(group), snapshots, None, now, fresh=self._fresh
+            )
         except Exception:
             self.halt()
             raise
@@ -188,9 +190,9 @@ class MultiRaftHost(ReplicaHost):
         """
         assert group not in self.replicas, "the group already has a replica here"
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         try:
-            return self._start(group, machine, None, snapshots, snapshots.latest(), now, fresh=False)
+            return self._start_replica(group, machine, None, snapshots, snapshots.latest(), now, fresh=False)
         except Exception:
             self.halt()
             raise
@@ -198,27 +200,27 @@ class MultiRaftHost(ReplicaHost):
     def remove_replica(self, group: int, now: float) -> None:
         """Stop a replica and write its tombstone. Its snapshots are deleted when the tombstone is durable."""
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         replica = self.replicas[group]
         try:
             replica.close(now)
-            write = self._journal.append_tombstone(group, replica.log.last_index, replica.log.last_term)
+            write_number = self._journal.append_tombstone(group, replica.log.last_index, replica.log.last_term)
         except Exception:
             self.halt()
             raise
-        self._deleting[group] = (write, replica.compaction.store)
-        for replicas in (self.replicas, self._awake, self._writing, self._answering):
+        self._deleting[group] = (write_number, replica.compaction.store)
+        for replicas in (self.replicas, self._awake, self._unsynced, self._pending_acks):
             replicas.pop(group, None)
         for replies in self._replies.values():
             replies.pop(group, None)
-        del self._armed[group]
-        self._sleeping.pop(group, None)
+        del self._timer_deadlines[group]
+        self._wake_times.pop(group, None)
         self.changed.discard(group)
         self.applied = [pair for pair in self.applied if pair[0] != group]
 
     def _finish_deletions(self) -> None:
-        for group, (write, store) in list(self._deleting.items()):
-            if write <= self._durable:
+        for group, (write_number, store) in list(self._deleting.items()):
+            if write_number <= self._durable_write:
                 store.remove_all()
                 del self._deleting[group]
 
@@ -237,7 +239,7 @@ class MultiRaftHost(ReplicaHost):
         which it was planned. Both make a late or repeated call harmless. The voters may be the present ones.
         """
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         try:
             return self.replicas[group].configure(present_index, voters, version, now)
         except Exception:
@@ -249,11 +251,11 @@ class MultiRaftHost(ReplicaHost):
     def connected(self, peer: int, now: float) -> None:
         """Register a new connection to `peer`, replacing any earlier one. It may be any other node of the cluster."""
         if peer not in self._links:
-            self._links[peer] = Link(peer, self._rng)
+            self._links[peer] = PeerLink(peer, self._rng)
         self._links[peer].connected()
         self._bulk_windows[peer] = BulkWindow(self._config.election_max_s, self._wake_if_present)
         self._replies[peer] = {}
-        for replica in self._talking_to(peer):
+        for replica in self._replicas_with_peer(peer):
             replica.connected(peer, now)
 
     def disconnected(self, peer: int, now: float) -> None:
@@ -262,10 +264,10 @@ class MultiRaftHost(ReplicaHost):
             return
         link.disconnected()
         self._replies[peer].clear()
-        for replica in self._talking_to(peer):
+        for replica in self._replicas_with_peer(peer):
             replica.disconnected(peer, now)
 
-    def _talking_to(self, peer: int) -> list[Replica]:
+    def _replicas_with_peer(self, peer: int) -> list[Replica]:
         return [replica for replica in self.replicas.values() if replica.talks_to(peer)]
 
     def receive(self, peer: int, message: bytes, now: float) -> bool:
@@ -285,9 +287,9 @@ class MultiRaftHost(ReplicaHost):
         was_established = link.established
         if not link.accept(bundle):
             self.dropped += 1
-            return link.greets
+            return link.needs_handshake
         if not was_established:
-            for replica in self._talking_to(peer):
+            for replica in self._replicas_with_peer(peer):
                 self.wake(replica.group)
         try:
             for part in bundle.messages:
@@ -296,7 +298,7 @@ class MultiRaftHost(ReplicaHost):
             # The message is not the cause: either the journal failed, or an invariant was about to be violated.
             self.halt()
             raise
-        return bool(self._awake or self.changed or link.outbox or link.greets)
+        return bool(self._awake or self.changed or link.outbox or link.needs_handshake)
 
     def receiving(self, peer: int) -> None:
         """Record that a part of a message has arrived from the connected `peer`."""
@@ -321,12 +323,12 @@ class MultiRaftHost(ReplicaHost):
             replica.receive(peer, message, now)
 
     def _on_beat(self, peer: int, beat: Beat, now: float) -> None:
-        for group, term, commit, sent in beat.leads:
+        for group, term, commit, sent_index in beat.leads:
             replica = self.replicas.get(group)
             if replica is None:
                 self.dropped += 1
                 continue
-            index = replica.on_beat(peer, term, commit, sent, now)
+            index = replica.on_beat(peer, term, commit, sent_index, now)
             if index is not None and replica.durability.term_is_durable():
                 self._replies[peer][group] = (group, term, index)
 
@@ -336,9 +338,9 @@ class MultiRaftHost(ReplicaHost):
         Raises NotLeader, EntryTooLarge, JournalFailed or ReplicaHalted.
         """
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         replica = self.replicas[group]
-        replica.may_propose(payload)
+        replica.check_proposal(payload)
         try:
             return replica.propose(payload, now)
         except Exception:
@@ -348,7 +350,7 @@ class MultiRaftHost(ReplicaHost):
     def transfer(self, group: int, target: int, now: float) -> None:
         """Transfer the leadership of a group to another voter."""
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         self.replicas[group].transfer(target, now)
 
     def hand_over_all(self, now: float, may_lead: Callable[[int, int], bool] | None = None) -> bool:
@@ -370,16 +372,16 @@ class MultiRaftHost(ReplicaHost):
                     replica.transfer(max(eligible or successors, key=replica.replication.match), now)
         return leading
 
-    def synced(self, write: int, now: float) -> None:
-        """Record that the journal is durable up to the write number `write`."""
-        if self.halted or write <= self._durable:
+    def synced(self, write_number: int, now: float) -> None:
+        """Record that the journal is durable up to the write number `write_number`."""
+        if self.halted or write_number <= self._durable_write:
             return
-        self._durable = write
-        while self._write_times and self._write_times[0][0] <= write:
+        self._durable_write = write_number
+        while self._write_times and self._write_times[0][0] <= write_number:
             self._write_times.popleft()
-        for group in list(self._writing):
-            if self.replicas[group].synced(write, now):
-                del self._writing[group]
+        for group in list(self._unsynced):
+            if self.replicas[group].synced(write_number, now):
+                del self._unsynced[group]
         if self._deleting:
             self._finish_deletions()
 
@@ -391,7 +393,7 @@ class MultiRaftHost(ReplicaHost):
         for link in self._links.values():
             link.outbox.clear()
 
-    def _stopped(self) -> ReplicaHalted:
+    def _halted_error(self) -> ReplicaHalted:
         return ReplicaHalted(f"node {self.node} has halted because its journal failed")
 
     # Work.
@@ -400,79 +402,79 @@ class MultiRaftHost(ReplicaHost):
         """Run the expired timers and all pending work. If JournalFailed or ReplicaHalted is raised, the host has
         halted."""
         if self.halted:
-            raise self._stopped()
+            raise self._halted_error()
         # Most steps have the same time as the previous one or have no work, so each part is behind a cheap check.
-        if now > self._turn_at:
-            self.count_time(now)
+        if now > self._last_turn_at:
+            self.advance_uptime(now)
         try:
             if self._write_times or self.disk_stalled:
                 self._check_disk(now)
             if self._timers and self._timers[0][0] <= now:
                 self._run_timers(now)
-            if now >= self._sleeps_until:
+            if now >= self._next_wake_at:
                 self._wake_sleeping(now)
             if self._awake:
-                self._work(now)
-            if now >= self._beat_at:
-                self._beat_at = self.next_beat(now)
-                self._beat()
+                self._step_awake_replicas(now)
+            if now >= self._next_beat_at:
+                self._next_beat_at = self.next_beat(now)
+                self._send_heartbeats()
         except Exception:
             self.halt()
             raise
-        if self._journal.appended > self._marked:
-            self._marked = self._journal.appended
-            self._write_times.append((self._marked, now))
+        if self._journal.appended > self._last_timed_write:
+            self._last_timed_write = self._journal.appended
+            self._write_times.append((self._last_timed_write, now))
 
-    def count_time(self, now: float) -> None:
+    def advance_uptime(self, now: float) -> None:
         """Advance the uptime, which is the clock that leaders use to time leases. :meth:`step` does this too."""
-        self._turned += min(max(now - self._turn_at, 0.0), TURN_MAX_S)
-        self._turn_at = max(now, self._turn_at)
+        self._uptime_s += min(max(now - self._last_turn_at, 0.0), TURN_MAX_S)
+        self._last_turn_at = max(now, self._last_turn_at)
 
     def _run_timers(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
-            at, group = heapq.heappop(self._timers)
-            if at != self._armed.get(group, inf):
+            deadline, group = heapq.heappop(self._timers)
+            if deadline != self._timer_deadlines.get(group, inf):
                 continue
             replica = self.replicas[group]
-            replica.timer(now)
-            self._armed[group] = self._next_check_of(replica.elections.deadline, now)
-            heapq.heappush(self._timers, (self._armed[group], group))
+            replica.on_timer(now)
+            self._timer_deadlines[group] = self._next_check_time(replica.elections.deadline, now)
+            heapq.heappush(self._timers, (self._timer_deadlines[group], group))
 
     def _wake_sleeping(self, now: float) -> None:
-        sleeping, self._sleeping, self._sleeps_until = self._sleeping, {}, inf
-        for group, at in sleeping.items():
-            if at <= now:
+        sleeping, self._wake_times, self._next_wake_at = self._wake_times, {}, inf
+        for group, deadline in sleeping.items():
+            if deadline <= now:
                 self.wake(group)
             else:
-                self.wake_at(group, at)
+                self.wake_at(group, deadline)
 
     def _wake_if_present(self, group: int) -> None:
         if group in self.replicas:
             self.wake(group)
 
-    def _work(self, now: float) -> None:
+    def _step_awake_replicas(self, now: float) -> None:
         awake, self._awake = self._awake, {}
         for group, replica in awake.items():
             if replica.work(self.applied, now):
                 self.wake(group)
             if replica.log.size_bytes > self._config.snapshot_log_bytes:
-                job = replica.compaction.due()
+                job = replica.compaction.start_if_due()
                 if job is not None:
                     self.jobs.append(job)
             # Re-arm the timer only if the deadline moved earlier. A later deadline is noticed when the old timer fires.
             deadline = replica.elections.deadline
-            if deadline < self._armed[group]:
-                self._armed[group] = deadline
+            if deadline < self._timer_deadlines[group]:
+                self._timer_deadlines[group] = deadline
                 heapq.heappush(self._timers, (deadline, group))
 
-    def _next_check_of(self, deadline: float, now: float) -> float:
+    def _next_check_time(self, deadline: float, now: float) -> float:
         """Return the time at which to check an election deadline.
 
         A distant deadline is usually postponed before it arrives. It is therefore first checked at a heartbeat shortly
         before it is due, together with the deadlines of other groups.
         """
-        near = 2 * self._config.heartbeat_s
-        return max(deadline, now) if deadline - now <= near else self.next_beat(deadline - near)
+        margin_s = 2 * self._config.heartbeat_s
+        return max(deadline, now) if deadline - now <= margin_s else self.next_beat(deadline - margin_s)
 
     def _check_disk(self, now: float) -> None:
         oldest = self._write_times[0][1] if self._write_times else now
@@ -482,14 +484,14 @@ class MultiRaftHost(ReplicaHost):
             for replica in self.replicas.values():
                 replica.step_down(now)
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         for peer, link in self._links.items():
             if not link.established:
-                link.greet()
+                link.repeat_handshake()
                 continue
             if link.is_receiving:
                 link.is_receiving = False
-                self._excuse_late_beats(link, self._turn_at)
+                self._tolerate_late_beats(link, self._last_turn_at)
             leads = [
                 (replica.group, replica.term, replica.durable_commit, replica.replication.sent(peer))
                 for replica in self.replicas.values()
@@ -501,17 +503,17 @@ class MultiRaftHost(ReplicaHost):
                 link.outbox.append(BeatReply(list(self._replies[peer].values())))
                 self._replies[peer].clear()
 
-    def _excuse_late_beats(self, link: Link, now: float) -> None:
+    def _tolerate_late_beats(self, link: PeerLink, now: float) -> None:
         """Treat a peer as alive while its data arrives. A large entry can occupy a narrow link for seconds."""
         peer, config = link.peer, self._config
         if not config.heartbeat_s < now - link.beat_at < CONGESTED_TIMEOUTS * config.election_min_s:
             return
         for group, replica in self.replicas.items():
             if replica.leading:
-                replica.alive(peer, now)
-            elif replica.leader == peer and replica.elections.hears_leader(now):
-                replica.elections.heard(now)
-                index = replica.durability.claim(replica.term)
+                replica.note_alive(peer, now)
+            elif replica.leader == peer and replica.elections.has_live_leader(now):
+                replica.elections.on_leader_message(now)
+                index = replica.durability.ackable_index(replica.term)
                 if index and replica.durability.term_is_durable():
                     self._replies[peer][group] = (group, replica.term, index)
 
@@ -521,24 +523,24 @@ class MultiRaftHost(ReplicaHost):
         """Return and clear the encoded messages that are ready to be sent, by peer and in order."""
         if self.halted:
             return {}
-        if self._answering:
-            self._acknowledge()
-        out = {}
+        if self._pending_acks:
+            self._send_acks()
+        by_peer = {}
         for peer, link in self._links.items():
-            if link.outbox or link.greets:
+            if link.outbox or link.needs_handshake:
                 bundles = link.take()
                 if bundles:
-                    out[peer] = bundles
-        return out
+                    by_peer[peer] = bundles
+        return by_peer
 
-    def _acknowledge(self) -> None:
-        answering, self._answering = self._answering, {}
-        for group, replica in answering.items():
+    def _send_acks(self) -> None:
+        pending, self._pending_acks = self._pending_acks, {}
+        for group, replica in pending.items():
             leader = None if replica.leading else replica.leader
             if leader is None:
                 continue
             if not replica.durability.term_is_durable():
-                self._answering[group] = replica
+                self._pending_acks[group] = replica
             elif self._links[leader].established:
                 ack = replica.follower.acknowledgement()
                 if ack is not None:
@@ -563,14 +565,14 @@ class MultiRaftHost(ReplicaHost):
     def wakeup(self) -> float:
         """The latest time at which `step` must be called next. It is in the past if work is pending.
 
-        When that time comes, call `count_time` and read this property again: the step may no longer be necessary.
+        When that time comes, call `advance_uptime` and read this property again: the step may no longer be necessary.
         """
         if self._awake:
-            return self._turn_at
-        at = min(self._beat_at, self._sleeps_until)
+            return self._last_turn_at
+        deadline = min(self._next_beat_at, self._next_wake_at)
         if self._timers:
-            at = min(at, self._timers[0][0])
-        return min(at, self._turn_at + LEADING_TURN_S) if self._led else at
+            deadline = min(deadline, self._timers[0][0])
+        return min(deadline, self._last_turn_at + LEADING_TURN_S) if self._leader_count else deadline
 
     # The interface for replicas (`ReplicaHost`).
 
@@ -579,7 +581,7 @@ class MultiRaftHost(ReplicaHost):
         return link is not None and link.established
 
     def connection(self, peer: int) -> int:
-        return self._links[peer].mine
+        return self._links[peer].local_connection
 
     def bulk_window(self, peer: int) -> BulkWindow:
         return self._bulk_windows[peer]
@@ -587,7 +589,7 @@ class MultiRaftHost(ReplicaHost):
     def post(self, peer: int, message: GroupMessage) -> None:
         self._links[peer].outbox.append(message)
 
-    def spare_due(self, peer: int, now: float) -> float:
+    def spare_send_time(self, peer: int, now: float) -> float:
         """Return the time at which a group with entries for the spare follower `peer` may send them.
 
         The time is the same for all groups, so that their entries share one message and one sync.
@@ -599,13 +601,13 @@ class MultiRaftHost(ReplicaHost):
 
     def wake(self, group: int) -> None:
         replica = self.replicas[group]
-        self._awake[group] = self._writing[group] = replica
+        self._awake[group] = self._unsynced[group] = replica
         if not replica.leading:
-            self._answering[group] = replica
+            self._pending_acks[group] = replica
 
-    def wake_at(self, group: int, at: float) -> None:
-        self._sleeping[group] = at
-        self._sleeps_until = min(self._sleeps_until, at)
+    def wake_at(self, group: int, deadline: float) -> None:
+        self._wake_times[group] = deadline
+        self._next_wake_at = min(self._next_wake_at, deadline)
 
     def begin_snapshot(self, group: int) -> None:
         job = self.replicas[group].compaction.begin()
@@ -618,14 +620,14 @@ class MultiRaftHost(ReplicaHost):
     def is_deleting(self, group: int) -> bool:
         return group in self._deleting
 
-    def leading(self, change: int) -> None:
-        self._led += change
+    def adjust_leader_count(self, delta: int) -> None:
+        self._leader_count += delta
 
     def next_beat(self, now: float, count: int = 1) -> float:
         """Return the time of this node's `count`-th heartbeat after `now`. The result is at least half a heartbeat
         interval in the future."""
         period = self._config.heartbeat_s
-        beat = ((now - self._phase) // period + count) * period + self._phase
+        beat = ((now - self._beat_offset_s) // period + count) * period + self._beat_offset_s
         # Because of rounding, the result could be the heartbeat that is being sent right now. Skip that one.
         return beat if beat > now + period / 2 else beat + period
 
@@ -634,4 +636,4 @@ class MultiRaftHost(ReplicaHost):
 
         The result never decreases and never advances faster than `now`.
         """
-        return self._turned + min(max(now - self._turn_at, 0.0), TURN_MAX_S)
+        return self._uptime_s + min(max(now - self._last_turn_at, 0.0), TURN_MAX_S)

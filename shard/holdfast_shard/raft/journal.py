@@ -25,20 +25,20 @@ from .segments import (
     HEADER,
     HEADER_BYTES,
     KEPT,
-    MARK,
     RELEASE,
     REPLACED,
     SEGMENT,
     START,
+    SYNC_RECORD,
     TOMBSTONE,
     TRUNCATE,
     VOTE,
     GroupLog,
     Tombstone,
+    crc_seed,
     encode_checkpoint,
     encode_header,
     encode_vote,
-    place,
     segment_name,
 )
 
@@ -79,7 +79,7 @@ class StoredEntry:
     offset: int
 
 
-class Carrier:
+class LiveEntryScanner:
     """Finds the live entries of a sealed segment, so that they can be copied forward and the segment can be deleted.
 
     The segment is read twice, in bounded steps. The first pass finds the newest record of each live entry, and the
@@ -92,9 +92,9 @@ class Carrier:
         self._name = name
         self._is_live = is_live
         self._offset = 0
-        self._newest: dict[tuple[int, int], int] = {}
+        self._newest_offsets: dict[tuple[int, int], int] = {}
         """The offset of the newest record for each (group, index)."""
-        self._found = False
+        self._is_second_pass = False
         self.segment = segment
         self.done = False
 
@@ -105,38 +105,38 @@ class Carrier:
         """Read the next part of the segment and return the live entries to copy. Raise DiskError if the segment is
         damaged."""
         entries = [e for e in self._read(bytes_max, records_max) if self._is_live(e.group, e.index, e.term)]
-        if not self._found:
-            self._newest.update(((entry.group, entry.index), entry.offset) for entry in entries)
+        if not self._is_second_pass:
+            self._newest_offsets.update(((entry.group, entry.index), entry.offset) for entry in entries)
             entries = []
         if self._offset >= self._file.size:
-            self.done = self._found
-            self._found = True
+            self.done = self._is_second_pass
+            self._is_second_pass = True
             self._offset = 0
-        return [entry for entry in entries if self._newest.get((entry.group, entry.index)) == entry.offset]
+        return [entry for entry in entries if self._newest_offsets.get((entry.group, entry.index)) == entry.offset]
 
     def _read(self, bytes_max: int, records_max: int) -> Iterator[StoredEntry]:
         """Read as many records as the given limits allow, but at least one. Yield the records that are log entries."""
         block = self._file.read(self._offset, bytes_max)
-        at = 0
+        start = 0
         for count in range(records_max):
-            if self._offset >= self._file.size or (count and at + HEADER_BYTES > len(block)):
+            if self._offset >= self._file.size or (count and start + HEADER_BYTES > len(block)):
                 return
-            if at + HEADER_BYTES > len(block):
-                raise self._damaged()
-            crc, length, _, _, group, kind, index, term = HEADER.unpack_from(block, at)
-            if at + length > len(block):
+            if start + HEADER_BYTES > len(block):
+                raise self._damage_error()
+            crc, length, _, _, group, kind, index, term = HEADER.unpack_from(block, start)
+            if start + length > len(block):
                 if count:
                     return
                 block = self._file.read(self._offset, length)
-            body = memoryview(block)[at + 4 : at + length]
-            if length < HEADER_BYTES or zlib.crc32(body, place(self.segment, self._offset)) != crc:
-                raise self._damaged()
+            body = memoryview(block)[start + 4 : start + length]
+            if length < HEADER_BYTES or zlib.crc32(body, crc_seed(self.segment, self._offset)) != crc:
+                raise self._damage_error()
             offset, self._offset = self._offset, self._offset + length
             if kind in (ENTRY, CARRIED):
-                yield StoredEntry(group, index, term, block[at + HEADER_BYTES : at + length], offset)
-            at += length
+                yield StoredEntry(group, index, term, block[start + HEADER_BYTES : start + length], offset)
+            start += length
 
-    def _damaged(self) -> DiskError:
+    def _damage_error(self) -> DiskError:
         return DiskError(f"{self._name}: the record at byte {self._offset} was damaged after it was written")
 
 
@@ -160,24 +160,24 @@ class Journal:
         self.syncs = 0
         """The number of syncs since the journal was opened, not counting calls that had nothing to sync."""
         self._groups = recovery.groups
-        self._sizes = recovery.segment_sizes
+        self._segment_sizes = recovery.segment_sizes
         """The size in bytes of each segment except the current one, oldest first."""
         self._segment = recovery.last_segment
-        self._crc_base = place(self._segment, 0)
+        self._crc_base = crc_seed(self._segment, 0)
         self._position = 0
         self._segment_start = 0
         """The offset just after the current segment's header. A segment is not rotated until it has a record there."""
         self._buffers: list[bytes] = []
         self._failure: str | None = None
-        self._full = False
-        self.marked = False
+        self._is_disk_full = False
+        self.ends_with_sync_record = False
         """Whether the last record is a sync record, which proves that the record before it was synced."""
-        self._carrier: Carrier | None = None
+        self._scanner: LiveEntryScanner | None = None
         # The following attributes are shared with the thread that syncs.
         self._lock = threading.Lock()
         self._sealed: list[AppendFile] = []
-        self._names_synced = True
-        self._doomed: list[tuple[int, int]] = []
+        self._directory_synced = True
+        self._pending_deletions: list[tuple[int, int]] = []
         """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
         self._file: AppendFile | None = None
 
@@ -197,7 +197,7 @@ class Journal:
     def _reopen(self, recovery: Recovery) -> None:
         try:
             if self._segment == 0:
-                self._begin_segment()
+                self._start_segment()
                 self.flush()
                 self.sync()
             else:
@@ -206,11 +206,11 @@ class Journal:
                 # After a kill or a failed sync, records may exist only in the page cache. After a failed sync their
                 # pages even look clean. Rewrite and sync these records before relying on them.
                 self._disk.sync_directory()
-                for name, offset in recovery.unproved():
+                for name, offset in recovery.unsynced_offsets():
                     self._disk.write_again(name, offset)
-                self._collect()
+                self._collect_garbage()
         except DiskError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
 
     def stored(self, group: int) -> RecoveredGroup:
         """Return the term, vote and tombstone of a group that has no log here, so that a new replica continues from
@@ -232,36 +232,36 @@ class Journal:
         else:
             assert index > 0, "log indices must be positive"
             assert log.tombstone is None, "the log of a deleted replica must start with a snapshot"
-        if self._carrier is not None:
-            self._carry(self._carrier, max(CARRY_STEP_BYTES, CARRY_STEP_FACTOR * len(payload)))
-        number = self._append(ENTRY, group, index, term, payload)
+        if self._scanner is not None:
+            self._carry_forward(self._scanner, max(CARRY_STEP_BYTES, CARRY_STEP_FACTOR * len(payload)))
+        write_number = self._append(ENTRY, group, index, term, payload)
         self._groups[group] = log
         log.append(index, term, self._segment, HEADER_BYTES + len(payload))
-        return number
+        return write_number
 
     def append_truncate(self, group: int, from_index: int) -> int:
         """Record that the group's entries from `from_index` onwards were removed, and return the write number."""
-        number = self._append(TRUNCATE, group, from_index)
+        write_number = self._append(TRUNCATE, group, from_index)
         self._groups[group].truncate(from_index)
-        self._collect()
-        return number
+        self._collect_garbage()
+        return write_number
 
     def append_vote(self, group: int, term: int, voted_for: int | None) -> int:
-        number = self._append(VOTE, group, encode_vote(voted_for), term)
+        write_number = self._append(VOTE, group, encode_vote(voted_for), term)
         log = self._groups.setdefault(group, GroupLog())
         log.term, log.voted_for = term, voted_for
-        return number
+        return write_number
 
     def append_start(self, group: int, index: int, term: int) -> int:
         """Record that the log now starts after a snapshot at (index, term). The existing log is discarded unless it
         contains that entry. The snapshot takes the place of a tombstone, which must admit it."""
         log = self._groups.get(group) or GroupLog()
-        kept = log.term_at(index) == term
-        number = self._append(START, group, index, term, KEPT if kept else REPLACED)
+        keeps_log = log.term_at(index) == term
+        write_number = self._append(START, group, index, term, KEPT if keeps_log else REPLACED)
         self._groups[group] = log
-        log.start(index, kept=kept)
-        self._collect()
-        return number
+        log.start(index, kept=keeps_log)
+        self._collect_garbage()
+        return write_number
 
     def append_tombstone(self, group: int, index: int, term: int) -> int:
         """Record that the group's replica is deleted and that its log ended at (index, term). Return the write number.
@@ -273,11 +273,11 @@ class Journal:
         tombstone = log.tombstone
         if tombstone is None or tombstone.admits(index, term):
             tombstone = Tombstone(index, term)
-        number = self._append(TOMBSTONE, group, tombstone.index, tombstone.term)
+        write_number = self._append(TOMBSTONE, group, tombstone.index, tombstone.term)
         self._groups[group] = log
         log.delete(tombstone)
-        self._collect()
-        return number
+        self._collect_garbage()
+        return write_number
 
     def release(self, group: int, index: int) -> None:
         """Record that a durable snapshot covers the entries up to `index`, so that their segments can be deleted."""
@@ -286,54 +286,54 @@ class Journal:
             return
         self._append(RELEASE, group, index)
         log.release(index)
-        self._collect()
+        self._collect_garbage()
 
-    def mark(self) -> int:
+    def append_sync_record(self) -> int:
         """Append a sync record, unless the last record already is one, and return the last write number.
 
         Call this, then flush and sync, when the journal becomes idle. Only a later record can prove to recovery that
         the last acknowledged record was synced.
         """
-        if not self.marked:
-            self._append(MARK, 0, 0)
-            self.marked = True
+        if not self.ends_with_sync_record:
+            self._append(SYNC_RECORD, 0, 0)
+            self.ends_with_sync_record = True
         return self.appended
 
     def _append(self, kind: bytes, group: int, index: int, term: int = 0, payload: bytes = b"") -> int:
         length = HEADER_BYTES + len(payload)
         if self._failure is not None:
-            raise self._again()
+            raise self._failure_error()
         if self._position + length > self._segment_bytes and self._position > self._segment_start:
             self._rotate()
-        self.appended = number = self.appended + 1
+        self.appended = write_number = self.appended + 1
         crc_start = self._crc_base ^ self._position
-        self._buffers.append(encode_header(kind, group, number, self.durable, index, term, payload, crc_start))
+        self._buffers.append(encode_header(kind, group, write_number, self.durable, index, term, payload, crc_start))
         if payload:
             self._buffers.append(payload)
         self._position += length
-        self.marked = False
-        return number
+        self.ends_with_sync_record = False
+        return write_number
 
     # Writing.
 
     def flush(self) -> int:
         """Write the buffered records to the operating system, and return the highest flushed write number."""
         if self._failure is not None:
-            raise self._again()
+            raise self._failure_error()
         if self._buffers:
             assert self._file is not None
             buffers, self._buffers = self._buffers, []
             try:
                 self._file.write_all(buffers)
             except DiskError as error:
-                raise self._failed(error) from error
+                raise self._record_failure(error) from error
             self.flushed = self.appended
         return self.flushed
 
     def sync(self) -> int:
         """Block until all flushed records are durable, and return the highest durable write number."""
         if self._failure is not None:
-            raise self._again()
+            raise self._failure_error()
         self._lock.acquire()  # In compiled code, this costs less than a with statement.
         try:
             target = self.flushed
@@ -341,32 +341,32 @@ class Journal:
                 return target
             sealed = list(self._sealed)
             file = self._file
-            names_synced, self._names_synced = self._names_synced, True
+            directory_synced, self._directory_synced = self._directory_synced, True
         finally:
             self._lock.release()
         assert file is not None
         try:
-            for earlier in sealed:
-                earlier.sync()
-            if not names_synced:
+            for sealed_file in sealed:
+                sealed_file.sync()
+            if not directory_synced:
                 self._disk.sync_directory()
             file.sync()
             self.durable = target
             self.syncs += 1
-            for earlier in sealed:
-                earlier.close()
-            if sealed or self._doomed:
-                self._delete_doomed(len(sealed))
+            for sealed_file in sealed:
+                sealed_file.close()
+            if sealed or self._pending_deletions:
+                self._delete_obsolete_segments(len(sealed))
         except DiskError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
         return target
 
-    def _delete_doomed(self, sealed_count: int) -> None:
+    def _delete_obsolete_segments(self, sealed_count: int) -> None:
         with self._lock:
             del self._sealed[:sealed_count]
-            doomed = [segment for segment, number in self._doomed if number <= self.durable]
-            del self._doomed[: len(doomed)]
-        for segment in doomed:
+            obsolete = [segment for segment, write_number in self._pending_deletions if write_number <= self.durable]
+            del self._pending_deletions[: len(obsolete)]
+        for segment in obsolete:
             # Delete one segment at a time, oldest first, because recovery treats a gap as damage.
             self._disk.remove(segment_name(segment))
             self._disk.sync_directory()
@@ -382,82 +382,86 @@ class Journal:
                 file.close()
         self._failure = self._failure or "the journal is closed"
 
-    def _failed(self, error: DiskError) -> JournalFailed:
+    def _record_failure(self, error: DiskError) -> JournalFailed:
         if isinstance(error, JournalFailed):
             return error
-        self._full = isinstance(error, DiskFull)
+        self._is_disk_full = isinstance(error, DiskFull)
         self._failure = str(error)
-        return self._again()
+        return self._failure_error()
 
-    def _again(self) -> JournalFailed:
-        return (JournalFull if self._full else JournalFailed)(f"the journal failed: {self._failure}")
+    def _failure_error(self) -> JournalFailed:
+        return (JournalFull if self._is_disk_full else JournalFailed)(f"the journal failed: {self._failure}")
 
     # Segments.
 
     def _rotate(self) -> None:
         self.flush()
-        self._sizes[self._segment] = self._position
-        self._begin_segment()
-        self._collect()
+        self._segment_sizes[self._segment] = self._position
+        self._start_segment()
+        self._collect_garbage()
 
-    def _begin_segment(self) -> None:
+    def _start_segment(self) -> None:
         try:
             if self._file is not None:
                 self._file.trim()
             file = self._disk.append(segment_name(self._segment + 1), ahead=True)
         except DiskError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
         with self._lock:
             if self._file is not None:
                 self._sealed.append(self._file)
             self._file = file
-            self._names_synced = False
+            self._directory_synced = False
         self._segment += 1
-        self._crc_base = place(self._segment, 0)
+        self._crc_base = crc_seed(self._segment, 0)
         self._position = 0
         self._segment_start = SEGMENT_BYTES_MAX
         checkpoint = encode_checkpoint([log.summary(group) for group, log in sorted(self._groups.items())])
         self._append(SEGMENT, 0, 0, 0, checkpoint)
         self._segment_start = self._position
 
-    def _collect(self) -> None:
+    def _collect_garbage(self) -> None:
         """Schedule the deletion of the oldest segments that have no live entries. If needed, also start copying the
         live entries out of an old segment.
 
         A segment is deleted only after the records that made it obsolete are durable.
         """
         live = {run.segment for log in self._groups.values() for run in log.runs}
-        for segment in list(self._sizes):
+        for segment in list(self._segment_sizes):
             if segment in live:
                 break
-            del self._sizes[segment]
+            del self._segment_sizes[segment]
             with self._lock:
-                self._doomed.append((segment, self.appended))
-            if self._carrier is not None and self._carrier.segment == segment:
-                self._carrier.close()
-                self._carrier = None
-        total_bytes = sum(self._sizes.values()) + self._position
-        if self._carrier is None and self._sizes and worth_carrying(total_bytes, self._groups, self._segment_bytes):
-            oldest = next(iter(self._sizes))
+                self._pending_deletions.append((segment, self.appended))
+            if self._scanner is not None and self._scanner.segment == segment:
+                self._scanner.close()
+                self._scanner = None
+        total_bytes = sum(self._segment_sizes.values()) + self._position
+        if (
+            self._scanner is None
+            and self._segment_sizes
+            and worth_carrying(total_bytes, self._groups, self._segment_bytes)
+        ):
+            oldest = next(iter(self._segment_sizes))
             name = segment_name(oldest)
             try:
-                self._carrier = Carrier(self._disk.open(name), name, oldest, partial(self._is_live, oldest))
+                self._scanner = LiveEntryScanner(self._disk.open(name), name, oldest, partial(self._is_live, oldest))
             except DiskError as error:
-                raise self._failed(error) from error
+                raise self._record_failure(error) from error
 
     def _is_live(self, segment: int, group: int, index: int, term: int) -> bool:
         log = self._groups.get(group)
-        return log is not None and log.stands_in(segment, index, term)
+        return log is not None and log.is_stored_in(segment, index, term)
 
-    def _carry(self, carrier: Carrier, bytes_max: int) -> None:
+    def _carry_forward(self, scanner: LiveEntryScanner, bytes_max: int) -> None:
         try:
-            for entry in carrier.step(bytes_max, CARRY_STEP_RECORDS):
+            for entry in scanner.step(bytes_max, CARRY_STEP_RECORDS):
                 self._append(CARRIED, entry.group, entry.index, entry.term, entry.payload)
                 log = self._groups[entry.group]
                 log.carry(entry.index, self._segment, HEADER_BYTES + len(entry.payload))
         except DiskError as error:
-            raise self._failed(error) from error
-        if carrier.done and self._carrier is carrier:
-            carrier.close()
-            self._carrier = None
-            self._collect()
+            raise self._record_failure(error) from error
+        if scanner.done and self._scanner is scanner:
+            scanner.close()
+            self._scanner = None
+            self._collect_garbage()

@@ -28,21 +28,21 @@ Only one of them is current. The others come from delayed handshakes.
 """
 
 
-class Link:
+class PeerLink:
     """The link to one peer. `outbox` holds messages only while the peer is connected; a disconnect discards them."""
 
     def __init__(self, peer: int, rng: random.Random) -> None:
         self.peer = peer
         self._rng = rng
         self.up = False
-        self.mine = 0
-        self._theirs = 0
-        self._sent = 0
-        self._seen: dict[int, int] = {}
+        self.local_connection = 0
+        self._peer_connection = 0
+        self._last_sent = 0
+        self._last_received: dict[int, int] = {}
         """The highest message number received on this connection, for each of the peer's connection numbers."""
         self.established = False
         """Whether the handshake is complete, so that both sides know each other's connection number."""
-        self.greets = False
+        self.needs_handshake = False
         """Whether this side must send its connection number, even if there are no messages to send."""
         self.outbox: list[Message] = []
         self.beat_at = -inf
@@ -54,67 +54,73 @@ class Link:
 
     def connected(self) -> None:
         self.up = True
-        self.mine = self._rng.getrandbits(60) | 1
-        self._theirs = 0
+        self.local_connection = self._rng.getrandbits(60) | 1
+        self._peer_connection = 0
         self.established = False
-        self._sent = 0
-        self._seen = {}
-        self.greets = True
+        self._last_sent = 0
+        self._last_received = {}
+        self.needs_handshake = True
         self.outbox.clear()
 
     def disconnected(self) -> None:
         self.up = False
-        self._theirs = 0
+        self._peer_connection = 0
         self.established = False
-        self.greets = False
+        self.needs_handshake = False
         self.outbox.clear()
 
-    def greet(self) -> None:
+    def repeat_handshake(self) -> None:
         """Send the connection number again, because the peer does not seem to know it."""
-        self.greets = self.up
+        self.needs_handshake = self.up
 
     def accept(self, bundle: Bundle) -> bool:
         """Process the header of a received bundle. Return whether the bundle is new and belongs to this connection."""
         if not self.up:
             return False
-        if bundle.connection != self._theirs and bundle.echo in (0, self.mine) and self.is_new(bundle):
-            self._theirs = bundle.connection
+        if (
+            bundle.connection != self._peer_connection
+            and bundle.echo in (0, self.local_connection)
+            and self.is_new(bundle)
+        ):
+            self._peer_connection = bundle.connection
             self.established = bundle.connection != 0
-            self.greets = True
+            self.needs_handshake = True
         if not self.is_current(bundle) or not self.is_new(bundle):
             return False
-        self._seen[bundle.connection] = bundle.number
+        self._last_received[bundle.connection] = bundle.number
         return True
 
     def is_current(self, bundle: Bundle) -> bool:
-        if bundle.echo == self.mine and bundle.connection == self._theirs:
+        if bundle.echo == self.local_connection and bundle.connection == self._peer_connection:
             return True
-        self.greets = True
+        self.needs_handshake = True
         return False
 
     def is_new(self, bundle: Bundle) -> bool:
-        return bundle.number > self._seen.get(bundle.connection, 0) and len(self._seen) < CONNECTIONS_MAX
+        return (
+            bundle.number > self._last_received.get(bundle.connection, 0) and len(self._last_received) < CONNECTIONS_MAX
+        )
 
     def take(self) -> list[bytes]:
         """Encode and return the bundles that are ready to be sent."""
-        if self._theirs == 0:
-            if not self.greets:
+        if self._peer_connection == 0:
+            if not self.needs_handshake:
                 return []
-            self.greets = False
-            self._sent += 1
-            return [encode(Bundle(self.mine, 0, self._sent, []))]
-        if not self.outbox and not self.greets:
+            self.needs_handshake = False
+            self._last_sent += 1
+            return [encode(Bundle(self.local_connection, 0, self._last_sent, []))]
+        if not self.outbox and not self.needs_handshake:
             return []
-        self.greets = False
+        self.needs_handshake = False
         bundles = []
-        for messages in _parts(self.outbox):
-            self._sent += 1
-            bundles.append(encode(Bundle(self.mine, self._theirs, self._sent, messages)))
+        for messages in _split_into_bundles(self.outbox):
+            self._last_sent += 1
+            bundles.append(encode(Bundle(self.local_connection, self._peer_connection, self._last_sent, messages)))
         self.outbox = []
         return bundles
 
 
-def _parts(outbox: list[Message]) -> list[list[Message]]:
+def _split_into_bundles(outbox: list[Message]) -> list[list[Message]]:
     if len(outbox) == 1:
         return [outbox]
     parts: list[list[Message]] = [[]]

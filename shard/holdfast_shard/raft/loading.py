@@ -34,11 +34,11 @@ class LoadJob:
         """Load for about `budget_s` seconds. Return whether the job has finished or was aborted."""
         if self.done:
             return True
-        ends = self._stopwatch() + budget_s if self._stopwatch else 0.0
+        deadline = self._stopwatch() + budget_s if self._stopwatch else 0.0
         is_loaded = True
         try:
             for count, _ in enumerate(self._pieces, start=1):
-                if self._stopwatch() >= ends if self._stopwatch else count >= PIECES_PER_STEP:
+                if self._stopwatch() >= deadline if self._stopwatch else count >= PIECES_PER_STEP:
                     return False
         except (SnapshotDamaged, ValueError):
             is_loaded = False

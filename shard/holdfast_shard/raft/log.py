@@ -62,8 +62,8 @@ def _is_config(command: bytes) -> bool:
 
 def _voters_in(command: bytes, index: int) -> VoterList:
     """Return the list in the CONFIG entry at `index`."""
-    listed = VoterList.decode(command[1:])
-    return VoterList(listed.voters, index, listed.version)
+    decoded = VoterList.decode(command[1:])
+    return VoterList(decoded.voters, index, decoded.version)
 
 
 class Log:
@@ -71,7 +71,7 @@ class Log:
 
     Invariants:
 
-    - Indices are consecutive, and `_writes[i]` is the journal write number of `_entries[i]`.
+    - Indices are consecutive, and `_write_numbers[i]` is the journal write number of `_entries[i]`.
     - `_entries[0]`, the anchor, is used only for log matching and is never sent or applied again.
       It is the snapshot's last entry, or the oldest entry that compaction has kept.
     - Entries at or below `commit_index` are never truncated.
@@ -99,17 +99,17 @@ class Log:
         """The callback that runs whenever `config` may have changed."""
         self._configs = [NO_VOTERS]
         entries = [(command, i, t) for i, t, command in recovered.entries] if recovered else []
-        self._entries: list[Entry] = self._aligned(entries, index, term)
+        self._entries: list[Entry] = self._align_with_snapshot(entries, index, term)
         if recovered is not None and recovered.released > index:
             raise LogDamaged(
                 f"group {group}: entries up to {recovered.released} were compacted, but the newest readable"
                 f" snapshot ends at {index}"
             )
         self.last_index = self._entries[-1][1]
-        self._writes = [0] * len(self._entries)
+        self._write_numbers = [0] * len(self._entries)
         self.size_bytes = sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries)
 
-    def _aligned(self, entries: list[Entry], index: int, term: int) -> list[Entry]:
+    def _align_with_snapshot(self, entries: list[Entry], index: int, term: int) -> list[Entry]:
         anchor = (NO_OP, index, term)
         if entries and entries[0][1] > index + 1:
             raise LogDamaged(
@@ -117,8 +117,8 @@ class Log:
             )
         if entries and entries[0][1] == index + 1:
             return [anchor, *entries]
-        at = index - entries[0][1] if entries else 0
-        if at < len(entries) and entries[at][2] == term:
+        position = index - entries[0][1] if entries else 0
+        if position < len(entries) and entries[position][2] == term:
             return entries
         # The node stopped after it installed a snapshot but before it recorded that in the journal. The snapshot
         # supersedes the journal's entries.
@@ -136,20 +136,20 @@ class Log:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if the log does not contain that index."""
-        at = index - self._entries[0][1]
-        return self._entries[at][2] if 0 <= at < len(self._entries) else None
+        position = index - self._entries[0][1]
+        return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
     def entry(self, index: int) -> Entry:
-        at = index - self._entries[0][1]
-        assert at >= 0, "the entry has been compacted"
-        return self._entries[at]
+        position = index - self._entries[0][1]
+        assert position >= 0, "the entry has been compacted"
+        return self._entries[position]
 
     def entries(self, index: int, count: int | None = None) -> list[Entry]:
         """Return `count` entries starting at `index`, or all of them. Return an empty list if `index` was compacted."""
-        at = index - self._entries[0][1]
-        if at < 0:
+        position = index - self._entries[0][1]
+        if position < 0:
             return []
-        return self._entries[at:] if count is None else self._entries[at : at + count]
+        return self._entries[position:] if count is None else self._entries[position : position + count]
 
     @property
     def config(self) -> VoterList:
@@ -158,10 +158,10 @@ class Log:
 
     def config_at(self, index: int) -> VoterList:
         """Return the voters as of `index`, which must not be below the index of the newest snapshot."""
-        at = len(self._configs) - 1
-        while self._configs[at].index > index:
-            at -= 1
-        return self._configs[at]
+        position = len(self._configs) - 1
+        while self._configs[position].index > index:
+            position -= 1
+        return self._configs[position]
 
     def start_voters(self, voters: VoterList) -> None:
         """Set the voters as of the snapshot that was just loaded, and read the CONFIG entries after that snapshot."""
@@ -177,13 +177,13 @@ class Log:
             index -= 1
         return index
 
-    def durable_from(self, index: int, write: int) -> int:
-        """Scan forward from `index` and return the last index whose write number is at most `write`."""
-        writes = self._writes
-        at = index - self._entries[0][1] + 1
-        while at < len(writes) and writes[at] <= write:
-            at += 1
-        return at - 1 + self._entries[0][1]
+    def durable_from(self, index: int, write_number: int) -> int:
+        """Scan forward from `index` and return the last index whose write number is at most `write_number`."""
+        writes = self._write_numbers
+        position = index - self._entries[0][1] + 1
+        while position < len(writes) and writes[position] <= write_number:
+            position += 1
+        return position - 1 + self._entries[0][1]
 
     def restart_at(self, index: int, term: int) -> None:
         """Restart the log at an installed snapshot. Keep later entries only if the log contains (index, term)."""
@@ -194,7 +194,7 @@ class Log:
         else:
             self._entries = [(NO_OP, index, term)]
             self.last_index = index
-            self._writes = [0]
+            self._write_numbers = [0]
             self.size_bytes = ENTRY_OVERHEAD_BYTES
             self.on_truncate(index)
         self.commit_index = index
@@ -207,7 +207,7 @@ class Log:
         assert index <= max(self.commit_index, self.last_index)
         self.size_bytes -= sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[:count])
         del self._entries[:count]
-        del self._writes[:count]
+        del self._write_numbers[:count]
         while len(self._configs) > 1 and self._configs[1].index <= index:
             del self._configs[0]
 
@@ -215,29 +215,29 @@ class Log:
         """Return the index at which the retained tail of the log starts. The tail is the longest run of entries that
         ends just before `index` and fits in `tail_bytes`."""
         first = self._entries[0][1]
-        kept = 0
+        size_bytes = 0
         while index > first:
-            kept += len(self._entries[index - 1 - first][0]) + ENTRY_OVERHEAD_BYTES
-            if kept > tail_bytes:
+            size_bytes += len(self._entries[index - 1 - first][0]) + ENTRY_OVERHEAD_BYTES
+            if size_bytes > tail_bytes:
                 break
             index -= 1
         return index
 
     def bytes_after(self, index: int) -> int:
-        at = index - self._entries[0][1] + 1
-        return sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[max(at, 0) :])
+        position = index - self._entries[0][1] + 1
+        return sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[max(position, 0) :])
 
     # The journal interface that PySyncObj calls.
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def __getitem__(self, at: int) -> Entry:
-        return self._entries[at]
+    def __getitem__(self, position: int) -> Entry:
+        return self._entries[position]
 
     def add(self, command: bytes, index: int, term: int) -> None:
         assert index == self.last_index + 1, "log indices must be consecutive"
-        self._writes.append(self._journal.append_entry(self._group, index, term, command))
+        self._write_numbers.append(self._journal.append_entry(self._group, index, term, command))
         self._entries.append((command, index, term))
         self.last_index = index
         self.size_bytes += len(command) + ENTRY_OVERHEAD_BYTES
@@ -245,17 +245,17 @@ class Log:
             self._configs.append(_voters_in(command, index))
             self.on_config()
 
-    def deleteEntriesFrom(self, at: int) -> None:  # noqa: N802 - the library's name
-        index = at + self._entries[0][1]
+    def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 - the library's name
+        index = position + self._entries[0][1]
         if index <= self.commit_index:
             raise ReplicaHalted(f"group {self._group}: cannot truncate committed entry {index}")
         if index > self.last_index:
             return
         self._journal.append_truncate(self._group, index)
-        self.size_bytes -= sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[at:])
-        del self._entries[at:]
+        self.size_bytes -= sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[position:])
+        del self._entries[position:]
         self.last_index = index - 1
-        del self._writes[at:]
+        del self._write_numbers[position:]
         self.on_truncate(index - 1)
         self.revert_voters()
 
@@ -309,13 +309,13 @@ class Durability:
         self._matched_term = 0
         log.on_truncate = self.truncated
 
-    def synced(self, write: int) -> bool:
-        """Advance the durable index after a journal sync up to `write`. Return whether it advanced."""
-        self.write = write
-        reached = self._log.durable_from(self.index, write)
-        grown = reached > self.index
-        self.index = reached
-        return grown
+    def synced(self, write_number: int) -> bool:
+        """Advance the durable index after a journal sync up to `write_number`. Return whether it advanced."""
+        self.write = write_number
+        durable_index = self._log.durable_from(self.index, write_number)
+        has_advanced = durable_index > self.index
+        self.index = durable_index
+        return has_advanced
 
     def truncated(self, last: int) -> None:
         """Lower the durable and match indices to `last` after a truncation, because the indices above it are reused."""
@@ -335,7 +335,7 @@ class Durability:
         yet."""
         return self._matched if term == self._matched_term else 0
 
-    def claim(self, term: int) -> int:
+    def ackable_index(self, term: int) -> int:
         """Return the highest index that may be acknowledged in `term`. The log up to that index must be durable and
         known to match the log of that term's leader."""
         return min(self.matched(term), self.index)
@@ -344,14 +344,14 @@ class Durability:
         """Record that an installed snapshot has made everything up to `index` durable."""
         self.index = max(self.index, index)
 
-    def countable(self, index: int) -> int:
+    def cap_at_durable(self, index: int) -> int:
         """Cap a follower's acknowledgement at the leader's own durable index.
 
         This is necessary because PySyncObj counts the leader's copy of an entry before it is synced.
         """
         return min(index, self.index)
 
-    def appliable(self, commit: int) -> int:
+    def apply_limit(self, commit: int) -> int:
         """Return the highest index that may be applied. The entry there must be both committed and durable on this
         replica.
 

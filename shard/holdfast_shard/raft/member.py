@@ -33,11 +33,11 @@ class ReplicaHost(ABC):
     @abstractmethod
     def bulk_window(self, peer: int) -> BulkWindow: ...
     @abstractmethod
-    def spare_due(self, peer: int, now: float) -> float: ...
+    def spare_send_time(self, peer: int, now: float) -> float: ...
     @abstractmethod
     def wake(self, group: int) -> None: ...
     @abstractmethod
-    def wake_at(self, group: int, at: float) -> None: ...
+    def wake_at(self, group: int, deadline: float) -> None: ...
     @abstractmethod
     def begin_snapshot(self, group: int) -> None: ...
     @abstractmethod
@@ -47,7 +47,7 @@ class ReplicaHost(ABC):
     @abstractmethod
     def uptime(self, now: float) -> float: ...
     @abstractmethod
-    def leading(self, change: int) -> None: ...
+    def adjust_leader_count(self, delta: int) -> None: ...
     @abstractmethod
     def next_beat(self, now: float, count: int = 1) -> float: ...
 
@@ -89,10 +89,10 @@ class Member:
         """The number of messages that violated the protocol, such as unknown entry types or conflicts with committed
         entries."""
         self._host = host
-        self._held: list[tuple[int, int, GroupMessage]] = []
+        self._delayed_messages: list[tuple[int, int, GroupMessage]] = []
         """The (peer, connection, message) tuples that are waiting for the term and vote to become durable, in order."""
-        self._count_due = False
-        self._fresh = fresh
+        self._needs_tick = False
+        self._replaces_lost_disk = fresh
 
     @property
     def leader(self) -> int | None:
@@ -107,7 +107,7 @@ class Member:
         disk, until it has caught up.
         """
         self.check_caught_up()
-        return self.has_state and not self._fresh
+        return self.has_state and not self._replaces_lost_disk
 
     def check_caught_up(self) -> None:
         """Let a replica that replaces a lost disk vote, if it has an entry that its leader committed in this term.
@@ -115,8 +115,12 @@ class Member:
         Only then does it have all earlier committed entries. If it voted earlier, it could help elect a member that
         lacks a committed entry, if that entry was stored only on the lost disk and on one other member.
         """
-        if self._fresh and self.leader not in (None, self.me) and self.log.term_at(self.commit_index) == self.term:
-            self._fresh = False
+        if (
+            self._replaces_lost_disk
+            and self.leader not in (None, self.me)
+            and self.log.term_at(self.commit_index) == self.term
+        ):
+            self._replaces_lost_disk = False
 
     @property
     def is_voter(self) -> bool:
@@ -140,7 +144,7 @@ class Member:
     @property
     def durable_commit(self) -> int:
         """The commit index that other nodes may be told. A sole voter's own is ahead of it until the next sync."""
-        return self.durability.appliable(self.log.commit_index)
+        return self.durability.apply_limit(self.log.commit_index)
 
     @property
     def commit_index(self) -> int:
@@ -165,16 +169,16 @@ class Member:
         """Send a message to `peer`, but delay it until the current term and vote are durable."""
         if not self._host.reachable(peer):
             return
-        if self.durability.term_is_durable() and not self._held:
+        if self.durability.term_is_durable() and not self._delayed_messages:
             self._host.post(peer, message)
         else:
-            self._held.append((peer, self._host.connection(peer), message))
+            self._delayed_messages.append((peer, self._host.connection(peer), message))
 
     def reachable(self, peer: int) -> bool:
         return self._host.reachable(peer)
 
-    def spare_due(self, peer: int, now: float) -> float:
-        return self._host.spare_due(peer, now)
+    def spare_send_time(self, peer: int, now: float) -> float:
+        return self._host.spare_send_time(peer, now)
 
     @property
     def host(self) -> ReplicaHost:
@@ -185,16 +189,16 @@ class Member:
         turns."""
         return self._host.next_beat(now, 2)
 
-    def count_soon(self) -> None:
+    def request_tick(self) -> None:
         """Request a tick of the Raft core in the next step, to advance the commit index and check the quorum."""
-        self._count_due = True
+        self._needs_tick = True
 
     def note_change(self) -> None:
         """Notify the driver that this replica's role, term, leader, readiness, voters or learners have changed."""
         self.followed = None
         self._host.changed.add(self.group)
 
-    def alive(self, peer: int, now: float) -> None:
+    def note_alive(self, peer: int, now: float) -> None:
         """Record that a follower has responded in this term. This counts only for check-quorum, not for commitment."""
         if self.leading and peer in self.peers:
             self.engine.acknowledged(peer, 0, now)

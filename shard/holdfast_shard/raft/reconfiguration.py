@@ -52,7 +52,7 @@ class Reconfiguration:
         """Replace the set of learners with those of `nodes` that may be learners."""
         wanted = {node for node in nodes if self.may_learn(node)}
         for node in sorted(self.learners.keys() - wanted):
-            self._drop(node)
+            self._drop_learner(node)
         for node in sorted(wanted - self.learners.keys()):
             self.learners[node] = _Learner(now)
             self._replication.add_learner(node)
@@ -80,9 +80,9 @@ class Reconfiguration:
                 learner.advanced_at = now
             learner.position, learner.caught_up = position, caught_up
             if now - learner.advanced_at >= LEARNER_STALL_S:
-                self._drop(node)
+                self._drop_learner(node)
 
-    def _drop(self, node: int) -> None:
+    def _drop_learner(self, node: int) -> None:
         del self.learners[node]
         self._replication.forget(node)
         self._replica.note_change()
@@ -93,14 +93,14 @@ class Reconfiguration:
         """Append a CONFIG entry and return an empty string, or change nothing and return the reason."""
         replica = self._replica
         wanted = VoterList(tuple(sorted(set(voters))), replica.last_index + 1, version)
-        refusal = self._why_not_now(present_index, version) or self._why_not_these(set(wanted.voters))
+        refusal = self._state_refusal(present_index, version) or self._voters_refusal(set(wanted.voters))
         if not refusal:
             for node in wanted.voters:
                 self.learners.pop(node, None)
             replica.log.add(CONFIG + wanted.encode(), wanted.index, replica.term)
         return refusal
 
-    def _why_not_now(self, present_index: int, version: int) -> str:
+    def _state_refusal(self, present_index: int, version: int) -> str:
         replica = self._replica
         if not replica.leading:
             return f"node {replica.me} is not the leader"
@@ -134,7 +134,7 @@ class Reconfiguration:
         """
         return version < self._replica.config_version
 
-    def _why_not_these(self, voters: set[int]) -> str:
+    def _voters_refusal(self, voters: set[int]) -> str:
         replica = self._replica
         if self.removes_leader(voters):
             return f"node {replica.me} leads the group, and must hand it over before it is removed"

@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from .append_file import AHEAD_BYTES
+from .append_file import PREALLOCATED_BYTES
 from .disk import Disk
 from .disk_errors import DiskError
 from .segments import (
@@ -22,19 +22,19 @@ from .segments import (
     HEADER,
     HEADER_BYTES,
     KEPT,
-    MARK,
     RELEASE,
     SEGMENT,
     START,
+    SYNC_RECORD,
     TOMBSTONE,
     TRUNCATE,
     VOTE,
     GroupLog,
     Tombstone,
+    crc_seed,
     decode_checkpoint,
     decode_vote,
-    highest_mark,
-    place,
+    highest_synced_write,
     segment_name,
     segment_number,
 )
@@ -81,7 +81,7 @@ class RecoveredGroup:
 
 
 @dataclass(slots=True)
-class _Carried:
+class _CarriedEntry:
     term: int
     payload: bytes
     segment: int
@@ -95,29 +95,29 @@ class _Replay:
     def __init__(self) -> None:
         self.log = GroupLog()
         self.entries: list[tuple[int, int, bytes]] = []
-        self.carried: dict[int, _Carried] = {}
+        self.carried: dict[int, _CarriedEntry] = {}
 
     def truncate(self, from_index: int) -> None:
         self.log.truncate(from_index)
         if self.entries:
             del self.entries[max(from_index - self.entries[0][0], 0) :]
-        self.carried = {index: kept for index, kept in self.carried.items() if index < from_index}
+        self.carried = {index: entry for index, entry in self.carried.items() if index < from_index}
 
-    def start(self, index: int, *, kept: bool) -> None:
-        if index > self.log.released and not kept:
+    def start(self, index: int, *, keeps_log: bool) -> None:
+        if index > self.log.released and not keeps_log:
             self.entries.clear()
             self.carried.clear()
-        self.log.start(index, kept=kept)
+        self.log.start(index, kept=keeps_log)
 
     def delete(self, tombstone: Tombstone) -> None:
         self.entries.clear()
         self.carried.clear()
         self.log.delete(tombstone)
 
-    def carry(self, index: int, kept: _Carried) -> None:
-        here = self.entries[0][0] if self.entries else self.log.last + 1
-        if self.log.released < index < here:
-            self.carried[index] = kept
+    def carry(self, index: int, entry: _CarriedEntry) -> None:
+        first_index = self.entries[0][0] if self.entries else self.log.last + 1
+        if self.log.released < index < first_index:
+            self.carried[index] = entry
 
     def finish(self) -> int | None:
         """Drop the entries that a snapshot covers, and prepend the entries that were copied forward from older
@@ -126,13 +126,13 @@ class _Replay:
         first = self.entries[0][0] if self.entries else log.last + 1
         if first <= log.released:
             del self.entries[: log.released + 1 - first]
-        front = range(log.released + 1, first)
-        missing = next((index for index in front if index not in self.carried), None)
+        carried_indexes = range(log.released + 1, first)
+        missing = next((index for index in carried_indexes if index not in self.carried), None)
         if missing is not None:
             return missing
-        found = [(index, self.carried[index]) for index in front]
-        self.entries[:0] = [(index, kept.term, kept.payload) for index, kept in found]
-        log.put_in_front((index, kept.term, kept.segment, HEADER_BYTES + len(kept.payload)) for index, kept in found)
+        carried = [(index, self.carried[index]) for index in carried_indexes]
+        self.entries[:0] = [(index, entry.term, entry.payload) for index, entry in carried]
+        log.prepend((index, entry.term, entry.segment, HEADER_BYTES + len(entry.payload)) for index, entry in carried)
         return None
 
 
@@ -145,14 +145,14 @@ class Recovery:
         self.torn: TornTail | None = None
         self.last_number = 0
         """The write number of the last valid record."""
-        self._unproved: deque[tuple[int, int, int]] = deque()
+        self._maybe_unsynced: deque[tuple[int, int, int]] = deque()
         """The (write number, segment, offset) of each record that may not have been synced, because no later record
         proves that it was."""
         self.last_segment = 0
         """The number of the last segment, or 0 if the journal is empty."""
         self.segment_sizes: dict[int, int] = {}
         """The size in bytes of each segment except the last."""
-        self._numbers = sorted(n for n in map(segment_number, disk.names()) if n is not None)
+        self._segment_numbers = sorted(n for n in map(segment_number, disk.names()) if n is not None)
         self._read()
         self._finish()
 
@@ -163,26 +163,26 @@ class Recovery:
     def recovered(self) -> dict[int, RecoveredGroup]:
         return {group: RecoveredGroup.of(replay.log, replay.entries) for group, replay in self._replays.items()}
 
-    def unproved(self) -> list[tuple[str, int]]:
+    def unsynced_offsets(self) -> list[tuple[str, int]]:
         """Return the (file, offset) at which the possibly unsynced records start in each segment, oldest first."""
-        first: dict[int, int] = {}
-        for _, segment, offset in self._unproved:
-            first.setdefault(segment, offset)
-        return [(segment_name(segment), offset) for segment, offset in first.items()]
+        first_offsets: dict[int, int] = {}
+        for _, segment, offset in self._maybe_unsynced:
+            first_offsets.setdefault(segment, offset)
+        return [(segment_name(segment), offset) for segment, offset in first_offsets.items()]
 
     def _read(self) -> None:
-        for position, segment in enumerate(self._numbers):
-            if position and segment != self._numbers[position - 1] + 1:
-                self._cut(position, 0, b"")
+        for position, segment in enumerate(self._segment_numbers):
+            if position and segment != self._segment_numbers[position - 1] + 1:
+                self._remove_torn_tail(position, 0, b"")
                 break
             data = self._disk.read(segment_name(segment))
             end = self._scan(segment, data, first=position == 0)
-            if end and 0 < len(data) - end <= AHEAD_BYTES and not data[end:].strip(b"\0"):
+            if end and 0 < len(data) - end <= PREALLOCATED_BYTES and not data[end:].strip(b"\0"):
                 # The zeros are unused preallocated space. If records were lost here, the write numbers in the next
                 # segment reveal it.
                 self._disk.truncate(segment_name(segment), end)
             elif end == 0 or end < len(data):
-                self._cut(position, end, data)
+                self._remove_torn_tail(position, end, data)
                 break
             self.segment_sizes[segment] = end
         if self.segment_sizes:
@@ -193,18 +193,18 @@ class Recovery:
         """Replay the valid records of a segment. Return the offset of the first invalid one, or the segment's size."""
         view = memoryview(data)
         size = len(data)
-        crc_base = place(segment, 0)
-        replays, unproved = self._replays, self._unproved
+        crc_base = crc_seed(segment, 0)
+        replays, maybe_unsynced = self._replays, self._maybe_unsynced
         expected = self.last_number + 1
         if first and size >= HEADER_BYTES:
             expected = HEADER.unpack_from(data)[2]
-        at = 0
-        while at + HEADER_BYTES <= size:
-            crc, length, number, synced, group, kind, index, term = HEADER.unpack_from(data, at)
-            end = at + length
-            if length < HEADER_BYTES or end > size or number != expected or (at == 0) != (kind == SEGMENT):
+        offset = 0
+        while offset + HEADER_BYTES <= size:
+            crc, length, write_number, synced, group, kind, index, term = HEADER.unpack_from(data, offset)
+            end = offset + length
+            if length < HEADER_BYTES or end > size or write_number != expected or (offset == 0) != (kind == SEGMENT):
                 break
-            if zlib.crc32(view[at + 4 : end], crc_base ^ at) != crc:
+            if zlib.crc32(view[offset + 4 : end], crc_base ^ offset) != crc:
                 break
             if kind == ENTRY:
                 replay = replays.get(group)
@@ -213,27 +213,29 @@ class Recovery:
                 log = replay.log
                 if index != log.last + 1 and log.last:
                     raise JournalDamaged(
-                        segment_name(segment), at, f"group {group}: entry {index} follows entry {log.last}"
+                        segment_name(segment), offset, f"group {group}: entry {index} follows entry {log.last}"
                     )
                 if log.tombstone is not None:
-                    raise JournalDamaged(segment_name(segment), at, f"group {group}: entry {index} follows a tombstone")
-                replay.entries.append((index, term, data[at + HEADER_BYTES : end]))
+                    raise JournalDamaged(
+                        segment_name(segment), offset, f"group {group}: entry {index} follows a tombstone"
+                    )
+                replay.entries.append((index, term, data[offset + HEADER_BYTES : end]))
                 log.append(index, term, segment, length)
             else:
-                self._apply(kind, group, index, term, data[at + HEADER_BYTES : end], segment, at)
-            unproved.append((number, segment, at))
-            while unproved[0][0] <= synced:
-                unproved.popleft()
-            at = end
+                self._apply(kind, group, index, term, data[offset + HEADER_BYTES : end], segment, offset)
+            maybe_unsynced.append((write_number, segment, offset))
+            while maybe_unsynced[0][0] <= synced:
+                maybe_unsynced.popleft()
+            offset = end
             self.last_number = expected
             expected += 1
-        return at
+        return offset
 
     def _apply(self, kind: bytes, group: int, index: int, term: int, payload: bytes, segment: int, offset: int) -> None:
         if kind == SEGMENT:
-            self._checkpoint(payload, segment)
+            self._apply_checkpoint(payload, segment)
             return
-        if kind == MARK:
+        if kind == SYNC_RECORD:
             return
         replay = self._replays.setdefault(group, _Replay())
         if kind == VOTE:
@@ -245,49 +247,54 @@ class Recovery:
                 )
             replay.truncate(index)
         elif kind == START:
-            replay.start(index, kept=payload == KEPT)
+            replay.start(index, keeps_log=payload == KEPT)
         elif kind == RELEASE:
             replay.log.release(index)
         elif kind == TOMBSTONE:
             replay.delete(Tombstone(index, term))
         elif kind == CARRIED:
-            replay.carry(index, _Carried(term, payload, segment))
+            replay.carry(index, _CarriedEntry(term, payload, segment))
         else:
             raise DiskError(
                 f"{segment_name(segment)}, byte {offset}: unknown record kind {kind!r}, written by another release"
             )
 
-    def _checkpoint(self, payload: bytes, segment: int) -> None:
+    def _apply_checkpoint(self, payload: bytes, segment: int) -> None:
         try:
             summaries = decode_checkpoint(payload)
         except ValueError as error:
             raise DiskError(f"{segment_name(segment)}: {error}") from error
-        if segment == self._numbers[0]:
-            for told in summaries:
-                log = self._replays.setdefault(told.group, _Replay()).log
-                log.term, log.voted_for, log.released, log.last = told.term, told.voted_for, told.released, told.last
-                log.tombstone = told.tombstone
+        if segment == self._segment_numbers[0]:
+            for summary in summaries:
+                log = self._replays.setdefault(summary.group, _Replay()).log
+                log.term, log.voted_for, log.released, log.last = (
+                    summary.term,
+                    summary.voted_for,
+                    summary.released,
+                    summary.last,
+                )
+                log.tombstone = summary.tombstone
         elif summaries != [replay.log.summary(group) for group, replay in sorted(self._replays.items())]:
             raise JournalDamaged(segment_name(segment), 0, "the header contradicts the earlier segments")
 
-    def _cut(self, position: int, offset: int, data: bytes) -> None:
+    def _remove_torn_tail(self, position: int, offset: int, data: bytes) -> None:
         """Remove an invalid record and everything after it. Raise JournalDamaged if the record had been synced."""
-        segment = self._numbers[position]
+        segment = self._segment_numbers[position]
         name = segment_name(segment)
-        later = self._numbers[position + 1 :]
+        later = self._segment_numbers[position + 1 :]
         expected = self.last_number + 1
-        removed = len(data) - offset
-        mark = highest_mark(data or self._disk.read(name), offset, segment, expected)
-        for following in later:
-            data = self._disk.read(segment_name(following))
-            removed += len(data)
-            mark = max(mark, highest_mark(data, 0, following, expected))
-        if mark >= expected or (position == 0 and offset == 0 and segment > 1):
+        removed_bytes = len(data) - offset
+        highest_synced = highest_synced_write(data or self._disk.read(name), offset, segment, expected)
+        for later_segment in later:
+            data = self._disk.read(segment_name(later_segment))
+            removed_bytes += len(data)
+            highest_synced = max(highest_synced, highest_synced_write(data, 0, later_segment, expected))
+        if highest_synced >= expected or (position == 0 and offset == 0 and segment > 1):
             raise JournalDamaged(name, offset, f"record {expected} was synced but is now damaged or missing")
-        self.torn = TornTail(name, offset, removed)
+        self.torn = TornTail(name, offset, removed_bytes)
         # Remove the newest segment first, so that after another crash the journal is still torn at the same place.
-        for following in reversed(later):
-            self._disk.remove(segment_name(following))
+        for later_segment in reversed(later):
+            self._disk.remove(segment_name(later_segment))
         if offset == 0:
             self._disk.remove(name)
         self._disk.sync_directory()
@@ -299,7 +306,7 @@ class Recovery:
         for group, replay in self._replays.items():
             missing = replay.finish()
             if missing is not None:
-                name = segment_name(self._numbers[0])
+                name = segment_name(self._segment_numbers[0])
                 raise JournalDamaged(
                     name, 0, f"group {group}: entry {missing} is missing because earlier segments were lost"
                 )

@@ -48,11 +48,11 @@ BATCH_BYTES: Final = 4 << 10
 """A follower applies committed entries once it has `BATCH_ENTRIES` of them, or this many bytes. Such a batch takes
 less time than the leader needs for its next entry."""
 
-_ANSWERED_WITH_OWN_TERM: Final = (Append, SnapshotChunk, RequestVote, AskPreVote, TimeoutNow)
+_GETS_TERM_NOTICE: Final = (Append, SnapshotChunk, RequestVote, AskPreVote, TimeoutNow)
 """The message types that get a TermNotice if their term is stale, because the sender cannot learn the term
 otherwise."""
-_TERM_TAKEN_BY_THE_LIBRARY: Final = (Append, SnapshotChunk, RequestVote)
-_TERM_NOT_TAKEN: Final = (AskPreVote, PreVote)
+_TERM_ADOPTED_BY_ENGINE: Final = (Append, SnapshotChunk, RequestVote)
+_TERM_NOT_ADOPTED: Final = (AskPreVote, PreVote)
 """The message types that never change the receiver's term."""
 
 
@@ -70,9 +70,9 @@ class Applier:
         """The histogram of how long each call of `run` spent applying entries."""
         self.recent_runs = recent_durations()
 
-    def is_spent(self, bytes_left: int, ends: float) -> bool:
+    def is_spent(self, bytes_left: int, deadline: float) -> bool:
         """Return whether the step's budget is used up, so that applying must yield to the event loop."""
-        return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= ends)
+        return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= deadline)
 
     def has_batch(self) -> bool:
         """Return whether the committed entries that are not applied yet fill a follower's batch."""
@@ -88,12 +88,12 @@ class Applier:
         """Apply committed, durable entries within the budget and add them to `out`. Return whether more remain."""
         replica = self._replica
         index = replica.log.applied_index
-        limit = replica.durability.appliable(replica.log.commit_index)
+        limit = replica.durability.apply_limit(replica.log.commit_index)
         if index >= limit:
             return False
-        began = self._stopwatch() if self._stopwatch else 0.0
-        ends = began + self._config.apply_budget_s
-        left = self._config.apply_bytes
+        started_at = self._stopwatch() if self._stopwatch else 0.0
+        deadline = started_at + self._config.apply_budget_s
+        bytes_left = self._config.apply_bytes
         while index < limit:
             command, index, term = replica.log.entry(index + 1)
             noop = command[0] != REGULAR_TYPE
@@ -102,11 +102,11 @@ class Applier:
             result = self._machine.apply(index, term, None if noop else command[1:])
             replica.log.applied_index = index
             out.append((replica.group, Applied(index, term, result, noop)))
-            left -= len(command)
-            if index < limit and self.is_spent(left, ends):
+            bytes_left -= len(command)
+            if index < limit and self.is_spent(bytes_left, deadline):
                 break
         if self._stopwatch:
-            took_s = self._stopwatch() - began
+            took_s = self._stopwatch() - started_at
             self.recent_runs.append(took_s)
             self.runs.add(took_s)
         return index < limit
@@ -148,12 +148,12 @@ class Replica(Member):
         first_voters = VoterList(tuple(sorted(genesis)), 0, 0)
         self.compaction = Compaction(self, machine, journal, store, snapshot, first_voters, config, stopwatch)
         self.log = Log(group, journal, recovered, self.compaction.anchor())
-        self.log.on_vote = self._wrote_vote
+        self.log.on_vote = self._on_vote_written
         self.durability = Durability(self.log)
         self.engine = Engine(me, self.log, self, config.election_min_s, now)
         self.log.start_voters(self.compaction.voters() if self.has_state else NO_VOTERS)
         self._read_voters()
-        self.log.on_config = self._voters_changed
+        self.log.on_config = self._on_voters_changed
         self.elections = Elections(self, config, rng, now)
         self.snapshot_transfer = SnapshotTransfer(self, self.compaction, self.elections, tombstone, config)
         self.follower = Follower(self, self.elections, self.snapshot_transfer)
@@ -162,7 +162,7 @@ class Replica(Member):
         self.reconfiguration = Reconfiguration(self, self.elections, self.replication, self.snapshot_transfer)
         self.applier = Applier(self, machine, config, stopwatch)
         self.term = self.engine.term
-        self.compaction.started()
+        self.compaction.on_log_loaded()
         self._handlers: dict[type, Callable[[int, Any, float], None]] = {
             Append: self.follower.on_append,
             Ack: self.replication.on_ack,
@@ -186,7 +186,7 @@ class Replica(Member):
         return self.engine.role
 
     @property
-    def proposes(self) -> bool:
+    def accepts_proposals(self) -> bool:
         """Whether this replica accepts proposals: it is ready and is not transferring leadership."""
         return self.ready and self.elections.handover is None
 
@@ -234,7 +234,7 @@ class Replica(Member):
 
     # Proposing.
 
-    def may_propose(self, payload: bytes) -> None:
+    def check_proposal(self, payload: bytes) -> None:
         """Raise NotLeader or EntryTooLarge if `payload` cannot be proposed."""
         if len(payload) >= self._config.entry_bytes_max:
             raise EntryTooLarge(f"payload must be at most {self._config.entry_bytes_max - 1} bytes, got {len(payload)}")
@@ -242,7 +242,7 @@ class Replica(Member):
             raise NotLeader(self.group, None if self.leading else self.leader)
 
     def propose(self, payload: bytes, now: float) -> Proposal:
-        """Append `payload` to the log in the current term. The caller must check `may_propose` first."""
+        """Append `payload` to the log in the current term. The caller must check `check_proposal` first."""
         self._now = now
         index, term = self.log.last_index + 1, self.term
         self.log.add(REGULAR + payload, index, term)
@@ -259,7 +259,7 @@ class Replica(Member):
         if not self.leading:
             raise NotLeader(self.group, self.leader)
         self.elections.hand_over(target, now)
-        self.replication.need_all()
+        self.replication.reset_spares()
         self.note_change()
         self._host.wake(self.group)
 
@@ -287,46 +287,46 @@ class Replica(Member):
 
     def receive(self, peer: int, message: GroupMessage, now: float) -> None:
         self._now = now
-        mine = self.term
-        if self.is_of_the_past(message):
-            if isinstance(message, _ANSWERED_WITH_OWN_TERM):
-                self.answer_lower_term(peer)
+        own_term = self.term
+        if self.has_stale_term(message):
+            if isinstance(message, _GETS_TERM_NOTICE):
+                self.send_term_notice(peer)
             return
-        if message.term > mine and not isinstance(message, _TERM_TAKEN_BY_THE_LIBRARY + _TERM_NOT_TAKEN):
-            self.elections.take_term(message.term, now)
+        if message.term > own_term and not isinstance(message, _TERM_ADOPTED_BY_ENGINE + _TERM_NOT_ADOPTED):
+            self.elections.adopt_term(message.term, now)
         self._handlers[type(message)](peer, message, now)
-        if not (type(message) is Ack and self._changes_nothing(peer)):
+        if not (type(message) is Ack and self._is_idle_after_ack(peer)):
             self._host.wake(self.group)
 
-    def _changes_nothing(self, peer: int) -> bool:
+    def _is_idle_after_ack(self, peer: int) -> bool:
         """Return whether the acknowledgement just processed requires no further work. That is true of about half of all
         acknowledgements."""
-        return not self._count_due and self.elections.handover is None and self.replication.complete(peer)
+        return not self._needs_tick and self.elections.handover is None and self.replication.has_sent_all(peer)
 
-    def is_of_the_past(self, message: GroupMessage) -> bool:
+    def has_stale_term(self, message: GroupMessage) -> bool:
         """Return whether a message has a stale term. Pre-vote responses are exempt from this check."""
         return message.term < self.term and not isinstance(message, PreVote)
 
-    def answer_lower_term(self, peer: int) -> None:
+    def send_term_notice(self, peer: int) -> None:
         self.send(peer, TermNotice(self.group, self.term))
 
-    def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
+    def on_beat(self, peer: int, term: int, commit: int, sent_index: int, now: float) -> int | None:
         """Handle a leader's heartbeat. Return the durable match index for the response, or None to send no response."""
         self._now = now
         if term < self.term:
-            self.answer_lower_term(peer)
+            self.send_term_notice(peer)
             return None
-        answer = self.follower.on_beat(peer, term, commit, sent, now)
+        match_index = self.follower.on_beat(peer, term, commit, sent_index, now)
         if self.log.commit_index > self.log.applied_index:
             self._catching_up = True
             self._host.wake(self.group)
-        return answer
+        return match_index
 
     def on_beat_reply(self, peer: int, term: int, index: int, now: float) -> None:
         self._now = now
         if term == self.term:
             self.replication.acknowledged(peer, index, now)
-            if not self._changes_nothing(peer):
+            if not self._is_idle_after_ack(peer):
                 self._host.wake(self.group)
 
     def connected(self, peer: int, now: float) -> None:
@@ -342,26 +342,26 @@ class Replica(Member):
 
     def _connection_changed(self, peer: int) -> None:
         self.replication.connection_changed(peer)
-        self.snapshot_transfer.lost(peer)
+        self.snapshot_transfer.cancel_sending(peer)
         self._host.wake(self.group)
 
-    def synced(self, write: int, now: float) -> bool:
-        """Handle a journal sync up to `write`. Return whether all writes of this replica are now durable."""
+    def synced(self, write_number: int, now: float) -> bool:
+        """Handle a journal sync up to `write_number`. Return whether all writes of this replica are now durable."""
         self._now = now
-        if self.durability.synced(write):
+        if self.durability.synced(write_number):
             self._host.wake(self.group)
             if self.replication.voting:
-                self.replication.durable_grew(now)
+                self.replication.on_durable_advanced(now)
             else:
-                self._count_due = True  # a sole voter commits without acknowledgements
-        if self._held and self.durability.term_is_durable():
-            held, self._held = self._held, []
-            for peer, connection, message in held:
+                self._needs_tick = True  # a sole voter commits without acknowledgements
+        if self._delayed_messages and self.durability.term_is_durable():
+            delayed, self._delayed_messages = self._delayed_messages, []
+            for peer, connection, message in delayed:
                 if message.term == self.term and self._host.connection(peer) == connection:
                     self._host.post(peer, message)
         return self.durability.index == self.log.last_index and self.durability.term_is_durable()
 
-    def timer(self, now: float) -> None:
+    def on_timer(self, now: float) -> None:
         if self._leadership is not None and self._leadership[1] is None:
             self._leadership = (self._leadership[0], self._host.uptime(now))
         if now >= self.elections.deadline:
@@ -369,7 +369,7 @@ class Replica(Member):
             if self.leading:
                 self.replication.note_commit(now)
                 self.reconfiguration.review_learners(now)
-            self.elections.due(now)
+            self.elections.on_deadline(now)
             self._host.wake(self.group)
 
     def step_down(self, now: float) -> None:
@@ -377,18 +377,18 @@ class Replica(Member):
         self._now = now
         if self.leading:
             self.engine.resign()
-            self.elections.resigned(now)
+            self.elections.announce_resignation(now)
 
     def work(self, applied: list[tuple[int, Applied]], now: float) -> bool:
         """Commit, apply and send pending entries. Return whether entries remain to be applied."""
         self._now = now
-        if self._count_due and self.leading:
-            self._count_due = False
+        if self._needs_tick and self.leading:
+            self._needs_tick = False
             if not self.engine.tick(now):
-                self.elections.resigned(now)
-        left = False
+                self.elections.announce_resignation(now)
+        has_more = False
         if self.log.commit_index > self.log.applied_index and self._must_apply(now):
-            left = self._catching_up = self.applier.run(applied)
+            has_more = self._catching_up = self.applier.run(applied)
             if not self.ready and self._leadership and self.log.applied_index >= self._leadership[0]:
                 self.ready = True
                 self.note_change()
@@ -396,10 +396,10 @@ class Replica(Member):
             if self.elections.handover is not None:
                 self.elections.hand_over_if_ready(self.replication.match(self.elections.handover[0]))
             if self.replication.progress:
-                due = self.replication.pump(now)
-                if due < inf:
-                    self._host.wake_at(self.group, due)
-        return left
+                send_at = self.replication.pump(now)
+                if send_at < inf:
+                    self._host.wake_at(self.group, send_at)
+        return has_more
 
     def _must_apply(self, now: float) -> bool:
         """Return whether the committed entries must be applied in this step.
@@ -408,7 +408,7 @@ class Replica(Member):
         time, which costs less. It catches up at each heartbeat, and as soon as its leader is lost or replaced.
         """
         log = self.log
-        if self.leading or self._catching_up or not self.elections.hears_leader(now):
+        if self.leading or self._catching_up or not self.elections.has_live_leader(now):
             return True
         if log.term_at(log.applied_index + 1) != self.term:
             return True
@@ -416,7 +416,7 @@ class Replica(Member):
 
     # Callbacks from the log and the Raft core.
 
-    def _wrote_vote(self) -> None:
+    def _on_vote_written(self) -> None:
         self.term = self.log.term
         self.note_change()
         # The host notifies only woken replicas when their writes become durable.
@@ -427,14 +427,14 @@ class Replica(Member):
         self.peers = tuple([voter for voter in self.voters if voter != self.me])
         self.engine.set_peers(self.peers)
 
-    def _voters_changed(self) -> None:
+    def _on_voters_changed(self) -> None:
         self._read_voters()
         if self.leading:
             self.replication.voters_changed(self._now)
         self.note_change()
         self._host.wake(self.group)
 
-    def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
+    def send_vote_request(self, peer: int, term: int, last_index: int, last_term: int) -> None:
         self.send(peer, RequestVote(self.group, term, last_index, last_term))
 
     def vote_given(self, peer: int, term: int) -> None:
@@ -446,9 +446,9 @@ class Replica(Member):
         self.note_change()
         self.elections.role_changed(old, new, self._now)
         if new is Role.LEADER:
-            self._host.leading(1)
+            self._host.adjust_leader_count(1)
         if old is Role.LEADER:
-            self._host.leading(-1)
+            self._host.adjust_leader_count(-1)
             self._leadership = None
             self.ready = False
             self.replication.stepped_down()
@@ -460,7 +460,7 @@ class Replica(Member):
         self._leadership = (self.log.last_index, None)
         self.elections.deadline = self._now
         self.replication.became_leader()
-        self._count_due = True
+        self._needs_tick = True
         self._host.wake(self.group)
 
     def matched(self, peer: int, index: int) -> None:

@@ -64,21 +64,31 @@ class Progress:
     """
 
     __slots__ = (
-        "counted", "heard_at", "in_flight", "in_flight_bytes", "match", "next", "pieces", "probing", "snapshot_from",
-        "spare", "state", "votes",
+        "counted",
+        "in_flight",
+        "in_flight_bytes",
+        "is_voter",
+        "last_response_at",
+        "match",
+        "next",
+        "pieces",
+        "probing",
+        "snapshot_from",
+        "spare",
+        "state",
     )  # fmt: skip
 
-    def __init__(self, following: int, votes: bool) -> None:
-        self.votes = votes
+    def __init__(self, next_index: int, is_voter: bool) -> None:
+        self.is_voter = is_voter
         """Whether the follower is a voter. Otherwise it is a learner."""
-        self.heard_at = -inf
+        self.last_response_at = -inf
         self.snapshot_from = 0
         """The lowest index of a snapshot for a follower without state, or 0 if it has not asked for one."""
         self.match = 0
         self.counted = 0
         """The index up to which this follower counts towards commitment: `match`, capped at the leader's durable
         index."""
-        self.next = following
+        self.next = next_index
         self.state = Sending.PROBE
         self.probing = False
         self.spare = False
@@ -89,11 +99,11 @@ class Progress:
         self.pieces: deque[Piece] = deque()
         """The appends in flight that count as bulk data."""
 
-    def restart(self, following: int) -> None:
-        """Return to probing at the index `following`, and treat all appends in flight as lost."""
+    def restart(self, next_index: int) -> None:
+        """Return to probing at the index `next_index`, and treat all appends in flight as lost."""
         self.state = Sending.PROBE
         self.probing = False
-        self.next = max(following, self.match + 1)
+        self.next = max(next_index, self.match + 1)
         self.in_flight.clear()
         self.in_flight_bytes = 0
         self.pieces.clear()
@@ -101,9 +111,9 @@ class Progress:
     def acknowledged(self, index: int) -> None:
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
-        flight = self.in_flight
-        while flight and flight[0][0] <= self.match:
-            self.in_flight_bytes -= flight.popleft()[1]
+        in_flight = self.in_flight
+        while in_flight and in_flight[0][0] <= self.match:
+            self.in_flight_bytes -= in_flight.popleft()[1]
 
 
 class Replication:
@@ -119,18 +129,18 @@ class Replication:
         """The progress of the followers that count towards a majority."""
         self._recent_commit = 0
         """A commit index from between a half and a whole election timeout ago."""
-        self._noted_commit = 0
-        self._noted_at = -inf
+        self._sampled_commit = 0
+        self._sampled_at = -inf
         self._checked_at = -inf
         self.diverged: set[int] = set()
         """The followers that have lost entries that they acknowledged in this term. They are sent no more entries."""
 
     def became_leader(self) -> None:
         # The new term's no-op is the last entry, so probing starts with the entry before it.
-        last = self._replica.log.last_index
-        self.progress = {peer: Progress(last, True) for peer in self._replica.peers}
-        self._recent_commit = self._noted_commit = last
-        self.list_voting()
+        last_index = self._replica.log.last_index
+        self.progress = {peer: Progress(last_index, True) for peer in self._replica.peers}
+        self._recent_commit = self._sampled_commit = last_index
+        self.refresh_voting()
 
     def stepped_down(self) -> None:
         self.progress.clear()
@@ -139,47 +149,47 @@ class Replication:
 
     # The set of followers.
 
-    def list_voting(self) -> None:
-        self.voting = [progress for progress in self.progress.values() if progress.votes]
+    def refresh_voting(self) -> None:
+        self.voting = [progress for progress in self.progress.values() if progress.is_voter]
 
     def add_learner(self, peer: int) -> None:
         self.progress[peer] = Progress(self._replica.log.last_index, False)
-        self.list_voting()
+        self.refresh_voting()
 
     def forget(self, peer: int) -> None:
         """Stop sending to a learner or a removed voter."""
         del self.progress[peer]
         self.diverged.discard(peer)
-        self._snapshot_transfer.lost(peer)
-        self.list_voting()
+        self._snapshot_transfer.cancel_sending(peer)
+        self.refresh_voting()
 
     def voters_changed(self, now: float) -> None:
         """Follow the CONFIG entry that this leader has just appended. A removed voter is not sent that entry."""
         peers = self._replica.peers
         for peer, progress in list(self.progress.items()):
-            if progress.votes and peer not in peers:
+            if progress.is_voter and peer not in peers:
                 self.forget(peer)
-            elif not progress.votes and peer in peers:
-                progress.votes = True
-                self.list_voting()
-                self.count(peer, progress, now)
-        self.need_all()
-        self._replica.count_soon()
+            elif not progress.is_voter and peer in peers:
+                progress.is_voter = True
+                self.refresh_voting()
+                self.report_match(peer, progress, now)
+        self.reset_spares()
+        self._replica.request_tick()
 
     def note_commit(self, now: float) -> None:
         """Update the commit index that `caught_up` compares with. The leader calls this at each quorum check."""
         self._checked_at = now
-        if now >= self._noted_at + self._config.election_min_s / 2:
-            self._recent_commit = self._noted_commit
-            self._noted_commit = max(self._noted_commit, self._replica.durable_commit)
-            self._noted_at = now
+        if now >= self._sampled_at + self._config.election_min_s / 2:
+            self._recent_commit = self._sampled_commit
+            self._sampled_commit = max(self._sampled_commit, self._replica.durable_commit)
+            self._sampled_at = now
 
     def caught_up(self, peer: int) -> bool:
         """Return whether `peer` responds, and has all entries that were committed about an election timeout ago."""
         progress = self.progress.get(peer)
         if progress is None or progress.state is not Sending.STREAM or not self._may_send(peer):
             return False
-        responds = progress.heard_at > self._checked_at - self._config.election_min_s
+        responds = progress.last_response_at > self._checked_at - self._config.election_min_s
         return responds and progress.match >= self._recent_commit
 
     def awaits_snapshot_job(self, peer: int) -> bool:
@@ -193,7 +203,7 @@ class Replication:
         return [
             sent_to(peer) or progress.match
             for peer, progress in self.progress.items()
-            if sent_to(peer) or not progress.votes
+            if sent_to(peer) or not progress.is_voter
         ]
 
     def match(self, peer: int) -> int:
@@ -210,9 +220,9 @@ class Replication:
         progress = self.progress.get(peer)
         if progress:
             progress.restart(progress.match + 1 if progress.match else progress.next)
-            self.need_all()
+            self.reset_spares()
 
-    def need_all(self) -> None:
+    def reset_spares(self) -> None:
         """Treat every follower as needed for the quorum until its next acknowledgement shows that it is spare."""
         for progress in self.progress.values():
             progress.spare = False
@@ -222,24 +232,24 @@ class Replication:
     def pump(self, now: float) -> float:
         """Send the pending entries. Return the time at which the entries delayed for spare followers are due, or
         inf."""
-        last = self._replica.log.last_index
-        due = inf
+        last_index = self._replica.log.last_index
+        next_send_at = inf
         for peer, progress in self.progress.items():
             if progress.state is Sending.STREAM:
-                if progress.next > last:
+                if progress.next > last_index:
                     continue
-                at = self._replica.spare_due(peer, now) if progress.spare else now
-                if at > now:
-                    due = min(due, at)
+                send_at = self._replica.spare_send_time(peer, now) if progress.spare else now
+                if send_at > now:
+                    next_send_at = min(next_send_at, send_at)
                 elif self.window_open(progress):
-                    self._stream(peer, progress, last, now)
+                    self._stream(peer, progress, last_index, now)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)
             elif progress.state is Sending.PREPARING and self._snapshot_transfer.prepare(progress.snapshot_from):
                 self._send_snapshot(peer, progress)
             if progress.state is Sending.SNAPSHOT:
                 self._snapshot_transfer.pump(peer, now)
-        return due
+        return next_send_at
 
     def window_open(self, progress: Progress) -> bool:
         """Return whether flow control allows another append, so that a slow follower is not flooded with a long log."""
@@ -248,11 +258,11 @@ class Replication:
     def _may_send(self, peer: int) -> bool:
         return self._replica.reachable(peer) and peer not in self.diverged
 
-    def _stream(self, peer: int, progress: Progress, last: int, now: float) -> None:
+    def _stream(self, peer: int, progress: Progress, last_index: int, now: float) -> None:
         if not self._may_send(peer):
             return
         replica = self._replica
-        while progress.next <= last and self.window_open(progress):
+        while progress.next <= last_index and self.window_open(progress):
             if progress.next <= replica.log.first_index:
                 self._send_snapshot(peer, progress)
                 return
@@ -261,10 +271,10 @@ class Replication:
                 allowance = window.allowance(replica.group, progress.pieces, now)
                 if not allowance:
                     return
-                count, size = self._append(peer, progress.next, min(allowance, self._config.append_bytes), 1)
+                count, size = self._send_append(peer, progress.next, min(allowance, self._config.append_bytes), 1)
                 progress.pieces.append(window.add(replica.group, progress.next + count - 1, size, now))
             else:
-                count, size = self._append(peer, progress.next, min(BURST_BYTES, self._config.append_bytes), 1)
+                count, size = self._send_append(peer, progress.next, min(BURST_BYTES, self._config.append_bytes), 1)
             progress.next += count
             progress.in_flight.append((progress.next - 1, size))
             progress.in_flight_bytes += size
@@ -274,14 +284,14 @@ class Replication:
             self._send_snapshot(peer, progress)
             return
         progress.probing = True
-        self._append(peer, progress.next, PROBE_BYTES, 0)
+        self._send_append(peer, progress.next, PROBE_BYTES, 0)
 
     def _send_snapshot(self, peer: int, progress: Progress) -> None:
         progress.state = Sending.SNAPSHOT
-        self._snapshot_transfer.offer(peer)
+        self._snapshot_transfer.start_sending(peer)
 
-    def _append(self, peer: int, following: int, size_max: int, count_min: int) -> tuple[int, int]:
-        """Send one append that starts at the index `following`. Return the number of entries and their size in bytes.
+    def _send_append(self, peer: int, next_index: int, size_max: int, count_min: int) -> tuple[int, int]:
+        """Send one append that starts at the index `next_index`. Return the number of entries and their size in bytes.
 
         The first `count_min` entries are included even if they exceed `size_max`.
         """
@@ -289,15 +299,15 @@ class Replication:
         log = replica.log
         entries: list[tuple[Count, bytes]] = []
         size = 0
-        for index in range(following, log.last_index + 1):
+        for index in range(next_index, log.last_index + 1):
             command, _, term = log.entry(index)
             if size + len(command) > size_max and len(entries) >= count_min:
                 break
             entries.append((term, command))
             size += len(command)
-        previous_term = log.entry(following - 1)[2]
+        previous_term = log.entry(next_index - 1)[2]
         commit = replica.durable_commit
-        replica.send(peer, Append(replica.group, replica.term, following - 1, previous_term, commit, entries))
+        replica.send(peer, Append(replica.group, replica.term, next_index - 1, previous_term, commit, entries))
         return len(entries), size
 
     # Responses from followers.
@@ -305,7 +315,7 @@ class Replication:
     def on_ack(self, peer: int, message: Ack, now: float) -> None:
         self.acknowledged(peer, message.index, now)
 
-    def complete(self, peer: int) -> bool:
+    def has_sent_all(self, peer: int) -> bool:
         """Return whether there is nothing to send to `peer`: it is streaming and has been sent the whole log."""
         progress = self.progress.get(peer)
         return progress is None or (progress.state is Sending.STREAM and progress.next > self._replica.log.last_index)
@@ -319,20 +329,20 @@ class Replication:
         if index > self._replica.log.last_index:
             self._replica.refused += 1
             return
-        progress.heard_at = now
+        progress.last_response_at = now
         if index > progress.match:
             progress.spare = self._majority_has(index)
         if index > 0:
             progress.acknowledged(index)
             if progress.pieces:
                 self._replica.host.bulk_window(peer).confirm(progress.pieces, index, now)
-            self._agreed(peer, progress, now)
+            self._on_log_matched(peer, progress, now)
         elif progress.state is Sending.PROBE:
             progress.probing = False
         elif progress.state is Sending.SNAPSHOT:
-            self._snapshot_transfer.nudge(peer, progress.match)
-        if progress.votes:
-            self.count(peer, progress, now)
+            self._snapshot_transfer.on_beat_reply(peer, progress.match)
+        if progress.is_voter:
+            self.report_match(peer, progress, now)
 
     def _majority_has(self, index: int) -> bool:
         """Return whether a majority has `index`, counting only the leader and the voters that are not spare.
@@ -345,31 +355,31 @@ class Replication:
                 count += 1
         return self._replica.is_majority(count)
 
-    def _agreed(self, peer: int, progress: Progress, now: float) -> None:
+    def _on_log_matched(self, peer: int, progress: Progress, now: float) -> None:
         """Start streaming to a follower whose log matches up to `match`, or send a snapshot if it is too far behind."""
         if progress.state is Sending.STREAM:
             return
         if progress.next <= self._replica.log.first_index:
             if progress.state is Sending.SNAPSHOT:
-                self._snapshot_transfer.nudge(peer, progress.match)
+                self._snapshot_transfer.on_beat_reply(peer, progress.match)
             elif self._may_send(peer):
                 # The entries that the follower needs were compacted during the probe.
                 self._send_snapshot(peer, progress)
             return
-        self._snapshot_transfer.accepted(peer, now)
+        self._snapshot_transfer.finish_sending(peer, now)
         progress.restart(progress.match + 1)
         progress.state = Sending.STREAM
-        if not progress.votes:
+        if not progress.is_voter:
             self._replica.note_change()  # The learner has probably caught up.
 
-    def count(self, peer: int, progress: Progress, now: float) -> None:
+    def report_match(self, peer: int, progress: Progress, now: float) -> None:
         """Report a voter's match index to the Raft core, capped at the leader's own durable index."""
         replica = self._replica
-        progress.counted = replica.durability.countable(progress.match)
+        progress.counted = replica.durability.cap_at_durable(progress.match)
         replica.engine.acknowledged(peer, progress.counted, now)
         commit = replica.log.commit_index
         if progress.counted > commit and self._majority_index() > commit:
-            replica.count_soon()
+            replica.request_tick()
 
     def _majority_index(self) -> int:
         """Return the highest index that a majority has. The Raft core is ticked only if that index exceeds the commit
@@ -377,12 +387,12 @@ class Replication:
         counted = sorted([progress.counted for progress in self.voting])
         return counted[-(len(self._replica.voters) // 2)]
 
-    def durable_grew(self, now: float) -> None:
+    def on_durable_advanced(self, now: float) -> None:
         """Recount the voters' acknowledgements after the leader's durable index has advanced, because they were
         capped at that index."""
         for peer, progress in self.progress.items():
-            if progress.match > progress.counted and progress.votes:
-                self.count(peer, progress, now)
+            if progress.match > progress.counted and progress.is_voter:
+                self.report_match(peer, progress, now)
 
     def on_need_snapshot(self, peer: int, message: NeedSnapshot, now: float) -> None:
         """Handle a follower that has no state: take a new snapshot for it, or continue to send one."""
@@ -390,34 +400,34 @@ class Replication:
         progress = self.progress.get(peer)
         if progress is None:
             return
-        last = replica.log.last_index
+        last_index = replica.log.last_index
         # A snapshot of this term is newer than any entry of an earlier term.
         lowest = message.last_index if message.last_term == replica.term else 0
-        if lowest > last:
+        if lowest > last_index:
             replica.refused += 1
             return
-        replica.alive(peer, now)
+        replica.note_alive(peer, now)
         if progress.match:
             # The replica was deleted after its last acknowledgement.
             progress.match = progress.counted = progress.snapshot_from = 0
-            progress.restart(last)
+            progress.restart(last_index)
             self.diverged.discard(peer)
-            self.need_all()
+            self.reset_spares()
         if message.ready:
-            progress.snapshot_from = max(progress.snapshot_from or last, lowest)
+            progress.snapshot_from = max(progress.snapshot_from or last_index, lowest)
             # A follower that asks after it has confirmed a whole snapshot has lost that snapshot.
             transfer = self._snapshot_transfer
             if transfer.index_sent_to(peer) >= progress.snapshot_from and not transfer.is_delivered(peer):
-                transfer.nudge(peer, 0)
+                transfer.on_beat_reply(peer, 0)
                 return
-        self._snapshot_transfer.lost(peer)
+        self._snapshot_transfer.cancel_sending(peer)
         progress.state = Sending.PREPARING if message.ready else Sending.PAUSED
 
     def on_reject(self, peer: int, message: Reject, now: float) -> None:
         progress = self.progress.get(peer)
         if progress is None:
             return
-        self._replica.alive(peer, now)
+        self._replica.note_alive(peer, now)
         if progress.state is not Sending.PROBE and progress.state is not Sending.STREAM:
             return
         if progress.state is Sending.PROBE:
@@ -456,17 +466,17 @@ class Follower:
         if not self._elections.follow(peer, message.term, now):
             return
         if replica.is_loading or not replica.has_state:
-            self._snapshot_transfer.ask(peer, now)
+            self._snapshot_transfer.request_snapshot(peer, now)
             return
         start = self._skip_committed(message)
         previous = (message.previous_index, message.previous_term)
         if start is not None:
             previous = start
-        held = replica.log.term_at(previous[0])
-        if held != previous[1]:
+        local_term = replica.log.term_at(previous[0])
+        if local_term != previous[1]:
             self._reject(peer, message)
             return
-        self._take(peer, message, previous, now)
+        self._append_entries(peer, message, previous, now)
 
     def _skip_committed(self, message: Append) -> tuple[int, int] | None:
         """If this replica has compacted `previous_index` away, return the (index, term) of the oldest entry that its
@@ -479,46 +489,46 @@ class Follower:
             return None
         return log.first_index, log.entry(log.first_index)[2]
 
-    def _take(self, peer: int, message: Append, previous: tuple[int, int], now: float) -> None:
+    def _append_entries(self, peer: int, message: Append, previous: tuple[int, int], now: float) -> None:
         replica = self._replica
         index, term = previous
-        skipped = self.matching(message, index)
+        skipped = self.count_matching(message, index)
         match = index + skipped
-        fresh = message.entries[match - message.previous_index :]
-        if fresh and self.would_undo(match):
+        new_entries = message.entries[match - message.previous_index :]
+        if new_entries and self.would_truncate_committed(match):
             self._replica.refused += 1
             return
         if match > index:
             index, term = match, replica.log.entry(match)[2]
-        if fresh and match < replica.log.last_index:
-            commit = min(message.commit, match + len(fresh))
+        if new_entries and match < replica.log.last_index:
+            commit = min(message.commit, match + len(new_entries))
             entries: list[Entry] = [
-                (command, match + 1 + at, entry_term) for at, (entry_term, command) in enumerate(fresh)
+                (command, match + 1 + offset, entry_term) for offset, (entry_term, command) in enumerate(new_entries)
             ]
             replica.engine.append(peer, message.term, commit, (index, term), entries, now)
         else:
             # Nothing conflicts, so the Raft core has nothing to decide.
-            for entry_term, command in fresh:
+            for entry_term, command in new_entries:
                 match += 1
                 replica.log.add(command, match, entry_term)
             replica.durability.match(message.term, match)
             self.raise_commit(message.term, message.commit)
         self._replica.ack_due = True
 
-    def matching(self, message: Append, after: int) -> int:
+    def count_matching(self, message: Append, after: int) -> int:
         """Return how many of the message's entries after the index `after` are already in the log with the same term.
 
         These entries are never truncated.
         """
         log = self._replica.log
         count = 0
-        for at in range(after - message.previous_index, len(message.entries)):
-            if log.term_at(message.previous_index + 1 + at) != message.entries[at][0]:
+        for offset in range(after - message.previous_index, len(message.entries)):
+            if log.term_at(message.previous_index + 1 + offset) != message.entries[offset][0]:
                 break
             count += 1
         return count
 
-    def would_undo(self, match: int) -> bool:
+    def would_truncate_committed(self, match: int) -> bool:
         """Return whether replacing the entries after `match` would truncate a committed entry."""
         return match < self._replica.log.commit_index
 
@@ -527,7 +537,7 @@ class Follower:
         overwritten."""
         commit = self.committable(term, commit)
         if commit > self._replica.log.commit_index:
-            self._replica.engine.committed(commit)
+            self._replica.engine.set_commit_index(commit)
             self._replica.log.setRaftCommitIndex(commit)
 
     def committable(self, term: int, commit: int) -> int:
@@ -542,7 +552,7 @@ class Follower:
             hint = log.first_of_term(message.previous_index, floor)
         self._replica.send(peer, Reject(self._replica.group, message.term, message.previous_index, max(hint, floor)))
 
-    def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
+    def on_beat(self, peer: int, term: int, commit: int, sent_index: int, now: float) -> int | None:
         """Handle a heartbeat and return the durable match index.
 
         Return None if `peer` is not accepted as the leader, or if another response is sent instead.
@@ -555,28 +565,28 @@ class Follower:
         if self._snapshot_transfer.report_if_receiving(peer, now):
             return None
         if replica.is_loading or not replica.has_state:
-            self._snapshot_transfer.ask(peer, now)
+            self._snapshot_transfer.request_snapshot(peer, now)
             return None
         matched = replica.durability.matched(term)
         if commit > replica.log.commit_index:
             self.raise_commit(term, commit)
-        if sent > matched:
+        if sent_index > matched:
             # Messages arrive in order, so an earlier append must have been lost.
             hint = max(matched, min(replica.log.commit_index, replica.log.last_index)) + 1
-            replica.send(peer, Reject(replica.group, term, sent, hint))
+            replica.send(peer, Reject(replica.group, term, sent_index, hint))
             return None
-        return replica.durability.claim(term)
+        return replica.durability.ackable_index(term)
 
     def acknowledgement(self) -> Ack | None:
         """Return an acknowledgement if more entries are durable or the leader has resent entries, otherwise None."""
         replica = self._replica
         term = replica.term
-        claim = replica.durability.claim(term)
-        if not self._replica.ack_due and (term, claim) == self._acked:
+        ack_index = replica.durability.ackable_index(term)
+        if not self._replica.ack_due and (term, ack_index) == self._acked:
             return None
-        if claim < replica.durability.matched(term) and (term, claim) == self._acked:
+        if ack_index < replica.durability.matched(term) and (term, ack_index) == self._acked:
             # Wait for the pending sync. Until then, heartbeat responses show the leader that this replica is alive.
             return None
         self._replica.ack_due = False
-        self._acked = (term, claim)
-        return Ack(replica.group, term, claim)
+        self._acked = (term, ack_index)
+        return Ack(replica.group, term, ack_index)

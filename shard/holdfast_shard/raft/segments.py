@@ -26,17 +26,17 @@ VOTE: Final = b"HFRV"
 START: Final = b"HFRB"
 RELEASE: Final = b"HFRR"
 CARRIED: Final = b"HFRC"
-MARK: Final = b"HFRM"
+SYNC_RECORD: Final = b"HFRM"
 TOMBSTONE: Final = b"HFRD"
 
-_KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, MARK, TOMBSTONE})
-_NUMBERS_MAX: Final = 1 << 24
+_KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, SYNC_RECORD, TOMBSTONE})
+_UNSYNCED_RECORDS_MAX: Final = 1 << 24
 """An upper bound on the number of records that are written between two syncs."""
 _WORK_FACTOR: Final = 16
 """The limit on the bytes that are checksummed while searching a damaged segment for valid records, as a multiple of the
 segment's size."""
-UNTOLD: Final = 1 << 63
-"""The result of `highest_mark` when the search was abandoned. It is higher than any real write number."""
+SYNCED_UNKNOWN: Final = 1 << 63
+"""The result of `highest_synced_write` when the search was abandoned. It is higher than any real write number."""
 
 KEPT: Final = b"\x01"
 """The payload of a START record when the log already contained the snapshot's last entry. It means that the entries
@@ -50,10 +50,10 @@ read."""
 _CHECKPOINT: Final = struct.Struct("<HI")
 _GROUP: Final = struct.Struct("<IQqQQ")
 _TOMBSTONE: Final = struct.Struct("<IQQ")
-_NOBODY: Final = -1
+_NO_VOTE: Final = -1
 
 
-_NAME: Final = re.compile(r"journal-([0-9a-f]{16})\.log")
+_FILE_NAME_PATTERN: Final = re.compile(r"journal-([0-9a-f]{16})\.log")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class GroupSummary:
     tombstone: Tombstone | None = None
 
 
-def place(segment: int, offset: int) -> int:
+def crc_seed(segment: int, offset: int) -> int:
     """Return the initial CRC value for a record at this position, so that a record is valid only where it was written.
 
     As a result, payload bytes that a client has chosen are never mistaken for a record.
@@ -95,60 +95,65 @@ def place(segment: int, offset: int) -> int:
 
 
 def encode_header(
-    kind: bytes, group: int, number: int, synced: int, index: int, term: int, payload: bytes, crc_start: int
+    kind: bytes, group: int, write_number: int, synced: int, index: int, term: int, payload: bytes, crc_start: int
 ) -> bytes:
-    rest = _AFTER_CRC.pack(HEADER_BYTES + len(payload), number, synced, group, kind, index, term)
+    rest = _AFTER_CRC.pack(HEADER_BYTES + len(payload), write_number, synced, group, kind, index, term)
     return zlib.crc32(payload, zlib.crc32(rest, crc_start)).to_bytes(4, "little") + rest
 
 
-def is_whole(data: bytes, offset: int, segment: int) -> bool:
+def is_valid_record(data: bytes, offset: int, segment: int) -> bool:
     """Return whether a complete record with a valid CRC starts at `offset`."""
     if offset < 0 or offset + HEADER_BYTES > len(data):
         return False
     crc, length = struct.unpack_from("<II", data, offset)
     if length < HEADER_BYTES or offset + length > len(data):
         return False
-    return bool(zlib.crc32(memoryview(data)[offset + 4 : offset + length], place(segment, offset)) == crc)
+    return bool(zlib.crc32(memoryview(data)[offset + 4 : offset + length], crc_seed(segment, offset)) == crc)
 
 
-def highest_mark(data: bytes, offset: int, segment: int, lowest: int) -> int:
+def highest_synced_write(data: bytes, offset: int, segment: int, first_write: int) -> int:
     """Return the highest "synced" field of any valid record at or after `offset`, or 0 if there is no such record.
 
-    `lowest` is the lowest write number that such a record can have. If so many byte sequences resemble records that
-    checking them all would take too long, return `UNTOLD`, which means that a synced record may exist.
+    `first_write` is the lowest write number that such a record can have. If so many byte sequences resemble records that
+    checking them all would take too long, return `SYNCED_UNKNOWN`, which means that a synced record may exist.
     """
     highest = 0
-    work = _WORK_FACTOR * len(data)
-    at = data.find(_MAGIC, offset)
-    while at >= 0:
-        start = at - _MAGIC_OFFSET
-        after = at + 1
-        if start >= offset and _is_plausible_header(data, start, lowest):
+    bytes_left = _WORK_FACTOR * len(data)
+    magic_offset = data.find(_MAGIC, offset)
+    while magic_offset >= 0:
+        start = magic_offset - _MAGIC_OFFSET
+        next_offset = magic_offset + 1
+        if start >= offset and _is_plausible_header(data, start, first_write):
             _, length, _, synced, *_ = HEADER.unpack_from(data, start)
-            work -= length
-            if work < 0:
-                return UNTOLD
-            if is_whole(data, start, segment):
+            bytes_left -= length
+            if bytes_left < 0:
+                return SYNCED_UNKNOWN
+            if is_valid_record(data, start, segment):
                 highest = max(highest, synced)
-                offset = after = start + length
-        at = data.find(_MAGIC, after)
+                offset = next_offset = start + length
+        magic_offset = data.find(_MAGIC, next_offset)
     return highest
 
 
-def _is_plausible_header(data: bytes, start: int, lowest: int) -> bool:
+def _is_plausible_header(data: bytes, start: int, first_write: int) -> bool:
     """Return whether the header is plausible. This skips the CRC, because a payload can contain many fake headers."""
     if start + HEADER_BYTES > len(data):
         return False
-    _, length, number, synced, _, kind, _, _ = HEADER.unpack_from(data, start)
+    _, length, write_number, synced, _, kind, _, _ = HEADER.unpack_from(data, start)
     fits = HEADER_BYTES <= length <= len(data) - start
-    return bool(fits and kind in _KINDS and lowest <= number < lowest + _NUMBERS_MAX and synced < number)
+    return bool(
+        fits
+        and kind in _KINDS
+        and first_write <= write_number < first_write + _UNSYNCED_RECORDS_MAX
+        and synced < write_number
+    )
 
 
 def encode_checkpoint(summaries: list[GroupSummary]) -> bytes:
     tombstones = [_TOMBSTONE.pack(s.group, s.tombstone.index, s.tombstone.term) for s in summaries if s.tombstone]
     parts = [_CHECKPOINT.pack(_VERSION_WITH_TOMBSTONES if tombstones else _VERSION, len(summaries))]
     for s in summaries:
-        voted_for = _NOBODY if s.voted_for is None else s.voted_for
+        voted_for = _NO_VOTE if s.voted_for is None else s.voted_for
         parts.append(_GROUP.pack(s.group, s.term, voted_for, s.released, s.last))
     return b"".join(parts + tombstones)
 
@@ -168,7 +173,7 @@ def decode_checkpoint(payload: bytes) -> list[GroupSummary]:
         raise ValueError("the segment header has the wrong length")
     tombstones = {group: Tombstone(index, term) for group, index, term in _TOMBSTONE.iter_unpack(payload[end:])}
     summaries = [
-        GroupSummary(group, term, None if voted_for == _NOBODY else voted_for, released, last, tombstones.get(group))
+        GroupSummary(group, term, None if voted_for == _NO_VOTE else voted_for, released, last, tombstones.get(group))
         for group, term, voted_for, released, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size : end])
     ]
     if encode_checkpoint(summaries) != payload:
@@ -190,7 +195,7 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int | None:
-    match = _NAME.fullmatch(name)
+    match = _FILE_NAME_PATTERN.fullmatch(name)
     return int(match[1], 16) if match else None
 
 
@@ -206,7 +211,7 @@ class Run:
         self.term = term
         self.size_bytes = size_bytes
 
-    def keep(self, first: int, last: int) -> None:
+    def shrink_to(self, first: int, last: int) -> None:
         """Shrink the run to the range from `first` to `last`.
 
         The size is reduced proportionally. An estimate is enough, because it only decides when to carry entries
@@ -225,7 +230,7 @@ class GroupLog:
     except that a tombstone resets it and `last` to 0.
     """
 
-    __slots__ = ("_open", "last", "released", "runs", "term", "tombstone", "voted_for")
+    __slots__ = ("_open_run", "last", "released", "runs", "term", "tombstone", "voted_for")
 
     def __init__(self) -> None:
         self.term = 0
@@ -236,19 +241,19 @@ class GroupLog:
         self.tombstone: Tombstone | None = None
         """The tombstone of the deleted replica, until a snapshot starts a new log."""
         self.runs: list[Run] = []
-        self._open: Run | None = None
+        self._open_run: Run | None = None
         """The run of consecutive entries that the next appended entry may extend."""
 
     def append(self, index: int, term: int, segment: int, size_bytes: int) -> None:
-        run = self._open
+        run = self._open_run
         if run is not None and run.term == term and run.segment == segment:
             run.last = index
             run.size_bytes += size_bytes
         else:
             if self.last == 0:
                 self.released = index - 1
-            self._open = Run(segment, index, index, term, size_bytes)
-            self.runs.append(self._open)
+            self._open_run = Run(segment, index, index, term, size_bytes)
+            self.runs.append(self._open_run)
         self.last = index
 
     def term_at(self, index: int) -> int | None:
@@ -256,7 +261,7 @@ class GroupLog:
 
     def truncate(self, from_index: int) -> None:
         assert self.released < from_index, "released entries are committed and must not be truncated"
-        self._narrow(self.released + 1, from_index - 1)
+        self._shrink_runs(self.released + 1, from_index - 1)
         self.last = min(self.last, from_index - 1)
 
     def start(self, index: int, *, kept: bool) -> None:
@@ -266,14 +271,14 @@ class GroupLog:
             self.release(index)
         else:
             self.runs.clear()
-            self._open = None
+            self._open_run = None
             self.released = self.last = index
             self.tombstone = None
 
     def delete(self, tombstone: Tombstone) -> None:
         """Replace the log with a tombstone. The term and the vote stay."""
         self.runs.clear()
-        self._open = None
+        self._open_run = None
         self.released = self.last = 0
         self.tombstone = tombstone
 
@@ -281,49 +286,49 @@ class GroupLog:
         index = min(index, self.last)
         if index > self.released:
             self.released = index
-            self._narrow(index + 1, self.last)
+            self._shrink_runs(index + 1, self.last)
 
-    def _narrow(self, first: int, last: int) -> None:
+    def _shrink_runs(self, first: int, last: int) -> None:
         for run in self.runs:
-            run.keep(first, last)
+            run.shrink_to(first, last)
         self.runs = [run for run in self.runs if run.first <= run.last]
-        self._open = None
+        self._open_run = None
 
-    def stands_in(self, segment: int, index: int, term: int) -> bool:
+    def is_stored_in(self, segment: int, index: int, term: int) -> bool:
         """Return whether the live copy of the entry at `index` has this term and is stored in `segment`."""
         run = next((run for run in self.runs if run.first <= index <= run.last), None)
         return run is not None and run.segment == segment and run.term == term
 
     def carry(self, index: int, segment: int, size_bytes: int) -> None:
         """Record that the entry at `index` has been copied to `segment`."""
-        at = next(at for at, run in enumerate(self.runs) if run.first <= index <= run.last)
-        old = self.runs[at]
-        before = self.runs[at - 1] if at and old.first == index else None
-        if before is not None and before.segment == segment and before.term == old.term:
-            before.last = index
-            before.size_bytes += size_bytes
+        position = next(position for position, run in enumerate(self.runs) if run.first <= index <= run.last)
+        old = self.runs[position]
+        previous = self.runs[position - 1] if position and old.first == index else None
+        if previous is not None and previous.segment == segment and previous.term == old.term:
+            previous.last = index
+            previous.size_bytes += size_bytes
             pieces = []
         else:
             pieces = [Run(segment, index, index, old.term, size_bytes)]
         if old.first < index:
             front = Run(old.segment, old.first, old.last, old.term, old.size_bytes)
-            front.keep(old.first, index - 1)
+            front.shrink_to(old.first, index - 1)
             pieces.insert(0, front)
         if index < old.last:
-            old.keep(index + 1, old.last)
+            old.shrink_to(index + 1, old.last)
             pieces.append(old)
-        elif old is self._open:
-            self._open = None
-        self.runs[at : at + 1] = pieces
+        elif old is self._open_run:
+            self._open_run = None
+        self.runs[position : position + 1] = pieces
 
-    def put_in_front(self, records: Iterable[tuple[int, int, int, int]]) -> None:
+    def prepend(self, records: Iterable[tuple[int, int, int, int]]) -> None:
         """Insert entries, given as (index, term, segment, bytes), before the first run."""
-        behind, last = self.runs, self.last
-        self.runs, self._open = [], None
+        later_runs, last = self.runs, self.last
+        self.runs, self._open_run = [], None
         for record in records:
             self.append(*record)
-        self.runs += behind
-        self.last, self._open = last, None
+        self.runs += later_runs
+        self.last, self._open_run = last, None
 
     def summary(self, group: int) -> GroupSummary:
         return GroupSummary(group, self.term, self.voted_for, self.released, self.last, self.tombstone)

@@ -27,7 +27,7 @@ _CRC: Final = struct.Struct("<I")
 _CHUNK: Final = struct.Struct("<II")
 """The chunk header: the length, and a CRC-32 of length and data. A length of `_END` follows the last chunk."""
 _END: Final = 0xFFFFFFFF
-_BEGIN_BYTES: Final = _HEADER.size + _CRC.size
+_PREAMBLE_BYTES: Final = _HEADER.size + _CRC.size
 _END_BYTES: Final = _CHUNK.size + _CRC.size
 
 CHUNK_BYTES_MAX: Final = 64 << 20
@@ -36,20 +36,20 @@ _SYNC_EVERY_BYTES: Final = 1 << 20
 """The number of bytes between syncs, so that neither the final sync nor the journal waits for a whole snapshot."""
 _READ_BYTES: Final = 1 << 20
 
-_NAME: Final = re.compile(r"snapshot-(\d+)-([0-9a-f]{16})\.snap")
+_FILE_NAME_PATTERN: Final = re.compile(r"snapshot-(\d+)-([0-9a-f]{16})\.snap")
 
 
 class SnapshotDamaged(Exception):
     """A snapshot file is corrupt or incomplete. The replica's state was not changed."""
 
 
-def _name(group: int, index: int) -> str:
+def _file_name(group: int, index: int) -> str:
     return f"snapshot-{group}-{index:016x}.snap"
 
 
 def groups_with_snapshots(disk: Disk) -> set[int]:
     """Return the groups that have a complete snapshot file in the directory."""
-    return {int(found[1]) for found in map(_NAME.fullmatch, disk.names()) if found}
+    return {int(match[1]) for match in map(_FILE_NAME_PATTERN.fullmatch, disk.names()) if match}
 
 
 class Snapshot:
@@ -97,29 +97,29 @@ class _Reader:
     def __init__(self, file: ReadFile) -> None:
         self._file = file
         self._buffer = b""
-        self._at = 0
+        self._position = 0
         self._offset = 0
 
     def take(self, length: int) -> bytes:
-        if len(self._buffer) - self._at < length:
+        if len(self._buffer) - self._position < length:
             more = self._file.read(self._offset, max(_READ_BYTES, length))
             self._offset += len(more)
-            self._buffer = self._buffer[self._at :] + more
-            self._at = 0
-        self._at += length
-        return self._buffer[self._at - length : self._at]
+            self._buffer = self._buffer[self._position :] + more
+            self._position = 0
+        self._position += length
+        return self._buffer[self._position - length : self._position]
 
 
 def read_chunks(file: ReadFile, name: str) -> Iterator[bytes]:
     """Yield the state machine's chunks from a snapshot file. Raise SnapshotDamaged if one is corrupt or missing."""
-    _, chunks = _contents(file, name)
+    _, chunks = _read_contents(file, name)
     yield from chunks
 
 
-def _contents(file: ReadFile, name: str) -> tuple[VoterList | None, Iterator[bytes]]:
+def _read_contents(file: ReadFile, name: str) -> tuple[VoterList | None, Iterator[bytes]]:
     """Return the voter list of a snapshot file, if it has one, and an iterator over the chunks after it."""
     reader = _Reader(file)
-    has_voters = reader.take(_BEGIN_BYTES).startswith(MAGIC_WITH_VOTERS)
+    has_voters = reader.take(_PREAMBLE_BYTES).startswith(MAGIC_WITH_VOTERS)
     chunks = _verified_chunks(reader, file.size, name)
     try:
         return VoterList.decode(next(chunks, b"")) if has_voters else None, chunks
@@ -128,7 +128,7 @@ def _contents(file: ReadFile, name: str) -> tuple[VoterList | None, Iterator[byt
 
 
 def _verified_chunks(reader: _Reader, file_bytes: int, name: str) -> Iterator[bytes]:
-    left = file_bytes - _BEGIN_BYTES - _END_BYTES
+    bytes_left = file_bytes - _PREAMBLE_BYTES - _END_BYTES
     while True:
         head = reader.take(_CHUNK.size)
         if len(head) < _CHUNK.size:
@@ -136,25 +136,25 @@ def _verified_chunks(reader: _Reader, file_bytes: int, name: str) -> Iterator[by
         length, crc = _CHUNK.unpack(head)
         if length == _END:
             break
-        left -= _CHUNK.size + length
-        if left < 0 or length > CHUNK_BYTES_MAX:
+        bytes_left -= _CHUNK.size + length
+        if bytes_left < 0 or length > CHUNK_BYTES_MAX:
             raise SnapshotDamaged(f"{name}: a chunk extends beyond the end of the file")
         data = reader.take(length)
         if len(data) != length or zlib.crc32(data, zlib.crc32(head[:4])) != crc:
             raise SnapshotDamaged(f"{name}: a chunk of {length} bytes has a wrong checksum")
         yield data
-    if left != 0:
+    if bytes_left != 0:
         raise SnapshotDamaged(f"{name}: unexpected data after the last chunk")
 
 
 def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int, VoterList | None]:
     """Verify a snapshot file and return its group, index, term, CRC and voters. Raise SnapshotDamaged if it is
     invalid."""
-    if file.size < _BEGIN_BYTES + _END_BYTES:
+    if file.size < _PREAMBLE_BYTES + _END_BYTES:
         raise SnapshotDamaged(f"{name}: the file is too short for a snapshot ({file.size} bytes)")
-    begin = file.read(0, _BEGIN_BYTES)
-    header = begin[: _HEADER.size]
-    if begin[_HEADER.size :] != _CRC.pack(zlib.crc32(header)) or header[:6] != MAGIC[:6]:
+    preamble = file.read(0, _PREAMBLE_BYTES)
+    header = preamble[: _HEADER.size]
+    if preamble[_HEADER.size :] != _CRC.pack(zlib.crc32(header)) or header[:6] != MAGIC[:6]:
         raise SnapshotDamaged(f"{name}: not a snapshot, or its header is corrupt")
     if header[:8] not in (MAGIC, MAGIC_WITH_VOTERS):
         raise SnapshotDamaged(
@@ -167,7 +167,7 @@ def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int, VoterList | 
         crc = zlib.crc32(file.read(offset, min(_READ_BYTES, body_bytes - offset)), crc)
     if file.read(body_bytes, _CRC.size) != _CRC.pack(crc):
         raise SnapshotDamaged(f"{name}: the file checksum is wrong")
-    voters, chunks = _contents(file, name)
+    voters, chunks = _read_contents(file, name)
     for _ in chunks:
         pass
     return group, index, term, crc, voters
@@ -193,9 +193,9 @@ class _Draft:
         self._buffers.append(data)
         self._buffered_bytes += len(data)
         if self._buffered_bytes >= _BUFFER_BYTES:
-            self._write_out()
+            self._flush()
 
-    def _write_out(self) -> None:
+    def _flush(self) -> None:
         assert self._file is not None, "written after finish or abort"
         try:
             self._file.write_all(self._buffers)
@@ -211,7 +211,7 @@ class _Draft:
 
     def seal(self) -> None:
         """Write and sync all remaining data, and close the file. It keeps its temporary name."""
-        self._write_out()
+        self._flush()
         assert self._file is not None
         try:
             self._file.sync()
@@ -290,14 +290,14 @@ class SnapshotReceiver:
         """
         self._draft.seal()
         try:
-            arrived = self._store.verify(self._draft.temporary)
-            if (arrived.index, arrived.term, arrived.size, arrived.crc) != self._announced:
+            snapshot = self._store.verify(self._draft.temporary)
+            if (snapshot.index, snapshot.term, snapshot.size, snapshot.crc) != self._announced:
                 raise SnapshotDamaged(f"{self._draft.name}: does not match the snapshot that was announced")
         except SnapshotDamaged:
             self._draft.abort()
             raise
         self._draft.publish()
-        return arrived.renamed(self._draft.name)
+        return snapshot.renamed(self._draft.name)
 
     def abort(self) -> None:
         self._draft.abort()
@@ -310,7 +310,7 @@ class SnapshotStore:
         self._disk = disk
         self.group: Final = group
         for name in disk.names():
-            if name.endswith(TEMPORARY_SUFFIX) and self._index_of(name.removesuffix(TEMPORARY_SUFFIX)) is not None:
+            if name.endswith(TEMPORARY_SUFFIX) and self._parse_index(name.removesuffix(TEMPORARY_SUFFIX)) is not None:
                 disk.remove(name)
 
     def begin(self, index: int, term: int, voters: VoterList | None = None) -> SnapshotWriter:
@@ -318,11 +318,11 @@ class SnapshotStore:
 
         `voters` is the list of the newest CONFIG entry up to `index`, or None if the group has had no such entry.
         """
-        return SnapshotWriter(self, _Draft(self._disk, _name(self.group, index)), index, term, voters)
+        return SnapshotWriter(self, _Draft(self._disk, _file_name(self.group, index)), index, term, voters)
 
     def receive(self, index: int, term: int, size: int, crc: int) -> SnapshotReceiver:
         """Start receiving a snapshot from the leader, which has announced its `size` and `crc`."""
-        return SnapshotReceiver(self, _Draft(self._disk, _name(self.group, index)), (index, term, size, crc))
+        return SnapshotReceiver(self, _Draft(self._disk, _file_name(self.group, index)), (index, term, size, crc))
 
     def latest(self, tombstone: Tombstone | None = None) -> Snapshot | None:
         """Return the newest valid snapshot, or None. Raise SnapshotDamaged if snapshots exist but none is valid.
@@ -331,24 +331,24 @@ class SnapshotStore:
         replica, and is left from a crash during the deletion. It is deleted now. A snapshot that it admits is valid
         state: the node may have received and acknowledged it before the journal recorded that.
         """
-        damage: SnapshotDamaged | None = None
+        first_error: SnapshotDamaged | None = None
         for index, name in sorted(self._files(), reverse=True):
             try:
                 snapshot = self.verify(name)
                 if snapshot.index != index:
                     raise SnapshotDamaged(f"{name}: ends at index {snapshot.index}, so the file was renamed")
             except SnapshotDamaged as error:
-                damage = damage or error
+                first_error = first_error or error
             else:
                 if tombstone is None or tombstone.admits(snapshot.index, snapshot.term):
                     return snapshot
-                if damage is None:
+                if first_error is None:
                     self.remove_all()
                 break
-        if damage is not None:
+        if first_error is not None:
             raise SnapshotDamaged(
-                f"{damage}; no other snapshot is valid: replace this node as if its disk had been lost"
-            ) from damage
+                f"{first_error}; no other snapshot is valid: replace this node as if its disk had been lost"
+            ) from first_error
         return None
 
     def verify(self, name: str) -> Snapshot:
@@ -371,8 +371,8 @@ class SnapshotStore:
         self._disk.sync_directory()
 
     def _files(self) -> list[tuple[int, str]]:
-        return [(index, name) for name in self._disk.names() if (index := self._index_of(name)) is not None]
+        return [(index, name) for name in self._disk.names() if (index := self._parse_index(name)) is not None]
 
-    def _index_of(self, name: str) -> int | None:
-        match = _NAME.fullmatch(name)
+    def _parse_index(self, name: str) -> int | None:
+        match = _FILE_NAME_PATTERN.fullmatch(name)
         return int(match[2], 16) if match is not None and int(match[1]) == self.group else None

@@ -100,23 +100,25 @@ def repeated_offer_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def claim_of_a_held_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave an offer claimable after its name has been acquired."""
-    during(monkeypatch, LockTable, "grant", LockTable, "_unlist", lambda self, offer: None)
+    during(monkeypatch, LockTable, "grant", LockTable, "_unindex_offer", lambda self, offer: None)
 
 
 @MUTANTS.add
 def claim_ignores_the_lock_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Claims, "_serve_name", LockTable, "is_free", lambda self, lock: not (lock.held or lock.queue))
+    during(
+        monkeypatch, Claims, "_grant_to_claim", LockTable, "is_free", lambda self, lock: not (lock.held or lock.queue)
+    )
 
 
 @MUTANTS.add
 def claim_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, LockTable, "release_dead", LockTable, "wake", lambda self, lock: None)
+    during(monkeypatch, LockTable, "free_ended_hold", LockTable, "wake_claims", lambda self, lock: None)
 
 
 @MUTANTS.add
 def claims_out_of_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Claims._oldest
-    monkeypatch.setattr(Claims, "_oldest", lambda self, pools, has_room: real(self, pools[-1:], has_room))
+    real = Claims._oldest_claim
+    monkeypatch.setattr(Claims, "_oldest_claim", lambda self, pools, has_room: real(self, pools[-1:], has_room))
 
 
 @MUTANTS.add
@@ -126,12 +128,12 @@ def new_claim_overtakes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def dead_claim_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Claims, "_oldest", LockTable, "is_void", lambda self, waiter: False)
+    during(monkeypatch, Claims, "_oldest_claim", LockTable, "has_wait_ended", lambda self, waiter: False)
 
 
 @MUTANTS.add
 def claimed_offer_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Claims, "_take_offer", lambda self, hold: None)
+    monkeypatch.setattr(Claims, "_share_offer_quota", lambda self, hold: None)
 
 
 @MUTANTS.add
@@ -174,14 +176,14 @@ def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_reader._Import._globals
+    real = snapshot_reader._SnapshotReader._load_globals
 
-    def read_globals(self: snapshot_reader._Import, row: GlobalsRow) -> None:
+    def read_globals(self: snapshot_reader._SnapshotReader, row: GlobalsRow) -> None:
         for tenant in row.tenants:
             tenant.last_order = 0
         real(self, row)
 
-    monkeypatch.setattr(snapshot_reader._Import, "_globals", read_globals)
+    monkeypatch.setattr(snapshot_reader._SnapshotReader, "_load_globals", read_globals)
 
 
 # Metadata, callers and accounts.
@@ -189,7 +191,7 @@ def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def stale_proclaim(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Leases, "proclaim", Lock, "hold_of", lambda self, token: next(iter(self.holders), None))
+    during(monkeypatch, Leases, "proclaim", Lock, "find_hold", lambda self, token: next(iter(self.holders), None))
 
 
 @MUTANTS.add

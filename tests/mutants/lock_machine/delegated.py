@@ -21,7 +21,7 @@ MUTANTS = Mutants()
 @MUTANTS.add
 def delegated_hold_refuses_tries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reject a non-blocking acquire even though the delegated lock may be unused."""
-    monkeypatch.setattr(LockTable, "unsettled", lambda self, lock: None)
+    monkeypatch.setattr(LockTable, "unsettled_hold", lambda self, lock: None)
 
 
 @MUTANTS.add
@@ -43,11 +43,11 @@ def any_token_of_the_range_releases(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
-        hold = None if lock is None else lock.hold_of(token)
-        if lock is None or not isinstance(hold, DelegatedHold) or self._lock_table.is_over(hold):
+        hold = None if lock is None else lock.find_hold(token)
+        if lock is None or not isinstance(hold, DelegatedHold) or self._lock_table.has_ended(hold):
             return real(self, client, slot, name, token, on_behalf)
         self._lock_table.free(hold, 1)
-        self._lock_table.pass_on(lock)
+        self._lock_table.grant_next(lock)
         return DONE
 
     monkeypatch.setattr(Release, "release", release)
@@ -62,12 +62,12 @@ def awaited_hold_extended(monkeypatch: pytest.MonkeyPatch) -> None:
         self: Leases, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int
     ) -> Answer:
         lease = client.leases.get(lease_number)
-        hold = None if lease is None else lease.only
+        hold = None if lease is None else lease.sole_item
         if not isinstance(hold, DelegatedHold):
             return real(self, client, lease_number, session_id, known_change, ttl)
-        until, hold.answer_until = hold.answer_until, 0
+        until, hold.recall_deadline = hold.recall_deadline, 0
         answer = real(self, client, lease_number, session_id, known_change, ttl)
-        hold.answer_until = until
+        hold.recall_deadline = until
         return answer
 
     monkeypatch.setattr(Leases, "keepalive", keepalive)
@@ -90,14 +90,14 @@ def second_token_settled(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def free_lock_refused_to_who_may_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reject an acquire that cannot queue, without recalling the delegated hold."""
-    real = Acquire._contend
+    real = Acquire._acquire_contended
 
     def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, *more: Any) -> Answer:
-        if self._lock_table.unsettled(lock) is None or more[3].steal or more[3].mode == CACHE:
+        if self._lock_table.unsettled_hold(lock) is None or more[3].steal or more[3].mode == CACHE:
             return real(self, lock, client, session, *more)
         return self.queue(lock, client, session, *more)
 
-    monkeypatch.setattr(Acquire, "_contend", contend)
+    monkeypatch.setattr(Acquire, "_acquire_contended", contend)
 
 
 @MUTANTS.add

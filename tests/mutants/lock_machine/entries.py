@@ -49,12 +49,12 @@ def epoch_check_off(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def expiry_on_the_leaders_stopwatch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BaseMachine, "reading_ms", lambda self, elapsed_ms: max(self.clock_ms, elapsed_ms))
+    monkeypatch.setattr(BaseMachine, "clock_at", lambda self, elapsed_ms: max(self.clock_ms, elapsed_ms))
 
 
 @MUTANTS.add
 def clock_moves_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BaseMachine, "reading_ms", lambda self, elapsed_ms: elapsed_ms)
+    monkeypatch.setattr(BaseMachine, "clock_at", lambda self, elapsed_ms: elapsed_ms)
 
 
 @MUTANTS.add
@@ -62,7 +62,7 @@ def base_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     def reading_ms(self: BaseMachine, elapsed_ms: int) -> int:
         return max(self.clock_ms, 2 * self.base_ms + elapsed_ms)
 
-    monkeypatch.setattr(BaseMachine, "reading_ms", reading_ms)
+    monkeypatch.setattr(BaseMachine, "clock_at", reading_ms)
 
 
 @MUTANTS.add
@@ -72,7 +72,7 @@ def passed_on_before_all_is_marked(monkeypatch: pytest.MonkeyPatch) -> None:
     def expire(self: Expiry, due: list[Timed]) -> None:
         for item in due:
             real(self, [item])
-            self.settle()
+            self.free_ended()
 
     monkeypatch.setattr(Expiry, "expire", expire)
 
@@ -101,18 +101,18 @@ def wait_deadline_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def lock_delay_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LockTable, "_close", lambda self, lock, delay: None)
+    monkeypatch.setattr(LockTable, "_start_lock_delay", lambda self, lock, delay: None)
 
 
 @MUTANTS.add
 def freed_without_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Expiry.settle
+    real = Expiry.free_ended
 
     def settle(self: Expiry) -> None:
-        self._lock_table.budget = 1 << 20
+        self._lock_table.frees_left = 1 << 20
         real(self)
 
-    monkeypatch.setattr(Expiry, "settle", settle)
+    monkeypatch.setattr(Expiry, "free_ended", settle)
 
 
 # Exactly once.
@@ -150,7 +150,7 @@ def late_release_takes_a_later_hold(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
-        if lock is not None and lock.holders and lock.hold_of(token) is None:
+        if lock is not None and lock.holders and lock.find_hold(token) is None:
             token = lock.holders[0].token
         return real(self, client, slot, name, token, on_behalf)
 
@@ -173,13 +173,13 @@ def cancel_before_acquire_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def cancelled_ticket_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Release._find
+    real = Release._find_acquire
 
     def find(self: Release, *given: Any) -> Hold | Waiter | None:
         found = real(self, *given)
         return None if isinstance(found, Waiter) else found
 
-    monkeypatch.setattr(Release, "_find", find)
+    monkeypatch.setattr(Release, "_find_acquire", find)
 
 
 # Snapshots.
@@ -199,16 +199,16 @@ def snapshot_without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def snapshot_without_what_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_writer, "_unfreed", lambda lock_table: [])
+    monkeypatch.setattr(snapshot_writer, "_unfreed_items", lambda lock_table: [])
 
 
 @MUTANTS.add
 def restored_waiters_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_reader._Import._waiter
+    real = snapshot_reader._SnapshotReader._load_waiter
 
-    def waiter(self: snapshot_reader._Import, lock: Lock, row: Any) -> None:
+    def waiter(self: snapshot_reader._SnapshotReader, lock: Lock, row: Any) -> None:
         real(self, lock, row)
         assert lock.queue is not None
         lock.tenant.timers.discard(next(reversed(lock.queue.values())))
 
-    monkeypatch.setattr(snapshot_reader._Import, "_waiter", waiter)
+    monkeypatch.setattr(snapshot_reader._SnapshotReader, "_load_waiter", waiter)

@@ -114,7 +114,7 @@ def one_release_undoes_every_reentry(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def release(self: Release, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
-        hold = lock and lock.hold_of(token)
+        hold = lock and lock.find_hold(token)
         if hold:
             hold.count = 1
         return real(self, client, slot, name, token, on_behalf)
@@ -139,7 +139,7 @@ def queue_lifo(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def writer_starved(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Acquire._contend
+    real = Acquire._acquire_contended
 
     def contend(self: Acquire, lock: Lock, client: Client, session: Session | None, seq: int, ttl: int, wait: int,
                 options: Options, sdk_held: bool) -> Answer:  # fmt: skip
@@ -147,17 +147,17 @@ def writer_starved(monkeypatch: pytest.MonkeyPatch) -> None:
             return self._grant_free(lock, client, session, seq, ttl, options, 0, sdk_held)
         return real(self, lock, client, session, seq, ttl, wait, options, sdk_held)
 
-    monkeypatch.setattr(Acquire, "_contend", contend)
+    monkeypatch.setattr(Acquire, "_acquire_contended", contend)
 
 
 @MUTANTS.add
 def waiter_granted_after_its_lease_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LockTable, "is_void", lambda self, waiter: waiter.until <= self.clock)
+    monkeypatch.setattr(LockTable, "has_wait_ended", lambda self, waiter: waiter.until <= self.clock)
 
 
 @MUTANTS.add
 def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable.pass_on
+    real = LockTable.grant_next
 
     def pass_on(self: LockTable, lock: Lock) -> None:
         if lock.queue is not None and lock.closed_until <= self.clock:
@@ -166,7 +166,7 @@ def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
                 lock.queue.move_to_end(fitting[0], last=False)
         real(self, lock)
 
-    monkeypatch.setattr(LockTable, "pass_on", pass_on)
+    monkeypatch.setattr(LockTable, "grant_next", pass_on)
 
 
 @MUTANTS.add
@@ -244,14 +244,14 @@ def stolen_hold_is_extended(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def ended_session_gets_its_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_void(self: LockTable, waiter: Waiter) -> bool:
-        return waiter.lease.dead != 0 or waiter.until <= self.clock
+        return waiter.lease.end_reason != 0 or waiter.until <= self.clock
 
-    monkeypatch.setattr(LockTable, "is_void", is_void)
+    monkeypatch.setattr(LockTable, "has_wait_ended", is_void)
 
 
 @MUTANTS.add
 def reason_of_an_end_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LockTable, "remember", lambda self, client, number, reason, text="": None)
+    monkeypatch.setattr(LockTable, "record_end_reason", lambda self, client, number, reason, text="": None)
 
 
 # Negative cache entries.
@@ -280,7 +280,12 @@ def cache_extended(monkeypatch: pytest.MonkeyPatch) -> None:
         self: Leases, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int
     ) -> Answer:
         lease = client.leases.get(lease_number)
-        if lease is not None and isinstance(lease.only, Hold) and lease.only.mode == CACHE and not lease.dead:
+        if (
+            lease is not None
+            and isinstance(lease.sole_item, Hold)
+            and lease.sole_item.mode == CACHE
+            and not lease.end_reason
+        ):
             self._lock_table.extend(lease, ttl)
             return (OK, 0, lease.deadline - self._lock_table.clock, None)
         return real(self, client, lease_number, session_id, known_change, ttl)
@@ -296,7 +301,7 @@ def count_not_decremented(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.free
 
     def free(self: LockTable, hold: Hold, reason: int, text: str = "") -> None:
-        counts = hold.mode != CACHE and not self.is_over(hold) and reason == Reason.RELEASED
+        counts = hold.mode != CACHE and not self.has_ended(hold) and reason == Reason.RELEASED
         real(self, hold, reason, text)
         hold.lock.tenant.held += counts
 
@@ -308,7 +313,7 @@ def expired_waiter_counted_out_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     def count_out(self: LockTable, lease: Lease) -> None:
         lease.client.tenant.waiters -= len(lease.waiters())
 
-    monkeypatch.setattr(LockTable, "_count_out_waiters", count_out)
+    monkeypatch.setattr(LockTable, "_release_waiter_quota", count_out)
 
 
 @MUTANTS.add
@@ -333,7 +338,7 @@ def deleted_tenant_registers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def newcomer(self: LockMachine, tenant: int, section: OperationBatch) -> Answers:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Tenant, "is_gone", False)
+            patch.setattr(Tenant, "is_deleted", False)
             return real(self, tenant, section)
 
     monkeypatch.setattr(LockMachine, "_register", newcomer)

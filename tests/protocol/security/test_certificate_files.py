@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import serialization
 
 from holdfast.cluster.certificates import make_certificates
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable, Trust
+from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable, TrustStore
 from holdfast.servers import expiry
-from holdfast.servers.expiry import certificate_ends, certificate_status, warn_of_expiry
+from holdfast.servers.expiry import certificate_expiries, certificate_status, warn_of_expiry
 
 NAMES = ("router.pem", "router-key.pem", "authority.pem")
 
@@ -34,7 +34,7 @@ def files(tmp_path):
 
 
 def days_left(loaded):
-    end = dict(certificate_ends([loaded]))[loaded.files.certificate]
+    end = dict(certificate_expiries([loaded]))[loaded.files.certificate]
     return round((end - datetime.datetime.now(datetime.UTC)) / datetime.timedelta(days=1))
 
 
@@ -69,18 +69,18 @@ def test_pem_is_understood_however_it_was_saved(files, saved):
     loaded = Certificates(files)
     make_certificates(files.key.parent, "c", [], days=40)
     plain = Certificates(files).material
-    for path in (files.certificate, files.key, files.authority):
+    for path in (files.certificate, files.key, files.ca):
         rewrite(path, saved)
     assert loaded.refresh()
     assert loaded.material == plain
-    assert len(Trust(files.authority).context.get_ca_certs()) == 1
+    assert len(TrustStore(files.ca).context.get_ca_certs()) == 1
     make_certificates(files.key.parent, "c", [])
 
 
 def test_every_ca_of_a_concatenated_file_is_trusted(files):
     other = trustme.CA().cert_pem.bytes()
-    rewrite(files.authority, lambda data: codecs.BOM_UTF8 + other.rstrip() + codecs.BOM_UTF8 + data)
-    assert len(Trust(files.authority).context.get_ca_certs()) == 2
+    rewrite(files.ca, lambda data: codecs.BOM_UTF8 + other.rstrip() + codecs.BOM_UTF8 + data)
+    assert len(TrustStore(files.ca).context.get_ca_certs()) == 2
     make_certificates(files.key.parent, "c", [])
 
 
@@ -92,11 +92,11 @@ PEM, DER, FORMS = serialization.Encoding.PEM, serialization.Encoding.DER, serial
     ("role", "change", "words"),
     [
         ("certificate", lambda data: b"", "is empty"),
-        ("authority", lambda data: codecs.BOM_UTF8 + b"\n", "is empty"),
+        ("ca", lambda data: codecs.BOM_UTF8 + b"\n", "is empty"),
         ("key", lambda data: data[:100], "half written"),
         ("certificate", lambda data: data + data[:100], "half written"),
-        ("authority", lambda data: data + data[:8], "half written"),
-        ("authority", lambda data: data[100:] + data, "no BEGIN line"),
+        ("ca", lambda data: data + data[:8], "half written"),
+        ("ca", lambda data: data[100:] + data, "no BEGIN line"),
         ("certificate", lambda data: data[:93] + data[158:], "damaged"),
         ("certificate", lambda data: ssl.PEM_cert_to_DER_cert(data.decode()), "DER"),
         ("key", key_as(DER, FORMS.PKCS8, serialization.NoEncryption()), "DER"),
@@ -154,7 +154,7 @@ def test_swap_of_a_linked_directory_as_in_kubernetes_is_followed(tmp_path):
         (tmp_path / "..data_tmp").replace(tmp_path / "..data")
 
     swap("..2")
-    loaded, trust = Certificates(files_in(tmp_path)), Trust(tmp_path / "authority.pem")
+    loaded, trust = Certificates(files_in(tmp_path)), TrustStore(tmp_path / "authority.pem")
     first = trust.current()
     swap("..gone")
     with pytest.raises(TlsUnusable, match="symbolic link to a missing file"):
@@ -171,27 +171,27 @@ def test_ca_variable_is_cleaned_and_survives_a_change_of_directory(files, monkey
     monkeypatch.setenv("HOME", str(files.key.parent))
     monkeypatch.setenv("HOLDFAST_CA", typed)
     monkeypatch.chdir(files.key.parent)
-    trust = Trust()
+    trust = TrustStore()
     monkeypatch.chdir("/")
-    rewrite(files.authority, lambda data: data + trustme.CA().cert_pem.bytes())
+    rewrite(files.ca, lambda data: data + trustme.CA().cert_pem.bytes())
     assert len(trust.current().get_ca_certs()) == 2
 
 
 def test_client_keeps_its_cas_and_warns_once_while_the_file_is_unusable(files, caplog):
-    trust = Trust(files.authority)
+    trust = TrustStore(files.ca)
     first = trust.current()
-    files.authority.write_text("")
+    files.ca.write_text("")
     assert [trust.current(), trust.current()] == [first, first]
     assert ["is empty" in record.getMessage() for record in caplog.records] == [True]
     with pytest.raises(InvalidArgument, match=r"HOLDFAST_CA.*is empty"):
-        Trust(files.authority)
+        TrustStore(files.ca)
 
 
 def test_client_follows_the_bundle_of_the_system(files, monkeypatch):
     monkeypatch.delenv("HOLDFAST_CA", raising=False)
-    monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))
-    trust = Trust()
-    rewrite(files.authority, lambda data: data + trustme.CA().cert_pem.bytes())
+    monkeypatch.setenv("SSL_CERT_FILE", str(files.ca))
+    trust = TrustStore()
+    rewrite(files.ca, lambda data: data + trustme.CA().cert_pem.bytes())
     assert len(trust.current().get_ca_certs()) == 2
 
 

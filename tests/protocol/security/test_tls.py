@@ -21,8 +21,8 @@ from holdfast.protocol.security.tls import (
     TlsUnusable,
     any_node_name,
     dialling_context,
-    names_shown,
     node_name,
+    peer_dns_names,
     router_name,
     watch_certificates,
 )
@@ -52,7 +52,7 @@ class Listening:
         self.failed: list[tuple[str, str]] = []
         self.acceptor = Acceptor(
             lambda: Connection(self._echo, lambda c, e: None, on_open=self.accepted.put_nowait),
-            tls=lambda: certificates.listening,
+            tls=lambda: certificates.server_context,
             on_failed=lambda address, why: self.failed.append((address, why)),
             queued_max=queued_max,
         )
@@ -90,13 +90,13 @@ async def dial(address: str, security: LinkTls | None) -> tuple[Connection, asyn
 async def test_mutual_tls_exposes_peer_names_and_delivers_first_message(made: Path) -> None:
     async with listening(Certificates(files(made, "node-1"))) as server:
         certificates = Certificates(files(made, "router"))
-        connection, heard, _ = await dial(server.address, certificates.toward(node_name(1, CLUSTER)))
+        connection, heard, _ = await dial(server.address, certificates.for_server(node_name(1, CLUSTER)))
         connection.send(Msg.PING, 0, 1, b"x" * 100_000)
         async with asyncio.timeout(10):
             assert len(await heard.get()) == 100_000
             accepted = await server.accepted.get()
-        assert router_name(CLUSTER) in names_shown(accepted.transport)
-        assert names_shown(connection.transport) == {node_name(1, CLUSTER), any_node_name(CLUSTER), "node.holdfast"}
+        assert router_name(CLUSTER) in peer_dns_names(accepted.transport)
+        assert peer_dns_names(connection.transport) == {node_name(1, CLUSTER), any_node_name(CLUSTER), "node.holdfast"}
         connection.abort()
         accepted.abort()
 
@@ -105,7 +105,7 @@ async def test_server_with_wrong_name_fails_verification(made: Path) -> None:
     async with listening(Certificates(files(made, "node-2"))) as server:
         certificates = Certificates(files(made, "router"))
         with pytest.raises(ssl.SSLCertVerificationError):
-            await dial(server.address, certificates.toward(node_name(1, CLUSTER)))
+            await dial(server.address, certificates.for_server(node_name(1, CLUSTER)))
         assert server.accepted.empty()
 
 
@@ -113,11 +113,11 @@ async def test_any_of_several_names_is_accepted_and_the_first_mismatch_is_report
     async with listening(Certificates(files(made, "node-2"))) as server:
         certificates = Certificates(files(made, "router"))
         first, second, third = (node_name(node, CLUSTER) for node in (1, 2, 3))
-        connection, _, closed = await dial(server.address, certificates.toward(first, second))
+        connection, _, closed = await dial(server.address, certificates.for_server(first, second))
         assert not closed.is_set()
         connection.abort()
         with pytest.raises(ssl.SSLCertVerificationError, match=first):
-            await dial(server.address, certificates.toward(first, third))
+            await dial(server.address, certificates.for_server(first, third))
 
 
 @pytest.mark.parametrize(("name", "is_node"), [("node", True), ("node-2", True), ("router", False)])
@@ -125,7 +125,7 @@ async def test_every_node_certificate_and_no_other_has_the_shared_name(made: Pat
     async with listening(Certificates(files(made, name))) as server:
         newcomer = Certificates(files(made, "node"))
         with nullcontext() if is_node else pytest.raises(ssl.SSLCertVerificationError):
-            connection, _, _ = await dial(server.address, newcomer.toward_any_node(CLUSTER))
+            connection, _, _ = await dial(server.address, newcomer.for_any_node(CLUSTER))
             connection.abort()
 
 
@@ -191,7 +191,7 @@ async def test_concurrent_handshakes_are_limited_per_address_and_in_total(
         assert server.failed == [(origin, "too many TLS handshakes are in progress") for origin in kept_out]
         for each in under_way:
             each.close()
-        security = Certificates(files(made, "router")).toward(node_name(1, CLUSTER))
+        security = Certificates(files(made, "router")).for_server(node_name(1, CLUSTER))
         async with asyncio.timeout(10):
             while server.accepted.empty():
                 with suppress(OSError):
@@ -200,17 +200,17 @@ async def test_concurrent_handshakes_are_limited_per_address_and_in_total(
 
 def test_changed_certificates_are_reloaded_unless_unusable(made: Path) -> None:
     certificates = Certificates(files(made, "node-1"))
-    first = certificates.listening
+    first = certificates.server_context
     assert not certificates.refresh()
     make_certificates(made, CLUSTER, [1])
     assert certificates.refresh()
-    second = certificates.listening
+    second = certificates.server_context
     assert second is not first
     (made / "node-1-key.pem").write_bytes((made / "router-key.pem").read_bytes())
     with pytest.raises(TlsUnusable):
         certificates.refresh()
     assert not certificates.refresh()
-    assert certificates.listening is second
+    assert certificates.server_context is second
     (made / "node-1-key.pem").unlink()
     with pytest.raises(TlsUnusable, match="cannot read"):
         certificates.refresh()
@@ -221,7 +221,7 @@ def test_changed_certificates_are_reloaded_unless_unusable(made: Path) -> None:
 async def test_replaced_ca_is_no_longer_trusted(made: Path, tmp_path: Path) -> None:
     certificates = Certificates(files(made, "node-1"))
     old = Certificates(files(made, "router"))
-    link = old.toward(node_name(1, CLUSTER))
+    link = old.for_server(node_name(1, CLUSTER))
     async with listening(certificates) as server:
         connection, _, _ = await dial(server.address, link)
         connection.abort()
@@ -242,7 +242,7 @@ async def test_reload_event_checks_certificates_immediately(made: Path, monkeypa
     certificates = Certificates(files(made, "node-1"))
     loaded, now, troubles = asyncio.Event(), asyncio.Event(), asyncio.Queue[str]()
     watching = asyncio.create_task(
-        watch_certificates([certificates], on_loaded=loaded.set, on_trouble=troubles.put_nowait, now=now)
+        watch_certificates([certificates], on_loaded=loaded.set, on_error=troubles.put_nowait, now=now)
     )
     make_certificates(made, CLUSTER, [1])
     now.set()
@@ -275,7 +275,7 @@ def test_plaintext_is_allowed_only_on_loopback_by_default() -> None:
 
 async def test_handshakes_beyond_the_limit_wait_in_a_bounded_queue(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HANDSHAKES_PER_ADDRESS_MAX", 1)
-    security = Certificates(files(made, "router")).toward(node_name(1, CLUSTER))
+    security = Certificates(files(made, "router")).for_server(node_name(1, CLUSTER))
     async with listening(Certificates(files(made, "node-1")), queued_max=3) as server:
         with await silent(server.address, "127.0.0.1"):
             crowd = asyncio.gather(*(dial(server.address, security) for _ in range(4)), return_exceptions=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.protocol.text.addresses import join_address, split_address, typed_address, typed_host, typed_origin
+from holdfast.protocol.text.addresses import join_address, parse_host, parse_host_port, parse_origin, split_address
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_port_0_is_allowed_for_listening() -> None:
     ],
 )  # fmt: skip
 def test_typed_host_is_normalized(text: str, host: str) -> None:
-    assert typed_host(text) == host
+    assert parse_host(text) == host
 
 
 @pytest.mark.parametrize(
@@ -57,13 +57,13 @@ def test_typed_host_is_normalized(text: str, host: str) -> None:
 )  # fmt: skip
 def test_invalid_host_is_rejected_with_its_cause(text: str, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
-        typed_host(text)
+        parse_host(text)
 
 
 @pytest.mark.parametrize("text", ["http://a:1", "a:1,b:2", "a:1:2", "::1", "user@a:1", "a b:1", "a:" + "1" * 30])
 def test_invalid_typed_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
-        typed_address(text)
+        parse_host_port(text)
 
 
 @pytest.mark.parametrize(
@@ -75,10 +75,10 @@ def test_invalid_typed_address_is_rejected(text: str) -> None:
     ],
 )  # fmt: skip
 def test_origin_is_written_as_a_browser_sends_it(text: str, origin: str) -> None:
-    assert typed_origin(text) == origin
+    assert parse_origin(text) == origin
 
 
 @pytest.mark.parametrize("text", ["admin.example", "https://a/app", "https://*.a", "https://a,https://b", "https://"])
 def test_origin_that_can_never_match_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must be an origin"):
-        typed_origin(text)
+        parse_origin(text)

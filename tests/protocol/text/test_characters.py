@@ -8,7 +8,7 @@ import unicodedata
 import pytest
 
 from holdfast.protocol.text.character_tables import DECIMAL, NEVER_PRINTABLE, PRINTABLE
-from holdfast.protocol.text.characters import LATER, PYTHONS, decimal_in, is_disputed, printable_in
+from holdfast.protocol.text.characters import LATER, PYTHONS, decimal_in, is_version_dependent, printable_in
 
 RUNNING = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -49,7 +49,7 @@ def test_table_of_unprintable_characters_covers_all_that_unicode_has_assigned():
 def test_string_is_printable_in_every_python_version_that_knows_its_newest_character(text, oldest):
     versions = (*PYTHONS, LATER)
     assert printable_in(text) == versions[versions.index(oldest) :]
-    assert is_disputed(printable_in(text)) == (oldest != "3.11")
+    assert is_version_dependent(printable_in(text)) == (oldest != "3.11")
 
 
 @pytest.mark.parametrize("character", ["\n", "\xa0", "\u200d", "\ud800", "\ue000", "\uffff", "\U0010ffff"])

@@ -27,15 +27,15 @@ class Router:
 
     def __init__(self) -> None:
         directory = Directory(lambda: 0.0)
-        directory.adopt(meta_of())
-        directory.beat(Beat(1, 1))
+        directory.apply_record(meta_of())
+        directory.on_beat(Beat(1, 1))
         self.submitted: list[int] = []
         self.told: asyncio.Queue[Outcome] = asyncio.Queue()
         self.auditor = Auditor(
             directory,
             submit=lambda group, batch: self.submitted.append(group),
             deliver=lambda group, outcome: self.told.put_nowait(outcome),
-            draw=bytes,
+            random_bytes=bytes,
             snapshots=cast(Any, None),
             upgrade=cast(Any, None),
             roles=list,
@@ -51,7 +51,7 @@ class Router:
     def breaks(self, wait_s: float) -> PendingBatch:
         """Submit a batch in which an administrator breaks a lock."""
         batch = PendingBatch(self._caller, 1, Msg.OPS, b"", 0.0, tenant=1)
-        self.auditor.carry_noted(self._caller, 0, batch, section(1, 1, [Op(Kind.FORCE, name="a")]), wait_s)
+        self.auditor.submit_audited(self._caller, 0, batch, section(1, 1, [Op(Kind.FORCE, name="a")]), wait_s)
         return batch
 
     async def next_told(self) -> tuple[PendingBatch, int]:

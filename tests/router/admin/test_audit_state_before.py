@@ -16,7 +16,7 @@ from holdfast.protocol.frames import (
     SessionPage,
     SessionView,
 )
-from holdfast_router.admin.locks import HOLDERS_MAX, StateBefore, together
+from holdfast_router.admin.locks import HOLDERS_MAX, StateBefore, merge_states
 from holdfast_router.meta.client import InternalClient
 
 SESSION = b"s" * 16
@@ -78,5 +78,5 @@ async def test_state_that_cannot_be_read_is_recorded_as_a_reason_instead_of_rais
 
 def test_merging_states_labels_each_value_with_the_target_it_describes() -> None:
     states = {"a": {"holders": "none", "waiters": "0"}, "b": {"not seen": "no leader"}}
-    assert together(states) == {"holders": "a: none", "waiters": "a: 0", "not seen": "b: no leader"}
-    assert together({"a": states["a"]}) == states["a"]
+    assert merge_states(states) == {"holders": "a: none", "waiters": "a: 0", "not seen": "b: no leader"}
+    assert merge_states({"a": states["a"]}) == states["a"]

@@ -94,7 +94,7 @@ class Nodes:
 
     def shape(self):
         directory = Directory(lambda: 0.0)
-        directory.adopt(meta_of())
+        directory.apply_record(meta_of())
         return shape.Shape(directory, self, Groups(None), self.whole)
 
 

@@ -37,8 +37,8 @@ class Slow:
 async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "REQUESTS_MAX", 2)
     directory, slow = Directory(lambda: 0.0), Slow()
-    directory.adopt(meta_of())
-    directory.beat(Beat(1, 1))
+    directory.apply_record(meta_of())
+    directory.on_beat(Beat(1, 1))
     admin_limiter = AdminLimiter(directory.quotas, lambda: 0.0)
     asked = Administration(
         directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, None, None, None, None, None

@@ -56,8 +56,8 @@ class Service:
         """Return a new router that shares no state with the other routers."""
         loop = asyncio.get_running_loop()
         directory = Directory(loop.time)
-        directory.adopt(self.meta.record)
-        directory.beat(Beat(1, 1))
+        directory.apply_record(self.meta.record)
+        directory.on_beat(Beat(1, 1))
         internal = InternalClient(self._submit, loop.time)
         self.metadata.append(MetadataClient(internal, directory, self._draw))
         state_before = StateBefore(internal, _groups, _place)
@@ -73,13 +73,13 @@ class Service:
         (stamped,) = decode_group_request(frame)
         if self.lost & set(stamped.batch.kinds):
             self.late.append(frame)
-            batch.caller.settle(Outcome(batch, None, Refusal(Code.OUTCOME_UNKNOWN, "the router died")))
+            batch.caller.set_outcome(Outcome(batch, None, Refusal(Code.OUTCOME_UNKNOWN, "the router died")))
             return
         if batch.kind == Msg.READ:
             (answers,) = decode_answer_list(self.locks.machine.read(frame))
-            batch.caller.settle(Outcome(batch, encode(answers)))
+            batch.caller.set_outcome(Outcome(batch, encode(answers)))
             return
-        batch.caller.settle(Outcome(batch, encode(self.apply(group, frame))))
+        batch.caller.set_outcome(Outcome(batch, encode(self.apply(group, frame))))
 
     def apply(self, group: int, frame: bytes) -> object:
         if group == 1:
@@ -178,7 +178,7 @@ async def test_retry_of_ending_a_session_returns_the_first_result_and_spares_the
 async def test_request_id_reused_for_different_request_is_rejected(service: Service, one: Client) -> None:
     one.acquire("a")
     router = service.router()
-    note = await service.metadata[0].note(ADMIN, "a:1", Note(1, "lock.break", "b"))
+    note = await service.metadata[0].write_audit(ADMIN, "a:1", Note(1, "lock.break", "b"))
     note("done")
     used = next(iter(service.meta.tenancy._answers))
     with pytest.raises(Conflict, match="use a new id"):

@@ -9,7 +9,7 @@ import pytest
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.tenants import OPERATOR
 from holdfast_router.admission import limiter
-from holdfast_router.admission.limiter import ADMIN_BURST_MIN, ADMIN_PART, AdminLimiter
+from holdfast_router.admission.limiter import ADMIN_BURST_MIN, ADMIN_RATE_DIVISOR, AdminLimiter
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
 
@@ -30,11 +30,11 @@ def passed(one: AdminLimiter, tenant: int = 1) -> int:
 def test_admin_rate_limit_is_a_fraction_of_the_tenant_rate_but_has_a_minimum(rate: int) -> None:
     clock = Clock()
     one = AdminLimiter(defaultdict(lambda: quotas(rate, 2 * rate)), clock)
-    assert passed(one) == max(2 * rate / ADMIN_PART, ADMIN_BURST_MIN)
+    assert passed(one) == max(2 * rate / ADMIN_RATE_DIVISOR, ADMIN_BURST_MIN)
     assert passed(one, 2) > 0, "each tenant has its own bucket"
     clock.now += 10.0
     assert passed(one) == pytest.approx(
-        min(max(10 * rate / ADMIN_PART, 10), max(2 * rate / ADMIN_PART, ADMIN_BURST_MIN)), abs=1
+        min(max(10 * rate / ADMIN_RATE_DIVISOR, 10), max(2 * rate / ADMIN_RATE_DIVISOR, ADMIN_BURST_MIN)), abs=1
     )
 
 

@@ -121,9 +121,9 @@ def test_share_follows_router_count_and_quota() -> None:
     clock = Clock()
     local = LocalLimiter(clock)
     assert local.rate_limit_status(1, quotas(100, 200)).remaining == 200
-    local.follow(4)
+    local.set_routers(4)
     assert local.rate_limit_status(1, quotas(100, 200)).remaining == 50
-    local.follow(1)
+    local.set_routers(1)
     assert local.rate_limit_status(1, quotas(100, 200)).remaining == 50
     clock.now += 1
     assert local.rate_limit_status(1, quotas(50, 200)).remaining == 150
@@ -154,8 +154,8 @@ def test_full_buckets_are_dropped_without_affecting_decisions() -> None:
     assert ask(local, quotas(1, 1000), 1000) is None
     for tenant in range(2, 100):
         local.rate_limit_status(tenant, quotas(1, 1000))
-    assert len(local.used()) == 99
+    assert len(local.active_tenants()) == 99
     clock.now += FORGET_EVERY_S
     assert ask(local, quotas(1, 1000), 61) is None
-    assert len(local.used()) == 1
+    assert len(local.active_tenants()) == 1
     assert ask(local, quotas(1, 1000), 1) is not None

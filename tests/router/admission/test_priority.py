@@ -41,7 +41,7 @@ class Router:
         """Exhaust the bucket and the sender's overdraft."""
         request = self.describe(sender, [NO_LEASE] * BURST, tenant)
         assert not self.budgets.admit(request)
-        self.budgets.answered(request, [FAILED] * BURST)
+        self.budgets.on_response(request, [FAILED] * BURST)
 
 
 class Sender:
@@ -73,7 +73,7 @@ class Sender:
         self.longest_wait_s = max(self.longest_wait_s, self.router.now - self.sent_at)
         if error is None:
             self.applied += len(self.leases)
-            self.router.budgets.answered(request, [self.result] * len(self.leases))
+            self.router.budgets.on_response(request, [self.result] * len(self.leases))
         else:
             self.refused += 1
 
@@ -140,7 +140,7 @@ def test_renewal_is_still_not_charged_after_an_outage(router: Router) -> None:
         request = router.describe(holder, holder.leases)
         assert (router.budgets.admit(request), request.cost) == (0, 0)
         router.run(priority.OUTAGE_S + STEP_S)
-        router.budgets.unanswered(request, was_sent=True)
+        router.budgets.on_no_response(request, was_sent=True)
 
 
 def test_sender_that_abandons_requests_is_charged(router: Router) -> None:
@@ -148,7 +148,7 @@ def test_sender_that_abandons_requests_is_charged(router: Router) -> None:
         request = router.describe("impatient", range(1, 1001))
         if router.budgets.admit(request):
             break
-        router.budgets.unanswered(request, was_sent=True)
+        router.budgets.on_no_response(request, was_sent=True)
         assert admitted < 4
 
 
@@ -176,7 +176,7 @@ def test_queued_bytes_are_limited_per_tenant_and_in_total(router: Router) -> Non
 
     def queue(tenant: int, size: int) -> None:
         request = router.describe("flooder", [NO_LEASE] * 100, tenant, size)
-        request.decided = lambda _: refused.append(tenant)
+        request.on_decision = lambda _: refused.append(tenant)
         assert router.budgets.admit(request)
         router.budgets.wait(request)
 

@@ -11,8 +11,8 @@ import pytest
 
 from holdfast.protocol.frames import Kind, all_priority
 from holdfast.protocol.tenants import Quotas
-from holdfast_router.admission.decision import IN_FLIGHT, LATER, RATE, Decided, Denied, Later
-from holdfast_router.admission.limiter import ROWS_PER_OPERATION, TELLINGS_PER_OPERATION, LocalLimiter, RateLimiter
+from holdfast_router.admission.decision import IN_FLIGHT, LATER, RATE, DecisionCallback, Denied, Later
+from holdfast_router.admission.limiter import NOTIFICATIONS_PER_OPERATION, ROWS_PER_OPERATION, LocalLimiter, RateLimiter
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
 
@@ -34,7 +34,7 @@ class Tenants:
 @pytest.mark.parametrize("routers", [1, 3])
 def test_router_admits_its_share_of_in_flight_quota(routers: int) -> None:
     tenants = Tenants(in_flight=30)
-    tenants.limiter.follow(routers)
+    tenants.limiter.set_routers(routers)
     share = 30 // routers
     for _ in range(share):
         assert tenants.ask(ACQUIRE) is None
@@ -95,7 +95,7 @@ def test_overload_rejections_are_counted_but_not_charged() -> None:
 
 def test_watch_notifications_are_charged_but_never_rejected() -> None:
     tenants = Tenants()
-    for _ in range(201 * TELLINGS_PER_OPERATION // 3):
+    for _ in range(201 * NOTIFICATIONS_PER_OPERATION // 3):
         tenants.limiter.told(1, 3)
         tenants.limiter.told(2, 1)
     assert tenants.ask(RELEASE) is None
@@ -110,11 +110,11 @@ def test_watch_notifications_are_charged_but_never_rejected() -> None:
 def test_scanned_rows_are_charged_afterwards_and_overdraw_by_at_most_one_burst() -> None:
     tenants = Tenants()
     for _ in range(2):
-        tenants.limiter.looked(1, 10 * ROWS_PER_OPERATION - 1)
+        tenants.limiter.charge_rows(1, 10 * ROWS_PER_OPERATION - 1)
     assert tenants.limiter.rate_limit_status(1).remaining == 181
-    tenants.limiter.looked(1, 2)
+    tenants.limiter.charge_rows(1, 2)
     assert tenants.limiter.rate_limit_status(1).remaining == 180
-    tenants.limiter.looked(1, 10_000 * ROWS_PER_OPERATION)
+    tenants.limiter.charge_rows(1, 10_000 * ROWS_PER_OPERATION)
     denied = tenants.ask(ACQUIRE)
     assert denied is not None
     assert denied.retry_after_s == pytest.approx(201 / 100)
@@ -135,12 +135,12 @@ class Slow:
     """A fake shared limiter whose decisions are delivered by the test."""
 
     def __init__(self) -> None:
-        self.waiting: list[Decided] = []
+        self.waiting: list[DecisionCallback] = []
 
     def ask(self, tenant: int, given: Quotas, operations: int) -> Later:
         return LATER
 
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
+    def wait(self, tenant: int, operations: int, decided: DecisionCallback) -> None:
         self.waiting.append(decided)
 
     def status(self) -> dict[str, object]:
@@ -160,7 +160,7 @@ async def test_task_cancelled_while_waiting_for_redis_leaves_nothing_in_flight(
 ) -> None:
     tenants = Tenants(in_flight=10)
     slow = Slow()
-    monkeypatch.setattr(tenants.limiter, "_rates", slow)
+    monkeypatch.setattr(tenants.limiter, "_backend", slow)
     monkeypatch.setattr(tenants.limiter, "_shared", slow)
     task = asyncio.create_task(tenants.limiter.admit(1, 1))
     while not slow.waiting:

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.protocol.tenants import Quotas
 from holdfast_router.admission.decision import LATER, Denied
-from holdfast_router.admission.rate_tokens import AHEAD_S, IDLE_S, WAITING_MAX, RateTokenCache, Row
+from holdfast_router.admission.rate_tokens import IDLE_S, PREFETCH_S, WAITING_MAX, RateTokenCache, Row
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
@@ -50,8 +50,8 @@ class Router:
             decided(decision)
 
     def call(self, everything: bool = False) -> list[Row]:
-        rows = self.tokens.rows(everything)
-        self.tokens.answered(rows, self.server.call(rows))
+        rows = self.tokens.take_rows(everything)
+        self.tokens.on_response(rows, self.server.call(rows))
         return rows
 
 
@@ -100,7 +100,7 @@ def test_router_caches_few_tokens_and_returns_them_when_idle(server: Server) -> 
         greedy.ask(5)
         greedy.call()
         server.clock.now += 0.01
-    assert 0 < greedy.tokens.cached(1) <= LIMIT.rate * AHEAD_S
+    assert 0 < greedy.tokens.cached(1) <= LIMIT.rate * PREFETCH_S
     server.clock.now += IDLE_S
     greedy.call(everything=True)
     assert greedy.tokens.cached(1) == 0
@@ -197,8 +197,8 @@ def test_batch_arriving_during_redis_call_is_rejected_only_if_bucket_is_empty(
 ) -> None:
     router = Router(server)
     router.ask(first)
-    rows = router.tokens.rows(everything=False)
+    rows = router.tokens.take_rows(all_tenants=False)
     router.ask(1)
-    router.tokens.answered(rows, server.call(rows))
+    router.tokens.on_response(rows, server.call(rows))
     router.call()
     assert (router.asked, len(router.denied)) == (0, denied)

@@ -23,7 +23,7 @@ from holdfast_router.admission import RedisUrlUnusable, redis_buckets
 from holdfast_router.admission.decision import LATER, Denied
 from holdfast_router.admission.limiter import BOOKED_S_MAX, LocalLimiter
 from holdfast_router.admission.rate_tokens import Row
-from holdfast_router.admission.redis_buckets import ANSWER_S_MAX, RedisBuckets
+from holdfast_router.admission.redis_buckets import RESPONSE_S_MAX, RedisBuckets
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
@@ -34,7 +34,7 @@ pytestmark = needs_redis
 LIMIT = quotas(1000, 2000)
 ROUTERS = 3
 LATE_S = 0.15
-"""The tolerance beyond :data:`ANSWER_S_MAX` that allows for a busy test machine."""
+"""The tolerance beyond :data:`RESPONSE_S_MAX` that allows for a busy test machine."""
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ async def test_distant_redis_delays_no_batch(server: RedisServer, monkeypatch: p
     run = router._script.run
 
     async def run_far_away(keys: list[str], arguments: list[float]) -> object:
-        await asyncio.sleep(0.7 * ANSWER_S_MAX)
+        await asyncio.sleep(0.7 * RESPONSE_S_MAX)
         return await run(keys, arguments)
 
     monkeypatch.setattr(router._script, "run", run_far_away)
@@ -211,7 +211,7 @@ async def test_frozen_redis_delays_only_one_batch_briefly(
         server.freeze()
         began = time.monotonic()
         assert await ask(router, 10) is None
-        assert time.monotonic() - began < ANSWER_S_MAX + LATE_S
+        assert time.monotonic() - began < RESPONSE_S_MAX + LATE_S
         assert not router.shared
         for _ in range(1000):
             decision = router.ask(1, LIMIT, 1)

@@ -61,7 +61,7 @@ def members(tmp_path: Path) -> Iterator[tuple[Member, Member]]:
 async def routers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[RedisBuckets]]:
     monkeypatch.setattr(redis_buckets, "PROBE_EVERY_S", 0.1)
     monkeypatch.setattr(redis_buckets, "CONNECT_S_MAX", 10.0)
-    monkeypatch.setattr(redis_buckets, "ANSWER_S_MAX", 10.0)
+    monkeypatch.setattr(redis_buckets, "RESPONSE_S_MAX", 10.0)
     monkeypatch.setattr(redis_script, "MEMBERS_EVERY_S", 0.0)
     started: list[RedisBuckets] = []
     yield started

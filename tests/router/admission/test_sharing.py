@@ -32,7 +32,7 @@ class Router:
         self.me = RouterRecord(str(next(world.numbers)), "host", is_peer=is_peer)
         self.local = LocalLimiter(world.clock)
         self.limiter = RateLimiter(world.quotas, self.local)
-        self.changed = lambda: self.local.follow(len(world.routers))
+        self.changed = lambda: self.local.set_routers(len(world.routers))
         if is_peer:
             self.sharing = Sharing(world.quotas, self.local, self, world.clock, world.later)
 
@@ -168,13 +168,13 @@ def test_tenant_below_its_rate_is_never_rejected_by_distant_routers(routers, rat
 def test_tenant_below_its_rate_is_never_rejected_while_routers_fail_and_start():
     world = World(2, 50, 2, delay_s=0.2)
     survivor, failing = world.routers
-    survivor.sharing.follow(2)
+    survivor.sharing.set_routers(2)
     assert world.offer(lambda: failing, 45, 3) == 0
     failing.side = 1
     assert world.offer(lambda: survivor, 45, 4) == 0, "the nodes still list the failed router"
     world.kill(1)
     assert world.offer(lambda: survivor, 45, 1) == 0, "the meta group's leader still counts it"
-    survivor.sharing.follow(1)
+    survivor.sharing.set_routers(1)
     world.start()
     assert world.offer(lambda: world.random.choice(world.routers), 45, 8) == 0
 
@@ -323,7 +323,7 @@ def test_redis_is_bypassed_only_while_a_partner_lacks_it():
     one, two = (each.local for each in world.routers)
     one.bypass_redis = bypassed.append
     for has_redis in (True, False, True, False):
-        two.follow_redis(has_redis)
+        two.set_has_redis(has_redis)
         world.run(0.02)
         assert bypassed[-1] is not has_redis
     world.kill(1)

@@ -10,7 +10,7 @@ from holdfast_router.console import activity
 from holdfast_router.console.activity import Activity
 from holdfast_router.console.charts import Chart, Series, combine
 from holdfast_router.console.history import RANGES, History, Point, RangeName
-from holdfast_router.status import Amounts, GroupFigures
+from holdfast_router.status import Amounts, GroupStats
 
 
 class Tenants:
@@ -25,12 +25,12 @@ class Tenants:
         self.failures: dict[str, int] = {}
         self.activity = Activity(self.counts, self.usage, lambda tenant: False)
 
-    async def usage(self, tenants: list[int]) -> dict[int, GroupFigures]:
+    async def usage(self, tenants: list[int]) -> dict[int, GroupStats]:
         self.asked.append(sorted(tenants))
-        return {tenant: GroupFigures(self.used.get(tenant, (0, 0, 0)), dict(self.failures)) for tenant in tenants}
+        return {tenant: GroupStats(self.used.get(tenant, (0, 0, 0)), dict(self.failures)) for tenant in tenants}
 
     def points(self, tenant: int) -> list[Point]:
-        return self.activity.of(tenant).points("5m", 150)
+        return self.activity.history(tenant).points("5m", 150)
 
     def ask(self, tenant: int, operations: int) -> None:
         self.counts[tenant]["admitted"] += operations
@@ -62,10 +62,10 @@ async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
         tenants.ask(tenant, 1)
     await tenants.activity.watch_usage([2])
     assert tenants.activity.used(2) == (7, 1, 0)
-    await tenants.pass_by(activity.WATCHED + activity.ALL_EVERY)
+    await tenants.pass_by(activity.WATCHED_SAMPLES + activity.FULL_QUERY_EVERY)
     assert set(map(tuple, tenants.asked)) == {(2,), (0, 1, 2)}
     tenants.asked.clear()
-    await tenants.pass_by(2 * activity.ALL_EVERY)
+    await tenants.pass_by(2 * activity.FULL_QUERY_EVERY)
     assert tenants.asked == [[0, 1, 2]] * 2
 
 
@@ -84,7 +84,7 @@ async def test_history_is_kept_for_a_limited_number_of_tenants_including_those_b
     await tenants.pass_by()
     last = tenants.points(late)[-1]
     assert last == Point(10, {"admitted": 3}, {}, (0, 0, 0), (0, 0, 0))
-    assert tenants.activity.of(late).since > 0
+    assert tenants.activity.history(late).since > 0
     assert len([tenant for tenant in tenants.counts if tenants.points(tenant)]) == activity.TENANTS_KEPT
 
 
@@ -97,7 +97,7 @@ async def test_viewing_works_for_more_tenants_than_the_history_has_room_for() ->
     await tenants.activity.watch_usage(list(tenants.counts))
     tenants.activity.sample()
     assert known() == len(tenants.counts)
-    await tenants.pass_by(activity.WATCHED + 1)
+    await tenants.pass_by(activity.WATCHED_SAMPLES + 1)
     assert known() == activity.TENANTS_KEPT
 
 

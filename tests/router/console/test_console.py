@@ -15,7 +15,7 @@ from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast_router.console.routers import QUERIES_BURST, Routers
 from holdfast_router.operations import Caller
-from holdfast_router.operations.recent_callers import KEPT_MS, PER_TENANT_MAX, RecentCaller, RecentCallers
+from holdfast_router.operations.recent_callers import PER_TENANT_MAX, RETENTION_MS, RecentCaller, RecentCallers
 from holdfast_router.peers import Gathered, Peers
 from tests.support.polling import wait_until
 
@@ -197,16 +197,16 @@ def test_http_and_grpc_callers_are_listed_with_their_requests(served: Served, vi
 
 def test_recent_callers_expire_and_are_limited_per_tenant() -> None:
     def note(tenant: int, address: str, at_ms: int = 0) -> RecentCaller:
-        return recent.note("HTTP", Caller(Principal(tenant, "key", KeyRole.ADMIN, ""), at_ms, address))
+        return recent.record("HTTP", Caller(Principal(tenant, "key", KeyRole.ADMIN, ""), at_ms, address))
 
     recent = RecentCallers()
     for number in range(PER_TENANT_MAX + 5):
         note(1, str(number))
     with note(2, "waiting"):
         assert len(list(recent.listed(0))) == PER_TENANT_MAX + 1
-        note(1, "later", KEPT_MS)
-        assert {each.address for each in recent.listed(KEPT_MS)} == {"waiting", "later"}
-    assert [each.address for each in recent.listed(KEPT_MS)] == ["later"]
+        note(1, "later", RETENTION_MS)
+        assert {each.address for each in recent.listed(RETENTION_MS)} == {"waiting", "later"}
+    assert [each.address for each in recent.listed(RETENTION_MS)] == ["later"]
 
 
 def test_queries_to_all_routers_are_limited_per_tenant() -> None:
@@ -217,7 +217,7 @@ def test_queries_to_all_routers_are_limited_per_tenant() -> None:
         routers.charge(1)
     for _ in range(2):
         routers.charge(2)
-        routers.looked(2, 10_000)
+        routers.charge_rows(2, 10_000)
     with pytest.raises(Throttled):
         routers.charge(2)
 

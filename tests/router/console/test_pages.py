@@ -415,7 +415,7 @@ def test_cluster_page_flags_slow_nodes_and_unhealthy_replicas(
     for server in (first, second, status["router"]):
         server |= {"sync_ms": [1, 2], "loop_late_ms": [1, 2], "clock_ahead_s": 0}
     browser.sign_in(served.cluster.operator_key)
-    with browser.answering("/console/cluster", status | Health().judge(status, 0)):
+    with browser.answering("/console/cluster", status | Health().check(status, 0)):
         browser.open("cluster")
         browser.one("main .lead", "All is well")
 
@@ -426,8 +426,8 @@ def test_cluster_page_flags_slow_nodes_and_unhealthy_replicas(
     second |= {"sync_ms": [20, 400], "clock_ahead_s": 3, "certificates": {"node.pem": 86_400}}
     first["certificates"] = {"node.pem": time.time() + 90 * 86_400}
     for now_s in (0, CATCH_UP_S - 0.1):
-        assert [each.kind for each in health.judge(status, now_s)["troubles"]] == ["differs"]
-    with browser.answering("/console/cluster", status | health.judge(status, CATCH_UP_S)):
+        assert [each.kind for each in health.check(status, now_s)["troubles"]] == ["differs"]
+    with browser.answering("/console/cluster", status | health.check(status, CATCH_UP_S)):
         browser.hurry()
         browser.one("main .problem", "Node 2 is stuck in group 1")
         row = browser.rows("Groups and their replicas")[1]
@@ -450,7 +450,7 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
     status["shape"]["nodes"][1] |= {"state": "joining", "zone": "eu/a"}
     status["shape"]["wanted"]["leader_zone"] = "eu"
     browser.sign_in(served.cluster.operator_key)
-    with browser.answering("/console/cluster", status | Health().judge(status, 0)):
+    with browser.answering("/console/cluster", status | Health().check(status, 0)):
         browser.open("cluster")
         browser.one("main .note.warn", "Node 2 is slow and should lead no group: its syncs take 200 ms.")
         browser.one("[data-key=Controller] p", "The controller runs on node 1. Leaders: ")

@@ -88,7 +88,7 @@ def test_tampered_cookie_is_rejected(served: Served, visitor: Visitor, at: int) 
 def test_sign_in_expires() -> None:
     me, now = Principal(1, "abc", KeyRole.READ), [1_000_000.0]
     sign_in = SignIn("secret", lambda key, address: me, lambda key: me, lambda: now[0])
-    _, cookie = sign_in.begin("hf_abc_def", request(origin="http://router", host="router"))
+    _, cookie = sign_in.start("hf_abc_def", request(origin="http://router", host="router"))
     signed_in = request(cookie=cookie.partition(";")[0])
     now[0] += SIGNED_IN_S - 1
     assert sign_in.principal(signed_in) is me

@@ -39,7 +39,7 @@ class Client:
 class Router:
     def __init__(self):
         directory = Directory(asyncio.get_running_loop().time, 10.0)
-        directory.adopt(meta_of())
+        directory.apply_record(meta_of())
         self.tokens, self.charged, self._suspicions = {"a": 10, "b": 20}, [], {}
         self.reads = 0
         self.deadlocks = detector.Deadlocks(
@@ -52,14 +52,14 @@ class Router:
         return SimpleNamespace(statuses=bytes([Status.OK]), details={0: msgspec.msgpack.decode(encode(view))})
 
     async def round(self):
-        self._suspicions = await self.deadlocks._round(1, self._suspicions)
-        return self.deadlocks.listed(1, "")
+        self._suspicions = await self.deadlocks._run_round(1, self._suspicions)
+        return self.deadlocks.recent(1, "")
 
 
 @pytest.fixture
 async def router(monkeypatch):
     monkeypatch.setattr(detector, "ROUND_S", 1000.0)
-    monkeypatch.setattr(reports, "KEPT_S", 1000.0)
+    monkeypatch.setattr(reports, "REPORT_TTL_S", 1000.0)
     router = Router()
     yield router
     await router.deadlocks.close()

@@ -47,8 +47,8 @@ CASES = {
 
 @pytest.mark.parametrize(("waits", "locks", "expected"), CASES.values(), ids=CASES)
 def test_only_waits_that_cannot_end_are_a_deadlock(waits, locks, expected):
-    assert [sorted(each.id for each, _ in cycle) for cycle in graph.deadlocks(waits, locks)] == expected
-    suspected = [sorted(members) for members, _ in graph.suspects({each.id: each for each in waits})]
+    assert [sorted(each.id for each, _ in cycle) for cycle in graph.find_deadlocks(waits, locks)] == expected
+    suspected = [sorted(members) for members, _ in graph.suspected_cycles({each.id: each for each in waits})]
     assert all(cycle in suspected for cycle in expected)
 
 
@@ -61,8 +61,8 @@ def test_many_waiters_for_one_lock_need_a_linear_number_of_edges(monkeypatch):
     upgrades = [wait(number, "a", ("a", number)) for number in numbers]
     trees = {number: wait(number, "{t}", (f"{{t}}/{number}", number), mode=Mode.TREE) for number in numbers}
 
-    (cycle,) = graph.deadlocks(upgrades, {"a": lock(*numbers, mode=Mode.SHARED)})
-    ((members, _),) = graph.suspects(trees)
+    (cycle,) = graph.find_deadlocks(upgrades, {"a": lock(*numbers, mode=Mode.SHARED)})
+    ((members, _),) = graph.suspected_cycles(trees)
 
     assert len(cycle) == len(members) == len(numbers)
     assert max(sizes) <= 3 * len(numbers)
@@ -75,8 +75,8 @@ def test_chain_of_waits_that_can_end_needs_a_linear_number_of_checks(monkeypatch
     ring = [wait(number, str(number % len(numbers) + 1), (str(number), number)) for number in numbers]
     locks = {str(number): lock(number) for number in numbers}
 
-    assert [len(cycle) for cycle in graph.deadlocks(ring, locks)] == [len(ring)]
-    assert graph.deadlocks(ring, locks | {"1": lock(1, waiters=0)}) == []
+    assert [len(cycle) for cycle in graph.find_deadlocks(ring, locks)] == [len(ring)]
+    assert graph.find_deadlocks(ring, locks | {"1": lock(1, waiters=0)}) == []
     assert len(checks) <= 3 * len(ring)
 
 

@@ -35,12 +35,12 @@ def batch(
 
 def led(node: int = 1, term: int = 1) -> GroupDispatch:
     dispatch = GroupDispatch(7)
-    dispatch.role(node, GroupRole(7, term, node, True))
+    dispatch.on_role(node, GroupRole(7, term, node, True))
     return dispatch
 
 
 def sent(dispatch: GroupDispatch, now: float = 0.0) -> list[GroupRequest]:
-    dispatch.turn(now)
+    dispatch.send_queued(now)
     group_requests, dispatch.group_requests = dispatch.group_requests, []
     return group_requests
 
@@ -50,7 +50,7 @@ def count_of(group_request: GroupRequest) -> int:
 
 
 def answer(dispatch: GroupDispatch, group_request: GroupRequest, now: float = 0.0) -> None:
-    dispatch.answered(group_request.request, encode([msgspec.Raw(ANSWER)] * count_of(group_request)), now)
+    dispatch.on_response(group_request.request, encode([msgspec.Raw(ANSWER)] * count_of(group_request)), now)
 
 
 def outcomes(dispatch: GroupDispatch) -> list[tuple[int, int | None]]:

@@ -8,7 +8,7 @@ from holdfast_router.dispatch.group import PROBE_S_MAX, PROBE_S_MIN, SILENT_S, B
 def opened() -> Breaker:
     breaker = Breaker()
     breaker.start_waiting(0.0)
-    breaker.look(SILENT_S)
+    breaker.update(SILENT_S)
     assert breaker.open
     return breaker
 
@@ -17,8 +17,8 @@ def test_breaker_stays_closed_while_slow_responses_arrive() -> None:
     breaker = Breaker()
     breaker.start_waiting(0.0)
     for turn in range(1, 100):
-        breaker.look(turn * SILENT_S * 0.9)
-        breaker.answered(turn * SILENT_S * 0.9)
+        breaker.update(turn * SILENT_S * 0.9)
+        breaker.on_response(turn * SILENT_S * 0.9)
     assert breaker.admits_in_s(1000.0) == 0
 
 
@@ -26,7 +26,7 @@ def test_silence_counts_only_while_response_is_outstanding() -> None:
     breaker = Breaker()
     for hour in range(100):
         breaker.start_waiting(3600.0 * hour)
-        breaker.look(3600.0 * hour + 0.01)
+        breaker.update(3600.0 * hour + 0.01)
     assert not breaker.open
 
 
@@ -34,7 +34,7 @@ def test_short_silences_add_up_and_open_the_breaker_if_no_response_comes_between
     breaker = Breaker()
     for second in range(4):
         breaker.start_waiting(2.0 * second)
-        breaker.look(2.0 * second + SILENT_S / 3)
+        breaker.update(2.0 * second + SILENT_S / 3)
     assert breaker.open
 
 
@@ -52,11 +52,11 @@ def test_open_breaker_lets_one_probe_through_at_a_time_with_backoff() -> None:
 
 def test_response_closes_breaker_and_resets_silence() -> None:
     breaker = opened()
-    breaker.answered(SILENT_S + 1)
+    breaker.on_response(SILENT_S + 1)
     assert breaker.admits_in_s(SILENT_S + 1) == 0
-    breaker.look(2 * SILENT_S)
+    breaker.update(2 * SILENT_S)
     assert not breaker.open
-    breaker.look(2 * SILENT_S + 1)
+    breaker.update(2 * SILENT_S + 1)
     assert breaker.open
 
 

@@ -9,7 +9,7 @@ from holdfast_router.dispatch.queues import (
     LIMIT_MAX,
     LIMIT_MIN,
     LIMIT_START,
-    TARGET_BASES,
+    TARGET_FACTOR,
     TARGET_S_MIN,
     ConcurrencyLimit,
 )
@@ -35,9 +35,9 @@ class Group:
         while self.now < ends:
             while len(in_flight) < 4 and (room := self.limit.room(1_000_000)):
                 self._free_at = max(self._free_at, self.now) + room / self.rate
-                in_flight.append((self._free_at + self.base_s, self.limit.sent(room, self.now)))
+                in_flight.append((self._free_at + self.base_s, self.limit.on_sent(room, self.now)))
             self.now, sample = in_flight.pop(0)
-            self.limit.answered(sample, self.now, backlog=True)
+            self.limit.on_response(sample, self.now, backlog=True)
             self.done += sample.operations
         return (self.done - done) / seconds
 
@@ -76,7 +76,7 @@ def test_target_latency_scales_with_distance_to_group() -> None:
     group = Group(100_000, base_s=0.08)
     group.run(30)
     assert group.run(10) > 0.9 * group.rate
-    assert group.limit.target_s == pytest.approx(TARGET_BASES * group.base_s, rel=0.3)
+    assert group.limit.target_s == pytest.approx(TARGET_FACTOR * group.base_s, rel=0.3)
 
 
 def test_latency_does_not_drift_up_under_sustained_load() -> None:
@@ -89,9 +89,9 @@ def test_latency_does_not_drift_up_under_sustained_load() -> None:
 
 def test_stall_lowers_limit_once_for_all_affected_requests() -> None:
     limit = ConcurrencyLimit()
-    samples = [limit.sent(500, 0.0) for _ in range(4)]
+    samples = [limit.on_sent(500, 0.0) for _ in range(4)]
     for sample in samples:
-        limit.answered(sample, 1.0, backlog=True)
+        limit.on_response(sample, 1.0, backlog=True)
     assert limit.limit >= LIMIT_START / 2
 
 
@@ -99,17 +99,17 @@ def test_light_load_changes_neither_limit_nor_throughput_estimate() -> None:
     """A light load does not show how many operations the group could handle."""
     limit = ConcurrencyLimit()
     for at in range(1000):
-        limit.answered(limit.sent(1, at), at + 0.001, backlog=False)
+        limit.on_response(limit.on_sent(1, at), at + 0.001, backlog=False)
     assert limit.limit == LIMIT_START
     assert limit.rate == float("inf")
 
 
 def test_nearly_full_window_is_not_topped_up_with_a_tiny_part_of_the_backlog() -> None:
     limit = ConcurrencyLimit()
-    sample = limit.sent(LIMIT_START - 10, 0.0)
+    sample = limit.on_sent(LIMIT_START - 10, 0.0)
     assert limit.room(1000) == 0
     assert limit.room(10) == 10
-    limit.failed(sample)
+    limit.on_failure(sample)
     assert limit.room(LIMIT_START) == LIMIT_START // 2
 
 
@@ -117,11 +117,11 @@ def test_batch_larger_than_limit_is_sent_when_nothing_else_is_in_flight() -> Non
     limit = ConcurrencyLimit()
     limit.limit = LIMIT_MIN
     assert limit.room(2048) > 0
-    limit.sent(2048, 0.0)
+    limit.on_sent(2048, 0.0)
     assert limit.room(2048) == 0
 
 
 def test_overload_response_halves_limit() -> None:
     limit = ConcurrencyLimit()
-    limit.overloaded(0.0)
+    limit.on_overload(0.0)
     assert limit.limit == LIMIT_START / 2

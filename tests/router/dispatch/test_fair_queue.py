@@ -56,7 +56,7 @@ def test_emptying_own_queue_gives_tenant_no_advantage() -> None:
         queue.push(batch(1, 10))
     taken = {1: 0, 2: 0}
     for _ in range(200):
-        if not queue.ahead(2, 1):
+        if not queue.operations_ahead(2, 1):
             queue.push(batch(2, 10))
         taken[queue.pop().tenant] += 1
     assert abs(taken[1] - taken[2]) <= 2
@@ -96,7 +96,7 @@ def test_resting_the_queue_forgets_how_much_each_tenant_was_served() -> None:
     queue = FairQueue()
     queue.push(batch(1, 2048))
     queue.pop()
-    queue.rest()
+    queue.reset()
     queue.push(batch(1))
     queue.push(batch(2))
     assert [queue.pop().tenant, queue.pop().tenant] == [1, 2]
@@ -171,7 +171,7 @@ def test_work_ahead_of_a_tenant_is_its_own_backlog_scaled_by_its_weight() -> Non
     queue = FairQueue()
     for _ in range(100):
         queue.push(batch(1, 10, weight=1))
-    assert queue.ahead(2, 1) == 0
+    assert queue.operations_ahead(2, 1) == 0
     queue.push(batch(2, 10, weight=4))
-    assert queue.ahead(2, 4) == 10 * 5 / 4
-    assert queue.ahead(1, 1) == queue.operations
+    assert queue.operations_ahead(2, 4) == 10 * 5 / 4
+    assert queue.operations_ahead(1, 1) == queue.operations

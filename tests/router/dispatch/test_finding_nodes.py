@@ -21,7 +21,7 @@ async def test_router_finds_the_cluster_through_a_name_and_forgets_a_node_that_i
         outdated = replace(formation, nodes=(NodeRecord(7, closed, "gone"),))
         router = Router(outdated, join=[closed, real.address.replace("127.0.0.1", "localhost")])
         try:
-            await until(lambda: router.is_whole, 20)
+            await until(lambda: router.is_fully_ready, 20)
             shown = await router.operations.administer(node.caller(router, node.operator_key), ShowStatus())
             assert [(each.name, each.up) for each in shown.nodes] == [("1", True)]
             assert "dial node 7" not in {task.get_name() for task in asyncio.all_tasks()}

@@ -96,12 +96,12 @@ def test_batch_dropped_by_the_leader_is_rejected_unless_an_earlier_copy_may_stil
     dispatch = led()
     dispatch.submit(batch(1))
     sent(dispatch)
-    dispatch.disconnected(1)
-    dispatch.role(2, GroupRole(7, 2, 2, True))
+    dispatch.on_disconnect(1)
+    dispatch.on_role(2, GroupRole(7, 2, 2, True))
     dispatch.submit(batch(2))
     dispatch.submit(batch(3))
     (group_request,) = sent(dispatch)
-    dispatch.answered(group_request.request, encode([None, None, msgspec.Raw(ANSWER)]), 0.0)
+    dispatch.on_response(group_request.request, encode([None, None, msgspec.Raw(ANSWER)]), 0.0)
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN), (2, Code.OVERLOADED), (3, None)]
 
 
@@ -109,7 +109,7 @@ def test_batch_requeued_after_disconnect_has_unknown_outcome_at_deadline() -> No
     dispatch = led()
     dispatch.submit(batch(1, deadline=1.0))
     sent(dispatch)
-    dispatch.disconnected(1)
+    dispatch.on_disconnect(1)
     dispatch.expire(1.0)
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
@@ -119,9 +119,9 @@ def test_requests_to_lost_leader_are_resent_to_next_leader_in_order() -> None:
     for request in range(3):
         dispatch.submit(batch(request))
         sent(dispatch)
-    dispatch.disconnected(1)
+    dispatch.on_disconnect(1)
     assert sent(dispatch) == []
-    dispatch.role(2, GroupRole(7, 2, 2, True))
+    dispatch.on_role(2, GroupRole(7, 2, 2, True))
     (group_request,) = sent(dispatch)
     assert group_request.node == 2
     answer(dispatch, group_request)
@@ -132,7 +132,7 @@ def test_pending_batches_go_to_the_new_leader_and_a_late_response_from_the_old_o
     dispatch = led(1, term=1)
     dispatch.submit(batch())
     (old,) = sent(dispatch)
-    dispatch.role(2, GroupRole(7, 2, 2, True))
+    dispatch.on_role(2, GroupRole(7, 2, 2, True))
     (new,) = sent(dispatch)
     answer(dispatch, old)
     assert outcomes(dispatch) == []
@@ -142,13 +142,13 @@ def test_pending_batches_go_to_the_new_leader_and_a_late_response_from_the_old_o
 
 def test_leader_with_older_term_is_ignored() -> None:
     dispatch = led(2, term=5)
-    dispatch.role(1, GroupRole(7, 4, 1, True))
+    dispatch.on_role(1, GroupRole(7, 4, 1, True))
     assert dispatch.leader == 2
 
 
 def test_report_that_a_node_is_leader_is_ignored_if_it_comes_from_another_node() -> None:
     dispatch = GroupDispatch(7)
-    dispatch.role(3, GroupRole(7, 1, 2, True))
+    dispatch.on_role(3, GroupRole(7, 1, 2, True))
     assert dispatch.leader == 0
 
 
@@ -156,12 +156,12 @@ def test_batch_refused_by_a_non_leader_follows_the_leader_hint_or_is_retried_aft
     dispatch = led(1)
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 3), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 3), 0.0)
     (group_request,) = sent(dispatch)
     assert group_request.node == 3
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 0), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 0), 0.0)
     assert sent(dispatch) == []
-    dispatch.role(2, GroupRole(7, 9, 2, True))
+    dispatch.on_role(2, GroupRole(7, 9, 2, True))
     assert sent(dispatch) == []
     (group_request,) = sent(dispatch, 0.1)
     assert group_request.node == 2
@@ -172,7 +172,7 @@ def test_retry_after_of_overloaded_node_is_honored() -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.OVERLOADED, "", 100), 1.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.OVERLOADED, "", 100), 1.0)
     assert sent(dispatch, 1.09) == []
     assert len(sent(dispatch, 1.11)) == 1
 
@@ -181,7 +181,7 @@ def test_permanent_error_is_passed_to_caller() -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.TOO_LARGE, "too large"), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.TOO_LARGE, "too large"), 0.0)
     assert outcomes(dispatch) == [(1, Code.TOO_LARGE)]
 
 
@@ -190,7 +190,7 @@ def test_malformed_response_fails_batch_with_bad_message(body: bytes) -> None:
     dispatch = led()
     dispatch.submit(batch())
     (group_request,) = sent(dispatch)
-    dispatch.answered(group_request.request, body, 0.0)
+    dispatch.on_response(group_request.request, body, 0.0)
     assert outcomes(dispatch) == [(1, Code.BAD_MESSAGE)]
 
 
@@ -254,10 +254,10 @@ def test_rejected_batch_has_an_unknown_outcome_if_an_earlier_copy_is_unconfirmed
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
-    dispatch.disconnected(1)
-    dispatch.role(2, GroupRole(7, 2, 2, True))
+    dispatch.on_disconnect(1)
+    dispatch.on_role(2, GroupRole(7, 2, 2, True))
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.BAD_MESSAGE, "no"), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.BAD_MESSAGE, "no"), 0.0)
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
@@ -265,7 +265,7 @@ def test_batch_has_an_unknown_outcome_at_its_deadline_if_any_copy_had_one() -> N
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.OUTCOME_UNKNOWN, "changed its leader", 0, 2), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.OUTCOME_UNKNOWN, "changed its leader", 0, 2), 0.0)
     dispatch.expire(1.0)
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
@@ -274,9 +274,9 @@ def test_resent_batches_keep_their_order() -> None:
     dispatch = GroupDispatch(7)
     for request in range(5):
         dispatch.submit(batch(request))
-    dispatch.role(1, GroupRole(7, 1, 1, True))
+    dispatch.on_role(1, GroupRole(7, 1, 1, True))
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 2), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 2), 0.0)
     (group_request,) = sent(dispatch)
     answer(dispatch, group_request)
     assert outcomes(dispatch) == [(request, None) for request in range(5)]
@@ -286,8 +286,8 @@ def test_batches_are_resent_to_same_leader_after_reconnect() -> None:
     dispatch = led(1, term=1)
     dispatch.submit(batch())
     sent(dispatch)
-    dispatch.disconnected(1)
-    dispatch.role(1, GroupRole(7, 1, 1, True))
+    dispatch.on_disconnect(1)
+    dispatch.on_role(1, GroupRole(7, 1, 1, True))
     (group_request,) = sent(dispatch)
     answer(dispatch, group_request)
     assert outcomes(dispatch) == [(1, None)]
@@ -297,10 +297,10 @@ def test_malformed_response_means_an_unknown_outcome_if_an_earlier_copy_is_uncon
     dispatch = led(1)
     dispatch.submit(batch())
     sent(dispatch)
-    dispatch.disconnected(1)
-    dispatch.role(2, GroupRole(7, 2, 2, True))
+    dispatch.on_disconnect(1)
+    dispatch.on_role(2, GroupRole(7, 2, 2, True))
     (group_request,) = sent(dispatch)
-    dispatch.answered(group_request.request, encode([]), 0.0)
+    dispatch.on_response(group_request.request, encode([]), 0.0)
     assert outcomes(dispatch) == [(1, Code.OUTCOME_UNKNOWN)]
 
 
@@ -308,10 +308,10 @@ def test_batch_is_rejected_at_its_deadline_if_every_copy_was_rejected_or_never_s
     dispatch = led(1)
     dispatch.submit(batch(deadline=1.0))
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 2), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 2), 0.0)
     (group_request,) = sent(dispatch)
     assert group_request.node == 2
-    dispatch.unsent(group_request)
+    dispatch.on_send_failed(group_request)
     dispatch.expire(1.0)
     assert outcomes(dispatch) == [(1, Code.UNAVAILABLE)]
     assert not dispatch.busy
@@ -361,9 +361,9 @@ def test_every_batch_completes_once_and_no_copy_of_a_rejected_batch_can_still_be
         elif step == "lead":
             term += 1
             node = data.draw(st.integers(1, 3))
-            dispatch.role(node, GroupRole(7, term, node, True))
+            dispatch.on_role(node, GroupRole(7, term, node, True))
         elif step == "break":
-            dispatch.disconnected(data.draw(st.integers(1, 3)))
+            dispatch.on_disconnect(data.draw(st.integers(1, 3)))
         elif step == "wait":
             dispatch.expire(now := now + 0.1)
         elif step == "turn" or step == "unsent":
@@ -372,7 +372,7 @@ def test_every_batch_completes_once_and_no_copy_of_a_rejected_batch_can_still_be
                     requests_of(group_request, dispatch) if group_request.request in dispatch._in_flight else []
                 )
                 if step == "unsent":
-                    dispatch.unsent(group_request)
+                    dispatch.on_send_failed(group_request)
                     del group_requests[group_request.request]
                 else:
                     for request in group_requests[group_request.request]:
@@ -381,13 +381,13 @@ def test_every_batch_completes_once_and_no_copy_of_a_rejected_batch_can_still_be
             chosen = data.draw(st.sampled_from(sorted(group_requests)))
             carried = group_requests.pop(chosen)
             if step == "answer":
-                dispatch.answered(chosen, encode([msgspec.Raw(ANSWER)] * len(carried)), now)
+                dispatch.on_response(chosen, encode([msgspec.Raw(ANSWER)] * len(carried)), now)
                 continue
             code = data.draw(st.sampled_from([Code.NOT_LEADER, Code.OVERLOADED, Code.OUTCOME_UNKNOWN, Code.TOO_LARGE]))
             if chosen in dispatch._in_flight and code != Code.OUTCOME_UNKNOWN:
                 for request in carried:
                     living[request] -= 1
-            dispatch.refused(chosen, Refusal(code, "", 1, data.draw(st.integers(0, 3))), now)
+            dispatch.on_refusal(chosen, Refusal(code, "", 1, data.draw(st.integers(0, 3))), now)
         for request, refused in outcomes(dispatch):
             assert request not in ended
             ended[request] = refused

@@ -7,7 +7,7 @@ import msgspec
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, Status, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
-from holdfast_router.dispatch.group import FLOOR, PROBE_S_MIN, PUT_OFF_ROWS, SILENT_S, GroupDispatch
+from holdfast_router.dispatch.group import POSTPONED_READ_ROWS, PROBE_S_MIN, RESENDS_MIN, SILENT_S, GroupDispatch
 from holdfast_router.dispatch.queues import (
     LIMIT_MAX,
     LIMIT_MIN,
@@ -168,13 +168,13 @@ def test_scanned_rows_are_charged_even_after_caller_disconnects() -> None:
     dispatch = led()
     for tenant in (1, 2, 3):
         read = batch(tenant, kind=int(Msg.READ), tenant=tenant, deadline=float(tenant))
-        read.looks = looks if tenant < 3 else b""
+        read.scan_kinds = looks if tenant < 3 else b""
         dispatch.submit(read)
     (group_request,) = sent(dispatch)
     dispatch.expire(1.5)
     dispatch.drop_caller("sdk")
-    dispatch.answered(group_request.request, encode([msgspec.Raw(listing)] * 3), 2.0)
-    assert dispatch.looked == {1: 4096 + PUT_OFF_ROWS, 2: 4096 + PUT_OFF_ROWS}
+    dispatch.on_response(group_request.request, encode([msgspec.Raw(listing)] * 3), 2.0)
+    assert dispatch.rows_scanned == {1: 4096 + POSTPONED_READ_ROWS, 2: 4096 + POSTPONED_READ_ROWS}
 
 
 # Breaker and budget.
@@ -192,7 +192,7 @@ def test_unresponsive_group_rejects_batches_until_probe_succeeds() -> None:
     dispatch.submit(batch(3, arrived=SILENT_S, priority=True))
     dispatch.submit(batch(4, arrived=SILENT_S + PROBE_S_MIN))
     assert outcomes(dispatch) == []
-    dispatch.role(1, GroupRole(7, 1, 1, True))
+    dispatch.on_role(1, GroupRole(7, 1, 1, True))
     for group_request in sent(dispatch, SILENT_S + 1):
         answer(dispatch, group_request, SILENT_S + 1)
     assert {request for request, code in outcomes(dispatch) if code is None} == {1, 3, 4}
@@ -205,7 +205,7 @@ def test_node_that_denies_leadership_is_probed_with_one_batch() -> None:
     for request in range(5):
         dispatch.submit(batch(request))
     (group_request,) = sent(dispatch)
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 0), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 0), 0.0)
     (group_request,) = sent(dispatch, 1.0)
     assert requests_of(group_request, dispatch) == [0]
     assert sent(dispatch, 2.0) == []
@@ -218,18 +218,18 @@ def test_batches_beyond_resend_budget_fail_instead_of_being_resent() -> None:
     dispatch = led(1)
     dispatch.submit(batch(1, deadline=1e9))
     node = 1
-    for _ in range(FLOOR):
+    for _ in range(RESENDS_MIN):
         (group_request,) = sent(dispatch)
         node = 3 - node
-        dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, node), 0.0)
+        dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, node), 0.0)
     assert outcomes(dispatch) == []
     dispatch.submit(batch(2, deadline=1e9))
     (group_request,) = sent(dispatch)
     assert requests_of(group_request, dispatch) == [1, 2]
-    dispatch.refused(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 3), 0.0)
+    dispatch.on_refusal(group_request.request, Refusal(Code.NOT_LEADER, "", 0, 3), 0.0)
     assert outcomes(dispatch) == [(1, Code.UNAVAILABLE), (2, Code.UNAVAILABLE)]
     dispatch.submit(batch(3, deadline=1e9))
     sent(dispatch)
-    dispatch.disconnected(3)
+    dispatch.on_disconnect(3)
     assert outcomes(dispatch) == [(3, Code.OUTCOME_UNKNOWN)]
     assert not dispatch.busy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_router.dispatch.group import FLOOR, MEMORY_S, RATIO, ResendBudget
+from holdfast_router.dispatch.group import MEMORY_S, RESEND_RATIO, RESENDS_MIN, ResendBudget
 
 
 def taken(budget: ResendBudget, now: float) -> int:
@@ -14,18 +14,18 @@ def taken(budget: ResendBudget, now: float) -> int:
 
 def test_budget_stays_at_its_minimum_without_traffic() -> None:
     budget = ResendBudget()
-    assert taken(budget, 0.0) == FLOOR
+    assert taken(budget, 0.0) == RESENDS_MIN
 
 
 def test_budget_grows_by_tenth_of_sent_batches() -> None:
     budget = ResendBudget()
-    budget.sent(100_000, 0.0)
-    assert taken(budget, 0.0) == FLOOR + RATIO * 100_000
+    budget.count_sent(100_000, 0.0)
+    assert taken(budget, 0.0) == RESENDS_MIN + RESEND_RATIO * 100_000
 
 
 def test_budget_decays_instead_of_accumulating() -> None:
     budget = ResendBudget()
-    budget.sent(100_000, 0.0)
-    assert taken(budget, 20 * MEMORY_S) == FLOOR
+    budget.count_sent(100_000, 0.0)
+    assert taken(budget, 20 * MEMORY_S) == RESENDS_MIN
     assert not budget.take(20 * MEMORY_S)
-    assert 0.6 * FLOOR < taken(budget, 21 * MEMORY_S) < 0.7 * FLOOR
+    assert 0.6 * RESENDS_MIN < taken(budget, 21 * MEMORY_S) < 0.7 * RESENDS_MIN

@@ -14,7 +14,7 @@ from holdfast_router.dispatch.pacing import DELAY_S_MAX
 from holdfast_router.dispatch.queues import (
     COLLECT_S_MAX,
     NEAR_S,
-    SMALL,
+    SMALL_REQUEST_OPERATIONS,
 )
 from holdfast_router.dispatch.records import PendingBatch
 from tests.router.dispatch.driver import answer, batch, count_of, led, sent
@@ -43,7 +43,7 @@ def test_small_writes_to_near_group_wait_for_response_and_share_one_request() ->
     ("round_trip_s", "operations", "kind", "later_s"),
     [
         pytest.param(2 * NEAR_S, 1, Msg.OPS, 0.0, id="distant group"),
-        pytest.param(0.001, SMALL, Msg.OPS, 0.0, id="large request"),
+        pytest.param(0.001, SMALL_REQUEST_OPERATIONS, Msg.OPS, 0.0, id="large request"),
         pytest.param(0.001, 1, Msg.READ, 0.0, id="read"),
         pytest.param(0.001, 1, Msg.OPS, 1.5 * COLLECT_S_MAX, id="stuck request"),
     ],
@@ -98,7 +98,7 @@ def test_busy_group_delays_writes_until_the_patience_of_the_first_ends(interval_
         pytest.param({"interval_s": 0.0}, id="keepalive"),
         pytest.param({"interval_s": 0.01}, id="caller limited by the round trip"),
         pytest.param({"interval_s": 1.0, "time_left_s": 0.01}, id="short deadline"),
-        pytest.param({"interval_s": 1.0, "operations": SMALL}, id="large batch"),
+        pytest.param({"interval_s": 1.0, "operations": SMALL_REQUEST_OPERATIONS}, id="large batch"),
     ],
 )
 def test_write_that_must_not_wait_ends_the_delay_of_the_queue(urgent) -> None:
@@ -118,7 +118,7 @@ def test_group_that_is_not_busy_delays_nothing(every_s, round_trip_s) -> None:
 
 def test_group_with_recent_hand_off_delays_nothing() -> None:
     dispatch = loaded()
-    dispatch.pacer.contended(9.5)
+    dispatch.pacer.on_contention(9.5)
     dispatch.submit(write(10.0, 1.0))
     assert len(sent(dispatch, 10.0)) == 1
 

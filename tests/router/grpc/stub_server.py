@@ -74,11 +74,11 @@ class StubServer:
 
     def __init__(self) -> None:
         self.directory = Directory(lambda: 0.0)
-        self.directory.adopt(meta_of())
-        self.directory.beat(Beat(1, 1))
+        self.directory.apply_record(meta_of())
+        self.directory.on_beat(Beat(1, 1))
         self.failing = Failing(self.directory)
         self.is_ready = True
         self.front = GrpcServer(cast(Operations, self.failing), self.directory, lambda: self.is_ready)
 
     def hears(self, record: MetaRecord) -> None:
-        assert self.directory.adopt(record)
+        assert self.directory.apply_record(record)

@@ -16,7 +16,7 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1.types_pb2 import Grant
 from holdfast_router.grpc import calls, server, standard
 from holdfast_router.operations.recipe_requests import Claim, Finish, Withdraw
-from holdfast_router.operations.request_limits import RESERVE_PART, has_priority
+from holdfast_router.operations.request_limits import RESERVE_DIVISOR, has_priority
 from holdfast_router.operations.requests import (
     Acquire,
     Batch,
@@ -196,7 +196,7 @@ async def test_total_call_limit_is_shared_between_tenants(
     monkeypatch: pytest.MonkeyPatch,
     listening: Listening,
 ) -> None:
-    monkeypatch.setattr(server, "CALLS_MAX", RESERVE_PART)
+    monkeypatch.setattr(server, "CALLS_MAX", RESERVE_DIVISOR)
     front = await listening()
     operator, first = tenant_of(0, key_of(OPERATOR_KEY)), tenant_of(1, key_of(TENANT_KEY))
     keys = [TENANT_KEY, *(key_text(name) for name in ("second", "third", "fourth"))]
@@ -221,11 +221,11 @@ async def test_total_call_limit_is_shared_between_tenants(
 async def test_release_is_admitted_even_when_its_tenant_is_at_the_call_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    monkeypatch.setattr(server, "CALLS_MAX", RESERVE_PART)
+    monkeypatch.setattr(server, "CALLS_MAX", RESERVE_DIVISOR)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         api = Api(channel, TENANT_KEY)
-        watches = [api.locks("Watch", pb.WatchRequest(name="a")) for _ in range(RESERVE_PART // 2)]
+        watches = [api.locks("Watch", pb.WatchRequest(name="a")) for _ in range(RESERVE_DIVISOR // 2)]
         await asyncio.gather(*(watch.read() for watch in watches))
         assert not await is_answered(api)
         releasing = asyncio.ensure_future(api.release(Grant(lock_id="hf1_a")))

@@ -18,7 +18,7 @@ from holdfast.core.watch import Watch
 from holdfast.protocol.frames import LockView
 from holdfast_router.http import event_stream
 from holdfast_router.operations.requests import LockState
-from holdfast_router.operations.streams import Shown
+from holdfast_router.operations.streams import WatchStream
 
 FREE = LockState(name="a", held=False, holder_count=0, waiters=0, capacity=0, closed_ms=0, holders=[])
 
@@ -83,7 +83,7 @@ async def test_idle_stream_sends_heartbeat_comments(monkeypatch: pytest.MonkeyPa
         while await asyncio.Event().wait():
             yield FREE
 
-    pieces = event_stream.shown(silent())
+    pieces = event_stream.watch_events(silent())
     assert [await anext(pieces) for _ in range(3)] == [b"retry: 1000\n\n", b":\n\n", b":\n\n"]
 
 
@@ -110,7 +110,7 @@ class Silent:
 
 async def test_closing_a_watch_ends_a_pending_read() -> None:
     """The pending read must not spin, which would block the event loop."""
-    shown = Shown(cast(Watch, Silent()), lambda: None)
+    shown = WatchStream(cast(Watch, Silent()), lambda: None)
     waiting = asyncio.ensure_future(anext(shown))
     await asyncio.sleep(0)
     await shown.aclose()
@@ -123,8 +123,8 @@ async def test_stream_closed_during_heartbeat_leaves_no_task_behind(
 ) -> None:
     """This happens when a client stops reading and then disconnects."""
     monkeypatch.setattr(event_stream, "PULSE_S", 0.0)
-    shown = Shown(cast(Watch, Silent()), lambda: None)
-    pieces = event_stream.shown(shown)
+    shown = WatchStream(cast(Watch, Silent()), lambda: None)
+    pieces = event_stream.watch_events(shown)
     assert [await anext(pieces) for _ in range(2)] == [b"retry: 1000\n\n", b":\n\n"]
     before = asyncio.all_tasks()
     await pieces.aclose()

@@ -144,7 +144,7 @@ async def test_stopping_router_sends_a_left_event_and_does_not_release_the_lock(
     stopping = await node.router()
     caller = await connect(stopping, node)
     grant = await hold(caller, name=f"left {resumable}", resumable=resumable)
-    stopping.http.let_go()
+    stopping.http.close_application()
     await stopping.http.close()  # The stream must write its last event without any other await in between.
     await stopping.close()
     name, lost = await event(caller)
@@ -157,7 +157,7 @@ async def test_lock_renewed_by_token_after_router_shutdown_can_be_released(route
     stopping = await node.router()
     caller = await connect(stopping, node)
     grant = await hold(caller, name="moved", ttl_ms=3000)
-    stopping.http.let_go()
+    stopping.http.close_application()
     named = {"name": "moved", "token": grant["token"]}
     await router.operations.renew(node.caller(router), Renew(**named, ttl_ms=60_000))
     await stopping.close()

@@ -13,7 +13,7 @@ import uvloop
 from holdfast.servers.connections import ConnectionLimit
 from holdfast_router.http import application, connection, request, server
 from holdfast_router.http.connection import EXCHANGE, HttpConnection
-from holdfast_router.operations.request_limits import RESERVE_PART
+from holdfast_router.operations.request_limits import RESERVE_DIVISOR
 from holdfast_router.process import Router
 from tests.router.http.raw_client import Dial, listening, waiters
 from tests.router.routers import OTHER, Node
@@ -136,12 +136,12 @@ async def test_disconnect_callback_runs_immediately_if_client_has_already_hung_u
 
     async def application(scope: Any, receive: Any, send: Any) -> None:
         exchange = scope["state"][EXCHANGE]
-        exchange.when_gone(lambda: called.append("before"))
-        exchange.when_gone(None)
+        exchange.set_disconnect_callback(lambda: called.append("before"))
+        exchange.set_disconnect_callback(None)
         theirs.close()
         assert (await receive())["type"] == "http.request"
         assert (await receive())["type"] == "http.disconnect"
-        exchange.when_gone(lambda: called.append("after"))
+        exchange.set_disconnect_callback(lambda: called.append("after"))
         over.set_result(None)
 
     mine, theirs = socket.socketpair()
@@ -158,7 +158,7 @@ def test_client_that_disconnects_while_it_waits_for_100_continue_causes_no_error
     async def main():
         async def application(scope, receive, send):
             gone = asyncio.Event()
-            scope["state"][EXCHANGE].when_gone(gone.set)
+            scope["state"][EXCHANGE].set_disconnect_callback(gone.set)
             theirs.close()
             await gone.wait()
             received.set_result(await receive())
@@ -334,7 +334,7 @@ async def test_tenant_at_in_flight_limit_does_not_block_other_tenants(
 async def test_holders_can_renew_and_release_at_in_flight_limit(
     router: Router, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(application, "REQUESTS_MAX", RESERVE_PART)
+    monkeypatch.setattr(application, "REQUESTS_MAX", RESERVE_DIVISOR)
     address = await listening(router)
     headers = {"Authorization": f"Bearer {node.key}"}
     async with httpx.AsyncClient(base_url=f"http://{address}", headers=headers) as http:

@@ -12,7 +12,7 @@ from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord, delta_betwee
 from holdfast.protocol.security.api_keys import is_secret_of
 from holdfast.protocol.tenants import ApiKey, KeyRole, Principal, Tenant
 from holdfast_router.meta import directory as directory_module
-from holdfast_router.meta.directory import META_SILENCE_S, Directory, Gone
+from holdfast_router.meta.directory import META_SILENCE_S, Directory, InvalidKeys
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
 
 
@@ -31,8 +31,8 @@ def clock() -> Clock:
 @pytest.fixture
 def directory(clock: Clock) -> Directory:
     directory = Directory(clock)
-    directory.adopt(meta_of())
-    directory.beat(Beat(1, 3))
+    directory.apply_record(meta_of())
+    directory.on_beat(Beat(1, 3))
     return directory
 
 
@@ -40,7 +40,7 @@ def test_key_authenticates_with_its_tenant_role_and_prefix(directory: Directory)
     assert directory.authenticate(TENANT_KEY) == Principal(1, "tenantaaaaaa", KeyRole.ADMIN, "")
     assert directory.authenticate(OPERATOR_KEY).tenant == 0
     narrow = key_of(key_text("narrow"), KeyRole.READ, "orders/")
-    directory.adopt(meta_of(tenant_of(5, narrow), version=2))
+    directory.apply_record(meta_of(tenant_of(5, narrow), version=2))
     assert directory.authenticate(key_text("narrow")) == Principal(5, "narrowaaaaaa", KeyRole.READ, "orders/")
 
 
@@ -81,7 +81,7 @@ def test_unknown_key_is_rejected_even_if_dummy_secret_matches(
 
 
 def test_key_of_suspended_tenant_is_forbidden(directory: Directory) -> None:
-    directory.adopt(meta_of(tenant_of(1, key_of(TENANT_KEY), state="suspended"), version=2))
+    directory.apply_record(meta_of(tenant_of(1, key_of(TENANT_KEY), state="suspended"), version=2))
     with pytest.raises(Forbidden, match="suspended"):
         directory.authenticate(TENANT_KEY)
     with pytest.raises(Unauthenticated):
@@ -95,30 +95,30 @@ def test_directory_is_fresh_only_while_leader_heartbeats_arrive(directory: Direc
     clock.now = META_SILENCE_S
     with pytest.raises(Unavailable):
         directory.check_fresh()
-    directory.adopt(meta_of(version=2))
+    directory.apply_record(meta_of(version=2))
     assert not directory.is_fresh, "a record may come from a follower that is cut off"
-    directory.beat(Beat(3, 1))
+    directory.on_beat(Beat(3, 1))
     assert not directory.is_fresh, "the directory has missed a change"
-    directory.beat(Beat(2, 1))
+    directory.on_beat(Beat(2, 1))
     directory.check_fresh()
 
 
 def test_directory_is_stale_until_a_heartbeat_matches_its_version(clock: Clock) -> None:
     directory = Directory(clock)
-    directory.beat(Beat(0, 1))
+    directory.on_beat(Beat(0, 1))
     assert not directory.is_fresh
-    directory.adopt(meta_of())
+    directory.apply_record(meta_of())
     assert not directory.is_fresh
 
 
 def test_record_serves_tenants_only_after_a_replica_has_confirmed_it(clock: Clock) -> None:
     directory = Directory(clock)
-    directory.adopt(meta_of())
-    directory.follow(MetaDelta(2, 2, confirmed=True))
+    directory.apply_record(meta_of())
+    directory.apply_delta(MetaDelta(2, 2, confirmed=True))
     with pytest.raises(Unavailable, match="not reached"):
         directory.authenticate(TENANT_KEY)
     assert directory.authenticate(OPERATOR_KEY).tenant == 0
-    directory.follow(MetaDelta(1, 1, confirmed=True))
+    directory.apply_delta(MetaDelta(1, 1, confirmed=True))
     assert directory.authenticate(TENANT_KEY).tenant == 1
     assert not directory.is_fresh
 
@@ -126,14 +126,14 @@ def test_record_serves_tenants_only_after_a_replica_has_confirmed_it(clock: Cloc
 def test_directory_without_any_replica_tells_revoked_keys_from_keys_that_may_be_new(
     directory: Directory, clock: Clock
 ) -> None:
-    directory.adopt(meta_of(tenant_of(1, key_of(key_text("kept")), version=2), version=2))
+    directory.apply_record(meta_of(tenant_of(1, key_of(key_text("kept")), version=2), version=2))
     clock.now = META_SILENCE_S
     assert directory.authenticate(key_text("kept")).tenant == 1
     with pytest.raises(Unauthenticated):
         directory.authenticate(TENANT_KEY)
     with pytest.raises(Unavailable, match="cannot verify"):
         directory.authenticate(key_text("new"))
-    directory.follow(MetaDelta(2, 2, confirmed=True))
+    directory.apply_delta(MetaDelta(2, 2, confirmed=True))
     with pytest.raises(Unauthenticated):
         directory.authenticate(key_text("new"))
 
@@ -157,11 +157,11 @@ def test_overlapping_deltas_converge_to_meta_group_state(clock: Clock) -> None:
     ]
     for first in range(4):
         directory = Directory(clock)
-        directory.adopt(records[first])
+        directory.apply_record(records[first])
         for base in range(4):
             for to in range(base + 1, 4):
                 before = known(directory)
-                moved = directory.follow(delta_between(records[base], records[to]))
+                moved = directory.apply_delta(delta_between(records[base], records[to]))
                 assert moved == (base + 1 <= before.version < to + 1)
                 assert known(directory) == (records[to] if moved else before)
 
@@ -181,12 +181,12 @@ def test_applying_delta_does_not_scan_other_tenants(directory: Directory) -> Non
         values = items = keys = __iter__  # type: ignore[assignment]
 
     old = meta_of(*TENANTS, *(tenant_of(number, key_of(key_text(f"many{number}"))) for number in range(2, 8)))
-    directory.adopt(msgspec.structs.replace(old, version=2))
+    directory.apply_record(msgspec.structs.replace(old, version=2))
     directory.tenants = Untouched(directory.tenants)
     changed = tenant_of(5, key_of(key_text("another")), version=3, name="renamed")
-    assert directory.follow(MetaDelta(2, 3, (changed,), (7,)))
-    assert directory.named("renamed") is directory.tenants.get(5) is changed
-    assert directory.named("tenant5") is directory.named("tenant7") is directory.tenants.get(7) is None
+    assert directory.apply_delta(MetaDelta(2, 3, (changed,), (7,)))
+    assert directory.find_tenant("renamed") is directory.tenants.get(5) is changed
+    assert directory.find_tenant("tenant5") is directory.find_tenant("tenant7") is directory.tenants.get(7) is None
     assert directory.authenticate(key_text("another")).tenant == 5
     for ended in ("many5", "many7"):
         with pytest.raises(Unauthenticated):
@@ -197,26 +197,26 @@ def test_applying_delta_does_not_scan_other_tenants(directory: Directory) -> Non
 def test_listener_is_notified_once_of_each_invalidated_key(directory: Directory) -> None:
     told: list[dict[str, HoldfastError]] = []
 
-    def listener(gone: Gone) -> None:
+    def listener(gone: InvalidKeys) -> None:
         told.append(dict(gone))
 
-    directory.on_gone(listener)
+    directory.on_keys_invalid(listener)
     one, two = key_of(key_text("one")), key_of(key_text("two"))
-    directory.adopt(meta_of(tenant_of(1, one, two), version=2))
+    directory.apply_record(meta_of(tenant_of(1, one, two), version=2))
     assert [set(gone) for gone in told] == [{"operatoraaaa", "tenantaaaaaa"}]
-    directory.adopt(meta_of(tenant_of(1, two, version=3), version=3))
+    directory.apply_record(meta_of(tenant_of(1, two, version=3), version=3))
     assert set(told[-1]) == {"oneaaaaaaaaa"}
     assert isinstance(told[-1]["oneaaaaaaaaa"], Unauthenticated)
-    directory.adopt(meta_of(tenant_of(1, two, version=4, state="suspended"), version=4))
+    directory.apply_record(meta_of(tenant_of(1, two, version=4, state="suspended"), version=4))
     assert isinstance(told[-1]["twoaaaaaaaaa"], Forbidden)
-    directory.adopt(meta_of(tenant_of(1, two, version=5), version=5))
+    directory.apply_record(meta_of(tenant_of(1, two, version=5), version=5))
     assert len(told) == 3
 
 
 def test_tenants_after_a_cursor_are_in_order_and_follow_changes(directory: Directory) -> None:
     for version, numbers in enumerate(([7, 5, 6], [8, 5, 7]), start=2):
         tenants = [tenant_of(number, key_of(key_text(f"key{'abcd'[number - 5]}"))) for number in numbers]
-        directory.adopt(meta_of(*tenants, version=version))
+        directory.apply_record(meta_of(*tenants, version=version))
         ids = sorted(tenant.id for tenant in directory.tenants.values())
         assert [tenant.id for tenant in directory.tenants_after("")] == ids
         assert [tenant.id for tenant in directory.tenants_after(ids[1])] == ids[2:]

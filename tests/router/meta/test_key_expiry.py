@@ -26,10 +26,10 @@ class Router:
     def __init__(self) -> None:
         self.elapsed_ms = self.clock_error_ms = 0
         self.directory = directory.Directory(lambda: self.elapsed_ms / 1000)
-        self.directory.adopt(meta_of())
-        self.directory.beat(Beat(1, 1))
+        self.directory.apply_record(meta_of())
+        self.directory.on_beat(Beat(1, 1))
         self.gone: dict[str, Exception] = {}
-        self.directory.on_gone(self.gone.update)
+        self.directory.on_keys_invalid(self.gone.update)
 
     def wall_s(self) -> float:
         return (NOW_MS + self.elapsed_ms + self.clock_error_ms) / 1000
@@ -37,7 +37,9 @@ class Router:
     def expire_at(self, end_ms: int) -> None:
         version = self.directory.record.version + 1
         record = meta_of(TENANTS[0], tenant_of(1, KEY, version=version), version=version)
-        self.directory.follow(delta_between(meta_of(), replace(record, key_expiries={KEY.id: KeyExpiry(None, end_ms)})))
+        self.directory.apply_delta(
+            delta_between(meta_of(), replace(record, key_expiries={KEY.id: KeyExpiry(None, end_ms)}))
+        )
 
     async def assert_expired(self) -> None:
         with pytest.raises(Unauthenticated, match="expired at 2027-01-15T"):
@@ -66,7 +68,7 @@ async def test_key_expires_on_time_despite_one_wrong_clock_and_no_more_heartbeat
 ) -> None:
     errors_ms = {"router": 0, "leader": 0, "median": 0, wrong: error_ms}
     router.clock_error_ms = errors_ms["router"]
-    router.directory.beat(Beat(1, 1, NOW_MS + errors_ms["leader"], NOW_MS + errors_ms["median"]))
+    router.directory.on_beat(Beat(1, 1, NOW_MS + errors_ms["leader"], NOW_MS + errors_ms["median"]))
     router.expire_at(NOW_MS + HOUR_MS)
     router.elapsed_ms = HOUR_MS - 1
     router.assert_valid()
@@ -94,7 +96,7 @@ async def test_key_expires_again_after_the_clock_was_set_back(router: Router) ->
 async def test_metrics_show_only_the_keys_that_expire_next(router: Router) -> None:
     keys = [replace(KEY, id=str(number)) for number in range(metrics.KEYS_SHOWN_MAX + 2)]
     expiries = {key.id: KeyExpiry(NOW_MS + int(key.id)) for key in keys}
-    router.directory.adopt(replace(meta_of(tenant_of(1, *keys, version=2), version=2), key_expiries=expiries))
+    router.directory.apply_record(replace(meta_of(tenant_of(1, *keys, version=2), version=2), key_expiries=expiries))
     limiter = RateLimiter(router.directory.quotas, LocalLimiter(lambda: 0.0))
     source = metrics.Metrics(limiter, router.directory, list, int, nodes=dict, usage=lambda _: None, certificates=list)
     page = (await asyncio.to_thread(source.instruments.exposition)).decode()

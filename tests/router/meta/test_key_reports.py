@@ -28,7 +28,7 @@ class Router:
         self.sent: list[RouterReport] = []
         self.has_sent = asyncio.Event()
         self.directory = Directory(lambda: self.now)
-        self.directory.adopt(meta_of())
+        self.directory.apply_record(meta_of())
         internal = InternalClient(self._submit, lambda: self.now)
         self.reporter = reporter.KeyReporter(
             internal, self.directory, "r", lambda: [GroupRole(0, 1, 1, True, self.level)]
@@ -40,7 +40,7 @@ class Router:
         self.has_sent.set()
         assert isinstance(batch.caller, InternalCall)
         lost = Outcome(batch, None, Refusal(Code.OUTCOME_UNKNOWN, "lost"))
-        batch.caller.settle(Outcome(batch, encode(Answers(b"\0", [0], [0], {})), None) if self.answers else lost)
+        batch.caller.set_outcome(Outcome(batch, encode(Answers(b"\0", [0], [0], {})), None) if self.answers else lost)
 
     def read(self, count: int, key: str = "k", host: str = "here") -> None:
         self.directory.meters.use(Principal(1, key, KeyRole.READ), host).reads += count

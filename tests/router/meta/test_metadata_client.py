@@ -21,7 +21,7 @@ from holdfast.protocol.frames import Kind, OperationBatch, Options, decode_group
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 from holdfast.protocol.messages import Beat, GroupRole, Refusal
 from holdfast.protocol.tenants import KeyRole, Principal
-from holdfast_router.admin.audit import acts_of
+from holdfast_router.admin.audit import audited_indexes
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta import client
 from holdfast_router.meta.client import InternalCall, InternalClient, MetadataClient
@@ -39,8 +39,8 @@ class Meta:
         self.replies = list(replies)
         self.got: list[Change] = []
         self.directory = Directory(asyncio.get_running_loop().time)
-        self.directory.adopt(meta_of())
-        self.directory.beat(Beat(1, 1))
+        self.directory.apply_record(meta_of())
+        self.directory.on_beat(Beat(1, 1))
         self.metadata = MetadataClient(
             InternalClient(self._submit, lambda: 1.0),  # No pause of the machine can use up a short wait.
             self.directory,
@@ -62,10 +62,10 @@ class Meta:
         refusal = reply if isinstance(reply, Refusal) else None
         answers = None if refusal else encode([b"\x00", [0], [0], {0: reply}])
         assert isinstance(batch.caller, InternalCall)
-        batch.caller.settle(Outcome(batch, answers, refusal))
+        batch.caller.set_outcome(Outcome(batch, answers, refusal))
 
     async def make(self, number: bytes = b"") -> Changed:
-        return await self.metadata.make(OPERATOR_ADMIN, "10.0.0.1:5", SuspendTenant("tenant1"), number=number)
+        return await self.metadata.apply(OPERATOR_ADMIN, "10.0.0.1:5", SuspendTenant("tenant1"), request_id=number)
 
 
 UNKNOWN, NO_LEADER = Refusal(Code.OUTCOME_UNKNOWN, "unknown"), Refusal(Code.UNAVAILABLE, "no leader")
@@ -74,7 +74,7 @@ UNKNOWN, NO_LEADER = Refusal(Code.OUTCOME_UNKNOWN, "unknown"), Refusal(Code.UNAV
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "PAUSE_S", 0.001)
-    monkeypatch.setattr(client, "TRY_S", 0.1)
+    monkeypatch.setattr(client, "ATTEMPT_TIMEOUT_S", 0.1)
 
 
 async def test_change_with_unknown_outcome_is_resent_with_same_id() -> None:
@@ -88,14 +88,14 @@ async def test_change_with_unknown_outcome_is_resent_with_same_id() -> None:
 async def test_label_that_depends_on_python_version_is_rejected_below_level_5(level: int) -> None:
     meta = Meta(Changed(1, 1), level=level)
     with pytest.raises(InvalidArgument, match=r"U\+1FA77.*holdfast upgrade"):
-        await meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77"))
+        await meta.metadata.apply(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77"))
     assert meta.got == []
-    await meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Läden \U0001f600"))
+    await meta.metadata.apply(OPERATOR_ADMIN, "", SetTenant("tenant1", "Läden \U0001f600"))
 
 
 async def test_label_that_depends_on_python_version_waits_until_level_is_known() -> None:
     meta = Meta(Changed(1, 1), level=None)
-    making = asyncio.create_task(meta.metadata.make(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77")))
+    making = asyncio.create_task(meta.metadata.apply(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77")))
     await asyncio.sleep(0)
     assert meta.got == []
     meta.roles = [GroupRole(0, 1, 1, True, HARDENED)]
@@ -126,7 +126,7 @@ async def test_making_a_change_returns_only_after_the_router_has_received_it() -
     made = asyncio.create_task(meta.make())
     await asyncio.sleep(0.01)
     assert not made.done()
-    meta.directory.adopt(meta_of(version=2))
+    meta.directory.apply_record(meta_of(version=2))
     assert (await made).version == 2
     with pytest.raises(OutcomeUnknown, match="was made"):
         await meta.make()
@@ -144,7 +144,7 @@ async def test_change_uses_the_id_from_the_caller_or_else_a_unique_random_one() 
 
 async def test_audit_record_is_written_before_the_action_and_its_outcome_afterwards() -> None:
     meta = Meta(Changed(1, 1), NO_LEADER, Changed(1, 1))
-    ended = await meta.metadata.note(
+    ended = await meta.metadata.write_audit(
         OPERATOR_ADMIN,
         "a:1",
         Note(1, "lock.break", "name", {"reason": "r" * 500, "token": ""}, before={"holders": "h" * 500}),
@@ -162,7 +162,7 @@ async def test_audit_record_is_written_before_the_action_and_its_outcome_afterwa
 async def test_rejected_audit_record_raises() -> None:
     meta = Meta(Changed(0, 0, int(Code.FORBIDDEN), "this key was revoked"))
     with pytest.raises(HoldfastError, match="revoked"):
-        await meta.metadata.note(OPERATOR_ADMIN, "a:1", Note(1, "lock.break", "name"))
+        await meta.metadata.write_audit(OPERATOR_ADMIN, "a:1", Note(1, "lock.break", "name"))
 
 
 @pytest.mark.parametrize(("number", "kind"), [(b"", Unavailable), (b"i" * 16, OutcomeUnknown)])
@@ -182,11 +182,11 @@ def test_exactly_the_operations_that_need_auditing_are_picked_from_a_batch() -> 
     another, now = Options(session=bytes(16)), Options(now=True)
     options = {0: Options(steal=True), 3: another, 4: now, 5: another, 99: now}
     section = OperationBatch(1, 1, kinds, [1] * n, [""] * n, [0] * n, [0] * n, [0] * n, [0] * n, options)
-    assert acts_of(section) == [1, 3, 4]
+    assert audited_indexes(section) == [1, 3, 4]
 
 
 async def test_overlap_is_rejected_below_level_6_without_reaching_the_log() -> None:
     meta = Meta(level=HARDENED)
     with pytest.raises(Conflict, match="level 6 on: run 'holdfast upgrade'"):
-        await meta.metadata.make(OPERATOR_ADMIN, "", RotateKeyWithExpiry("old", "new", b"", b"", 1000))
+        await meta.metadata.apply(OPERATOR_ADMIN, "", RotateKeyWithExpiry("old", "new", b"", b"", 1000))
     assert meta.got == []

@@ -9,7 +9,7 @@ import pytest
 from holdfast.protocol.admin.requests import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN, NEWEST
+from holdfast.protocol.levels import NEWEST, SUPPORTED_LEVELS
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.meta import upgrade
@@ -27,7 +27,7 @@ class Nodes:
         self._refuses = refuses
 
     async def status(self, node: int, timeout_s: float) -> object:
-        return {"levels": KNOWN, "older": [], "groups": [{"group": 1, "level": 1}]}
+        return {"levels": SUPPORTED_LEVELS, "older": [], "groups": [{"group": 1, "level": 1}]}
 
     async def ask(self, node: int, kind: Msg, group: int, body: bytes, timeout_s: float) -> bytes:
         if (node, kind) in self._refuses and self._refuses[node, kind] is None:
@@ -36,7 +36,7 @@ class Nodes:
 
     async def upgrade(self) -> ClusterLevel:
         groups = Groups(lambda *_: None)
-        groups.heard(1, [GroupRole(1, 3, 1, True)])
+        groups.on_roles(1, [GroupRole(1, 3, 1, True)])
         return await Upgrade(cast(Any, self), groups).run()
 
 
@@ -69,6 +69,6 @@ async def test_failed_upgrade_has_unknown_outcome_unless_nothing_changed(
 
 async def test_new_group_level_is_announced_to_clients() -> None:
     groups = Groups(lambda *_: None)
-    groups.heard(1, [GroupRole(1, 3, 1, True, NEWEST - 1)])
-    assert groups.heard(1, [GroupRole(1, 3, 1, True, NEWEST)]) == [1]
-    assert [role.level for role in groups.roles_again([1])] == [NEWEST]
+    groups.on_roles(1, [GroupRole(1, 3, 1, True, NEWEST - 1)])
+    assert groups.on_roles(1, [GroupRole(1, 3, 1, True, NEWEST)]) == [1]
+    assert [role.level for role in groups.reannounce_roles([1])] == [NEWEST]

@@ -21,12 +21,12 @@ class Heard:
     def __init__(self) -> None:
         self.now = 0.0
         self._directory = Directory(lambda: self.now, SILENCE_S)
-        self._directory.adopt(meta_of())
+        self._directory.apply_record(meta_of())
         self.watch = MetaWatchdog(self._directory)
 
     def beat(self, version: int = 1) -> None:
-        self._directory.beat(Beat(version, 1))
-        self.watch.heard()
+        self._directory.on_beat(Beat(version, 1))
+        self.watch.on_message()
 
 
 @pytest.fixture

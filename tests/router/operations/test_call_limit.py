@@ -7,9 +7,9 @@ from contextlib import ExitStack
 import pytest
 
 from holdfast.protocol.errors import Overloaded
-from holdfast_router.operations.request_limits import RESERVE_PART, CallLimit
+from holdfast_router.operations.request_limits import RESERVE_DIVISOR, CallLimit
 
-TOTAL = 16 * RESERVE_PART
+TOTAL = 16 * RESERVE_DIVISOR
 RESERVED = 16
 OPEN = TOTAL - RESERVED
 
@@ -19,7 +19,7 @@ def enter(call_limit: CallLimit, there: ExitStack, tenant: int, *, priority: boo
     count = 0
     while True:
         try:
-            there.enter_context(call_limit.of(tenant, priority=priority))
+            there.enter_context(call_limit.acquire_slot(tenant, priority=priority))
         except Overloaded:
             return count
         count += 1
@@ -36,7 +36,7 @@ def test_only_priority_calls_can_use_the_reserve() -> None:
     with ExitStack() as there:
         for tenant in range(1, OPEN):
             enter(call_limit, there, tenant)
-        with pytest.raises(Overloaded), call_limit.of(OPEN, priority=False):
+        with pytest.raises(Overloaded), call_limit.acquire_slot(OPEN, priority=False):
             pass
         assert enter(call_limit, there, 1, priority=True) == RESERVED // 2
         assert enter(call_limit, there, OPEN, priority=True) == RESERVED // 4
@@ -54,5 +54,5 @@ def test_streams_of_holders_leave_the_reserve_to_renewals() -> None:
     with ExitStack() as there:
         with pytest.raises(Overloaded):
             while True:
-                there.enter_context(call_limit.of(1, priority=True, is_stream=True))
+                there.enter_context(call_limit.acquire_slot(1, priority=True, is_stream=True))
         assert enter(call_limit, there, 1, priority=True) == RESERVED // 2

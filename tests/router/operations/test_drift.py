@@ -99,7 +99,7 @@ async def test_grant_after_a_long_wait_reports_nearly_the_full_ttl_but_never_mor
         await router.step(100)
         if session and world.now_ms >= kept_ms + ttl_ms / 3:
             kept_ms = world.now_ms
-            await router.answer(router.sessions_of.keep(router.caller(), KeepSession(session=session)))
+            await router.answer(router.sessions_of.keep_alive(router.caller(), KeepSession(session=session)))
     blocker.release()
     grant = await router.answer(waiting)
     answered_ms = world.now_ms

@@ -90,7 +90,7 @@ async def test_abandoning_a_request_keeps_the_grant_that_its_retry_received(
     first = await one.operations.acquire(gone, asked)
     second = await two.operations.acquire(node.caller(two, request=REQUEST), asked)
     assert second.token == first.token
-    gone.told(False)
+    gone.record_delivery(False)
     with pytest.raises(LockTimeout):  # This also waits for earlier operations on the same group.
         await one.operations.acquire(node.caller(one), Acquire(name=name))
     assert (await two.operations.check(node.caller(two), Check(lock_id=second.lock_id))).held
@@ -105,7 +105,7 @@ async def test_undelivered_grant_with_request_id_is_not_released_at_level_1(
     monkeypatch.setattr(locks, "is_lifted", lambda token: False)
     gone = node.caller(one, request=REQUEST)
     grant = await one.operations.acquire(gone, Acquire(name="level 1"))
-    gone.told(False)
+    gone.record_delivery(False)
     with pytest.raises(LockTimeout):
         await one.operations.acquire(node.caller(one), Acquire(name="level 1"))
     assert (await one.operations.check(node.caller(one), Check(lock_id=grant.lock_id))).held
@@ -117,7 +117,7 @@ async def test_undelivered_grant_with_request_id_is_not_released_at_level_1(
 async def _untold(node: Node, router: Router, asked: Acquire, request: bytes) -> None:
     caller = node.caller(router, request=request)
     await router.operations.acquire(caller, asked)
-    caller.told(False)
+    caller.record_delivery(False)
 
 
 async def _in_a_batch(node: Node, router: Router, asked: Acquire, request: bytes) -> None:

@@ -45,7 +45,7 @@ async def until_dropped(router: Router) -> None:
 async def acquired(node: Node, router: Router, name: str) -> str:
     caller = node.caller(router)
     grant = await router.operations.acquire(caller, Acquire(name=name, ttl_ms=120_000))
-    caller.told(True)
+    caller.record_delivery(True)
     return grant.lock_id
 
 
@@ -98,7 +98,7 @@ async def test_link_is_kept_until_an_undelivered_grant_is_released(node: Node, r
     caller = node.caller(router)
     await router.operations.acquire(caller, Acquire(name="undelivered", ttl_ms=120_000))
     let_time_pass(router)
-    caller.told(False)
+    caller.record_delivery(False)
     await until_dropped(router)
     assert not (await router.operations.get(node.caller(router), Get(name="undelivered"))).held
 
@@ -135,7 +135,7 @@ async def test_link_is_kept_for_a_waiter(node: Node, router: Router) -> None:
         let_time_pass(router)
         await router.operations.release(node.caller(router), Release(lock_id=lock_id))
         assert (await waiting).lock_id != lock_id
-    caller.told(True)
+    caller.record_delivery(True)
     await until_dropped(router)
 
 
@@ -143,7 +143,7 @@ async def test_session_keeps_its_lock_when_its_link_is_dropped(node: Node, route
     operations, caller = router.operations, node.caller(router)
     session = (await operations.create_session(caller, CreateSession(ttl_ms=120_000))).session
     await operations.acquire(caller, Acquire(name="in a session", session=session))
-    caller.told(True)
+    caller.record_delivery(True)
     await until_dropped(router)
     assert not (await operations.keep_session(node.caller(router), KeepSession(session=session))).lost
     assert (await operations.get(node.caller(router), Get(name="in a session"))).held

@@ -22,7 +22,7 @@ from holdfast_router.operations import Caller, key_procedure, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Locked
 from holdfast_router.operations.keys import error_text
-from holdfast_router.operations.local_link import LocalLink
+from holdfast_router.operations.local_link import LocalTransport
 from holdfast_router.operations.requests import Acquire, Get, Release
 from tests.router.routers import LOCKER, PREFIXED, READER, Node
 from tests.support.polling import until
@@ -99,14 +99,14 @@ def user(node, router):
 @pytest.fixture
 def sent(monkeypatch):
     """Record the kinds of the operations that the router issues."""
-    kinds, call = [], read_channel.ReadChannel.call
+    kinds, call = [], read_channel.Channel.call
 
     def record(channel, caller, kind, *rest, **more):
         if kind != Kind.REGISTER:
             kinds.append(Kind(kind))
         return call(channel, caller, kind, *rest, **more)
 
-    monkeypatch.setattr(read_channel.ReadChannel, "call", record)
+    monkeypatch.setattr(read_channel.Channel, "call", record)
     return kinds
 
 
@@ -342,9 +342,9 @@ async def test_unanswered_write_is_unknown_and_cannot_undo_a_later_one(user, mon
     name = f"{{delayed}}/{later.__name__}"
     await user.run(name if later is extend else f"{name}/register", take)
     monkeypatch.setattr(read_channel, "OUT_LONG_MS", 0.0)
-    delayed, send = [], LocalLink.send
+    delayed, send = [], LocalTransport.send
     with monkeypatch.context() as patch:
-        patch.setattr(LocalLink, "send", lambda *message: delayed.append(message))
+        patch.setattr(LocalTransport, "send", lambda *message: delayed.append(message))
         patch.setattr(Caller, "elapsed_ms", lambda _: keys.DEADLINE_MS - 20)
         assert await (user.code(name, extend, 1000) if later is extend else user.code(name, delete)) == "UNKNOWN"
         await until(lambda: delayed)

@@ -310,7 +310,7 @@ async def _given_up(hold: Hold) -> None:
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     hold.acquire(waiter, None)
     await waiter
-    hold.give_up()
+    hold.cancel_or_release()
     raise asyncio.CancelledError
 
 

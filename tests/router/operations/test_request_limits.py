@@ -43,7 +43,7 @@ async def test_failed_operation_stops_counting_as_in_flight() -> None:
         raise ValueError("as it happens")
 
     with pytest.raises(ValueError, match="as it happens"):
-        await guard.admitted(1, Acquire(name="a"), fails)
+        await guard.admit_and_run(1, Acquire(name="a"), fails)
     assert limiter.in_flight == 0
     guard.close()
 
@@ -59,9 +59,9 @@ async def test_waiting_operation_that_times_out_is_subtracted_from_the_in_flight
     async def waits() -> bool:
         return await over.wait()
 
-    first = asyncio.create_task(guard.admitted(1, Acquire(name="a"), waits))
+    first = asyncio.create_task(guard.admit_and_run(1, Acquire(name="a"), waits))
     await asyncio.sleep(0.03)
-    later = asyncio.create_task(guard.admitted(1, Acquire(name="b"), waits))
+    later = asyncio.create_task(guard.admit_and_run(1, Acquire(name="b"), waits))
     async with asyncio.timeout(10):
         while limiter.in_flight:
             await asyncio.sleep(0.001)

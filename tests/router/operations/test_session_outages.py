@@ -154,7 +154,7 @@ async def test_slow_opening_of_a_missing_part_continues_after_the_keepalive(clus
     cluster.down = {2}
     session = await cluster.session()
     cluster.down = set()
-    has_responded, is_open, reopen = asyncio.Event(), asyncio.Event(), session_parts.Parts.reopen
+    has_responded, is_open, reopen = asyncio.Event(), asyncio.Event(), session_parts.SessionParts.reopen
 
     async def reopen_slowly(parts, groups):
         await has_responded.wait()
@@ -163,7 +163,7 @@ async def test_slow_opening_of_a_missing_part_continues_after_the_keepalive(clus
 
     run_upkeep = sessions._run_upkeep
     monkeypatch.setattr(sessions, "_run_upkeep", lambda work, respond_at: run_upkeep(work, 0))
-    monkeypatch.setattr(session_parts.Parts, "reopen", reopen_slowly)
+    monkeypatch.setattr(session_parts.SessionParts, "reopen", reopen_slowly)
     await session.keep()
     has_responded.set()
     await is_open.wait()
@@ -455,13 +455,13 @@ async def test_router_with_an_old_table_keeps_and_ends_a_lock_in_a_new_group(clu
 @with_four_groups
 async def test_lock_in_a_new_group_is_not_overlooked_while_the_only_part_that_noted_it_is_down(cluster, monkeypatch):
     session = await session_from_before_growth(cluster, 3)
-    announce = session_parts.Parts.announce
+    announce = session_parts.SessionParts.announce
 
     async def announce_to_group_1(parts, group):
         cluster.down = {2, 3}
         return await announce(parts, group)
 
-    monkeypatch.setattr(session_parts.Parts, "announce", announce_to_group_1)
+    monkeypatch.setattr(session_parts.SessionParts, "announce", announce_to_group_1)
     grant = await session.acquire(4)
     cluster.down = {1}
     assert names((await session.keep()).locks) == {grant.name}
@@ -533,7 +533,7 @@ async def test_session_is_lost_with_a_part_and_the_only_part_that_noted_its_lock
         await session.keep(allow_partial=True)
     else:  # The excuses from two earlier outages arrive after they were withdrawn.
         parts = cluster.routers[0].operations._sessions._parts(cluster.node.caller(cluster.routers[0]), session.text)
-        await parts.write(dict.fromkeys(pair, Note(is_excused=True)), others)
+        await parts.write_notes(dict.fromkeys(pair, Note(is_excused=True)), others)
     cluster.down = others
     await session.acquire(holder)
     cluster.down = set()
@@ -573,7 +573,7 @@ async def test_session_that_was_created_during_an_outage_survives_growth(cluster
 
 def before_next_seal(monkeypatch, action):
     """Delay the next SEAL until ``action`` has run."""
-    seal, actions = session_parts.Parts.seal, [action]
+    seal, actions = session_parts.SessionParts.seal, [action]
 
     async def seal_late(*given):
         if actions:
@@ -581,7 +581,7 @@ def before_next_seal(monkeypatch, action):
         return await seal(*given)
 
     monkeypatch.setattr(session_parts, "OPENING_MS", TTL_MS)
-    monkeypatch.setattr(session_parts.Parts, "seal", seal_late)
+    monkeypatch.setattr(session_parts.SessionParts, "seal", seal_late)
 
 
 @with_four_groups

@@ -40,7 +40,7 @@ async def dial(router, api_key, monkeypatch):
     monkeypatch.setattr(keys, "DEADLINE_MS", 50_000)
     monkeypatch.setattr(server, "START_MS_MAX", 50_000)
     monkeypatch.setattr(server, "COMMANDS_MAX", 8)
-    monkeypatch.setattr(_key_holders, "GATHER_S", 0)
+    monkeypatch.setattr(_key_holders, "COALESCE_S", 0)
     async with listening(router, api_key) as dial:
         yield dial
 
@@ -115,9 +115,9 @@ async def test_lookups_share_only_a_read_that_has_not_been_sent(monkeypatch):
 
     monkeypatch.setattr(_key_holders, "read_state", read)
     holders = KeyHolders(lambda _: None, lambda _: PLANS["free"].quotas)
-    early = asyncio.gather(*(holders.state_of(1, "a") for _ in range(1000)))
+    early = asyncio.gather(*(holders.lookup_state(1, "a") for _ in range(1000)))
     await until(lambda: reads, 60)
-    late = asyncio.create_task(holders.state_of(1, "a"))
+    late = asyncio.create_task(holders.lookup_state(1, "a"))
     await until(lambda: len(reads) == 2, 60)
     for response, state in zip(reads, ("old", "new"), strict=True):
         response.set_result(state)

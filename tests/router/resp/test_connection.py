@@ -188,7 +188,7 @@ async def test_deadline_includes_the_wait_for_earlier_commands_except_blpop(dial
     client.send("TIME", f"SET lock:{key} v", f"BLPOP lock-signal:{key} 0.2", "TIME")
     await gate.holds(1)
     await until(lambda: gate.callers[0].elapsed_ms() > 100, 60)
-    opened_ms = gate.callers[0].heard().arrived_ms
+    opened_ms = gate.callers[0].with_arrival_now().arrived_ms
     gate.open()
     assert [await client.reply() for _ in range(4)][1:3] == ["+OK", "*-1"]
     assert gate.callers[1].arrived_ms < opened_ms < gate.callers[2].arrived_ms
@@ -419,7 +419,7 @@ async def test_light_connection_waits_for_only_one_heavy_one():
     pacers, order = [pacing.Pacer() for _ in range(4)], []
 
     async def take_turn(at):
-        await pacers[at].turn()
+        await pacers[at].wait_for_turn()
         order.append(at)
 
     for heavy in pacers[:3]:

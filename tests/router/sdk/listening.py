@@ -49,13 +49,13 @@ class Router:
         )
 
     def _change(self, caller: ClientConnection) -> None:
-        caller.changing += 1
+        caller.admin_changes += 1
         self.changing.append(caller)
 
     def hears(self, record: MetaRecord = META) -> None:
         """Deliver a record and a heartbeat from the meta group's leader."""
-        self.directory.adopt(record)
-        self.directory.beat(Beat(record.version, 1))
+        self.directory.apply_record(record)
+        self.directory.on_beat(Beat(record.version, 1))
 
     def hears_nothing(self) -> None:
         self.now += META_SILENCE_S

@@ -16,7 +16,7 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import Msg, Refusal, Request, SlotTable
 from holdfast_router.admission.decision import LATER
 from holdfast_router.dispatch.records import PendingBatch
-from holdfast_router.sdk.connection import EARLY_MAX, ClientConnection
+from holdfast_router.sdk.connection import EARLY_RETRIES_MAX, ClientConnection
 from holdfast_router.sdk.requests import Requests
 from tests.shard.machine.driver import Op, section
 
@@ -65,7 +65,7 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
         watches=cast(Any, None),
         routes=cast(Any, None),
     )
-    requests.follow(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
+    requests.set_table(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
     caller = SimpleNamespace(
         principal=SimpleNamespace(tenant=2),
         is_router=False,
@@ -119,7 +119,7 @@ class _Caller:
             watches=cast(Any, None),
             routes=cast(Any, None),
         )
-        self.requests.follow(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
+        self.requests.set_table(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
         self.caller = ClientConnection(cast(Any, self.wire))
         self.caller.principal = cast(Any, SimpleNamespace(tenant=2))
         self.caller.is_router = is_router
@@ -138,8 +138,8 @@ class _Caller:
 
 async def test_penalized_client_is_rejected_without_rechecking_queue() -> None:
     caller = _Caller()
-    looks = [caller.ask(Kind.ACQUIRE) for _ in range(2 + EARLY_MAX + 5)]
-    assert looks == [1] * (2 + EARLY_MAX) + [0] * 5
+    looks = [caller.ask(Kind.ACQUIRE) for _ in range(2 + EARLY_RETRIES_MAX + 5)]
+    assert looks == [1] * (2 + EARLY_RETRIES_MAX) + [0] * 5
     assert [(kind, request, body) for kind, _, request, body in caller.wire.sent] == [
         (Msg.REFUSED, request, encode(BUSY)) for request in range(1, caller.asked + 1)
     ]
@@ -153,7 +153,7 @@ async def test_penalized_client_is_rejected_without_rechecking_queue() -> None:
 
 async def test_penalized_client_may_still_send_batches_that_might_fit_in_the_queue() -> None:
     caller = _Caller()
-    for _ in range(2 + EARLY_MAX):
+    for _ in range(2 + EARLY_RETRIES_MAX):
         caller.ask(Kind.ACQUIRE)
     assert caller.ask(Kind.ACQUIRE) == 0
     assert caller.ask(Kind.ACQUIRE, group=GROUP + 1) == 1, "another group"
@@ -167,4 +167,4 @@ async def test_penalized_client_may_still_send_batches_that_might_fit_in_the_que
 
 async def test_http_and_grpc_requests_are_never_penalized() -> None:
     caller = _Caller(is_router=True)
-    assert [caller.ask(Kind.ACQUIRE) for _ in range(3 * EARLY_MAX)] == [1] * 3 * EARLY_MAX
+    assert [caller.ask(Kind.ACQUIRE) for _ in range(3 * EARLY_RETRIES_MAX)] == [1] * 3 * EARLY_RETRIES_MAX

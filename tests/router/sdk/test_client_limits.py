@@ -14,7 +14,7 @@ from holdfast.protocol.messages import Msg, Refusal, decode_refusal
 from holdfast.protocol.stream import pack
 from holdfast.servers import connections
 from holdfast.servers.connections import ConnectionLimit
-from holdfast_router.sdk.connection import EARLY_MAX, OUTSTANDING_MAX, ClientConnection
+from holdfast_router.sdk.connection import EARLY_RETRIES_MAX, OUTSTANDING_MAX, ClientConnection
 from tests.router.sdk.listening import Router, hello, turned_away
 from tests.shard.node.processes import Caller
 
@@ -198,7 +198,7 @@ async def test_router_pauses_reading_from_client_with_too_many_requests_in_fligh
     assert asked[0].paused
     before = len(asked)
     for _ in range(before):
-        asked[0].answered()
+        asked[0].finish_request()
     async with asyncio.timeout(10):
         while len(asked) == before:
             await asyncio.sleep(0.001)
@@ -220,7 +220,7 @@ async def test_client_that_ignores_retry_after_is_read_less_often_but_gets_every
     caller = await welcomed(router)
     transport = caller.connection.transport
     assert transport is not None
-    for request in range(1, 3 + EARLY_MAX):
+    for request in range(1, 3 + EARLY_RETRIES_MAX):
         transport.write(pack(Msg.STATUS, 0, request, b""))
         assert (await caller.next())[0] == Msg.REFUSED
     assert not any(refused)

@@ -42,10 +42,10 @@ async def test_late_response_on_replaced_connection_does_not_reroute_events() ->
     left, present = map(caller, wires)
     batch = PendingBatch(left, 1, Msg.OPS, b"", 0.0, CLIENT)
     for each in (left, present, left):
-        routes.learn(GROUP, batch, each, ANSWERS)
-    routes.tell(GROUP, EVENTS)
+        routes.update(GROUP, batch, each, ANSWERS)
+    routes.send_events(GROUP, EVENTS)
     assert [wire.sent for wire in wires] == [[], [Msg.EVENTS]]
-    routes.gone(present)
-    routes.learn(GROUP, batch, left, ANSWERS)
-    routes.tell(GROUP, EVENTS)
+    routes.drop_caller(present)
+    routes.update(GROUP, batch, left, ANSWERS)
+    routes.send_events(GROUP, EVENTS)
     assert wires[0].sent == [Msg.EVENTS], "the old connection is used once the new one has closed"

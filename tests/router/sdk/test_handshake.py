@@ -64,10 +64,10 @@ async def test_hello_waits_until_meta_group_is_reached(router: Router, monkeypat
     bad = await router.caller((Msg.HELLO, hello(key="hf_wrong")))
     eager = await router.caller((Msg.HELLO, hello()), (Msg.STATUS, b""))
     assert await turned_away(eager) == Code.UNAVAILABLE
-    router.listener.settle_early()
+    router.listener.welcome_waiting()
     assert good.messages.empty()
     router.hears()
-    router.listener.settle_early()
+    router.listener.welcome_waiting()
     assert (await good.next())[0] == Msg.WELCOME
     assert await turned_away(bad) == Code.UNAUTHENTICATED
     router.hears_nothing()
@@ -91,7 +91,7 @@ async def test_waiting_handshakes_are_limited_in_number_and_a_disconnect_frees_a
         while len(router.listener._early) < 2:
             await asyncio.sleep(0.001)
     router.hears()
-    router.listener.settle_early()
+    router.listener.welcome_waiting()
     assert [(await caller.next())[0] for caller in (second, third)] == [Msg.WELCOME] * 2
 
 
@@ -139,7 +139,7 @@ async def test_router_without_nodes_disconnects_and_rejects_clients(router: Rout
     caller = await router.caller((Msg.HELLO, hello()))
     assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]
     router.alone = True
-    router.listener.send_away(listener.ALONE)
+    router.listener.disconnect_all(listener.NO_NODES_REFUSAL)
     kind, _, _, body = await caller.next()
     assert (kind, decode_refusal(body).code) == (Msg.REFUSED, Code.UNAVAILABLE)
     await caller.closed.wait()
@@ -153,12 +153,12 @@ async def test_router_without_nodes_disconnects_and_rejects_clients(router: Rout
 
 
 async def test_router_without_any_leader_rejects_new_clients(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
-    router.directory.adopt(META)
+    router.directory.apply_record(META)
     waits = await router.caller((Msg.HELLO, hello()))
-    router.listener.settle_early()
+    router.listener.welcome_waiting()
     assert waits.messages.empty()
     router.hears()
-    router.listener.settle_early()
+    router.listener.welcome_waiting()
     assert (await waits.next())[0] == Msg.WELCOME
     router.hears_nothing()
     monkeypatch.setattr(listener, "HOLDER_WAIT_S", 0.05)
@@ -242,5 +242,5 @@ async def test_client_whose_key_is_revoked_during_an_admin_change_is_served_noth
             await asyncio.sleep(0.001)
     assert router.waiting == [b"before"]
     assert not caller.closed.is_set()
-    router.changing[0].changed()
+    router.changing[0].finish_admin_change()
     assert await turned_away(caller) == Code.UNAUTHENTICATED

@@ -63,13 +63,13 @@ class Router:
 
     def say(self, node: int, request: int, *names: str, fresh: bool = False, refusal: Refusal | None = None) -> None:
         views = [LockView(name, 0, 0, []) for name in names]
-        self.watches.heard(node, request, encode(Watched(fresh, views, refusal)))
+        self.watches.on_watched(node, request, encode(Watched(fresh, views, refusal)))
 
 
 @pytest.fixture
 def router() -> Router:
     router = Router()
-    router.watches.led(1, 7)
+    router.watches.set_leader(1, 7)
     return router
 
 
@@ -78,8 +78,8 @@ NAME = WatchRequest("a")
 
 def test_watchers_of_the_same_lock_share_one_watch_at_the_leader(router: Router) -> None:
     one, two, late = Sdk(), Sdk(), Sdk()
-    router.watches.begin(one, 1, 10, 1, NAME)
-    router.watches.begin(two, 1, 20, 1, NAME)
+    router.watches.start(one, 1, 10, 1, NAME)
+    router.watches.start(two, 1, 20, 1, NAME)
     ((node, request, asked),) = router.sent
     assert (node, asked.name, asked.tenant, asked.on) == (7, "a", 1, True)
     assert (one.take(), two.take()) == ([], [])
@@ -88,11 +88,11 @@ def test_watchers_of_the_same_lock_share_one_watch_at_the_leader(router: Router)
     assert one.take() == [(10, True, []), (10, False, ["a"])]
     assert two.take() == [(20, True, []), (20, False, ["a"])]
     assert router.told == [(1, 2)], "a fresh notification is not charged"
-    router.watches.begin(late, 1, 30, 1, NAME)
+    router.watches.start(late, 1, 30, 1, NAME)
     assert late.take() == [(30, True, [])]
     router.take()
     router.watches.end(one, 10)
-    router.watches.gone(two)
+    router.watches.drop_watcher(two)
     assert router.take() == []
     router.watches.end(late, 30)
     assert router.take() == [(7, False)]
@@ -102,8 +102,8 @@ def test_watchers_of_the_same_lock_share_one_watch_at_the_leader(router: Router)
 
 def test_watches_are_not_shared_between_tenants(router: Router) -> None:
     one, two = Sdk(), Sdk()
-    router.watches.begin(one, 1, 10, 1, NAME)
-    router.watches.begin(two, 1, 10, 2, NAME)
+    router.watches.start(one, 1, 10, 1, NAME)
+    router.watches.start(two, 1, 10, 2, NAME)
     assert [asked.tenant for _, _, asked in router.sent] == [1, 2]
     router.say(7, router.sent[1][1], "a", fresh=True)
     assert (one.take(), two.take()) == ([], [(10, True, ["a"])])
@@ -111,13 +111,13 @@ def test_watches_are_not_shared_between_tenants(router: Router) -> None:
 
 def test_watch_moves_to_new_leader_and_old_leader_is_ignored(router: Router) -> None:
     sdk = Sdk()
-    router.watches.begin(sdk, 1, 10, 1, NAME)
+    router.watches.start(sdk, 1, 10, 1, NAME)
     request = router.sent[0][1]
     router.say(7, request, fresh=True)
     router.take()
     sdk.take()
-    router.watches.disconnected(7)
-    router.watches.led(1, 8)
+    router.watches.on_disconnect(7)
+    router.watches.set_leader(1, 8)
     assert (8, True) in router.take()
     router.say(7, request, "a", fresh=True)
     router.say(8, request, "a")
@@ -129,36 +129,36 @@ def test_watch_moves_to_new_leader_and_old_leader_is_ignored(router: Router) -> 
 @pytest.mark.parametrize("code", [Code.NOT_LEADER, Code.NO_SUCH_GROUP])
 def test_watch_waits_until_group_has_leader(router: Router, code: Code) -> None:
     sdk = Sdk()
-    router.watches.led(1, 0)
-    router.watches.begin(sdk, 1, 10, 1, NAME)
+    router.watches.set_leader(1, 0)
+    router.watches.start(sdk, 1, 10, 1, NAME)
     assert router.take() == []
     router.down = {7}
-    router.watches.led(1, 7)
+    router.watches.set_leader(1, 7)
     assert router.take() == []
     router.down = set()
-    router.watches.led(1, 7)
+    router.watches.set_leader(1, 7)
     assert router.take() == [(7, True)]
     request = router.watches._next_request
     router.say(7, request, refusal=Refusal(code, "no more"))
     assert sdk.refused == []
-    router.watches.led(1, 8)
+    router.watches.set_leader(1, 8)
     assert router.take() == [(8, True)]
 
 
 def test_permanent_rejection_by_leader_ends_watch_and_notifies_watcher(router: Router) -> None:
     sdk = Sdk()
-    router.watches.begin(sdk, 1, 10, 1, NAME)
+    router.watches.start(sdk, 1, 10, 1, NAME)
     router.say(7, router.sent[0][1], refusal=Refusal(Code.OVERLOADED, "full"))
     assert sdk.refused == [(10, Code.OVERLOADED)]
     router.take()
-    router.watches.led(1, 8)
+    router.watches.set_leader(1, 8)
     assert router.take() == []
 
 
 def test_slow_watcher_is_told_to_reread_and_does_not_delay_other_watchers(router: Router) -> None:
     slow, quick = Sdk(), Sdk()
     for sdk in (slow, quick):
-        router.watches.begin(sdk, 1, 10, 1, NAME)
+        router.watches.start(sdk, 1, 10, 1, NAME)
     request = router.sent[0][1]
     router.say(7, request, fresh=True)
     slow.take()
@@ -175,11 +175,11 @@ def test_slow_watcher_is_told_to_reread_and_does_not_delay_other_watchers(router
 def test_watches_per_tenant_are_limited(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHES_PER_TENANT_MAX", 2)
     one, two = Sdk(), Sdk()
-    router.watches.begin(one, 1, 10, 1, NAME)
-    router.watches.begin(two, 1, 10, 1, NAME)
+    router.watches.start(one, 1, 10, 1, NAME)
+    router.watches.start(two, 1, 10, 1, NAME)
     with pytest.raises(Overloaded):
-        router.watches.begin(two, 1, 11, 1, WatchRequest("b"))
-    router.watches.begin(two, 1, 11, 2, WatchRequest("b"))
-    router.watches.begin(two, 1, 10, 1, WatchRequest("b"))  # This replaces the earlier watch with that id.
+        router.watches.start(two, 1, 11, 1, WatchRequest("b"))
+    router.watches.start(two, 1, 11, 2, WatchRequest("b"))
+    router.watches.start(two, 1, 10, 1, WatchRequest("b"))  # This replaces the earlier watch with that id.
     router.watches.end(one, 10)
-    router.watches.begin(two, 1, 12, 1, WatchRequest("c"))
+    router.watches.start(two, 1, 12, 1, WatchRequest("c"))

@@ -40,12 +40,12 @@ class Delegated(Lock):
 
     def idle(self) -> None:
         self.is_used = False
-        self.hold.keep(False)
+        self.hold.end_idle(False)
 
     def next(self) -> int:
         token = self.hold.grant_next()
         self.is_used = True
-        self.hold.keep(True)
+        self.hold.end_idle(True)
         return token
 
 
@@ -75,7 +75,7 @@ def test_local_grants_use_consecutive_tokens_without_requests(world: World, lock
         lock.idle()
         assert lock.next() == first + number
         world.check()
-    assert not lock.hold.has_next
+    assert not lock.hold.can_grant
     assert not world.log
 
 
@@ -98,7 +98,7 @@ def test_idle_delegated_lock_is_not_renewed(world: World, lock: Delegated) -> No
     lock.idle()
     world.pass_time(11_000)
     assert lock.losses == [Reason.EXPIRED]
-    assert not lock.hold.has_next
+    assert not lock.hold.can_grant
 
 
 def test_other_client_acquires_idle_delegated_lock(world: World, lock: Delegated, other: Peer) -> None:
@@ -241,7 +241,7 @@ def test_recalled_lock_is_no_longer_granted_locally(world: World, lock: Delegate
     other.lock(A).acquire()
     world.settle()
     assert lock.believed
-    assert not lock.hold.has_next
+    assert not lock.hold.can_grant
 
 
 def test_lock_can_be_stolen_from_a_client_that_ignores_a_recall(
@@ -260,7 +260,7 @@ def test_lock_can_be_stolen_from_a_client_that_ignores_a_recall(
 def test_delegated_lock_that_was_left_to_its_caller_can_be_released_by_token(
     world: World, peer: Peer, lock: Delegated, other: Peer
 ) -> None:
-    lock.hold.leave_to_its_caller()
+    lock.hold.disown()
     world.settle()
     promise = Promise()
     Call(other.core, promise, Kind.RELEASE, A, lock.hold.token)

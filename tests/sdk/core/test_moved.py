@@ -64,7 +64,7 @@ def test_postponed_acquire_gets_a_lock_that_opens_just_before_its_wait_ends(worl
 def test_try_that_stays_postponed_names_the_cause(world, peer, detail, cause, steal):
     lock = peer.lock(A, steal=steal)
     promise = lock.acquire()
-    lock.hold.answered(Kind.ACQUIRE, Status.MOVED, 0, 0, detail, 1, world.now_ms)
+    lock.hold.on_response(Kind.ACQUIRE, Status.MOVED, 0, 0, detail, 1, world.now_ms)
     world.step(peer.core.timeout_ms)
     assert isinstance(promise.error, Unavailable)
     assert cause in str(promise.error)
@@ -92,7 +92,7 @@ def test_write_to_the_new_group_does_not_overtake_one_that_the_old_group_has_ref
     world.pass_time(100)
     assert [kind for group, kind, _ in world.log if group == 2] == [Kind.MARK, Kind.WITHDRAW]
     assert (offer.result[0], withdrawal.result[0]) == (Status.OK, Status.OK)
-    assert not any(group.writes.order.lines for group in peer.core.known_groups())
+    assert not any(group.writes.order.queues for group in peer.core.known_groups())
 
 
 def test_acquire_behind_an_abandoned_write_goes_to_the_new_group(world, peer):

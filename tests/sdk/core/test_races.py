@@ -237,7 +237,7 @@ def ending(world: World, peer: Peer) -> tuple[Session, Promise]:
     assert part is not None
     first.release()
     world.settle()
-    part.unwanted()
+    part.on_unused()
     world.flush()
     asked = peer.lock(B, session=session).acquire()
     world.flush()

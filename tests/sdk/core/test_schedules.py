@@ -142,7 +142,7 @@ class Schedule:
             assert not peer.core.busy
             for group in peer.core.groups.values():
                 assert not group.tickets
-                assert not any(lease.wanted for lease in group.leases.values())
+                assert not any(lease.needs_renewal for lease in group.leases.values())
                 assert group.writes.watermark == group.writes.next_seq
 
     def let_go(self, lock: Lock) -> None:

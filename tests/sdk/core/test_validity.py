@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.grant import State
-from holdfast.core.lease import RENEWALS_TOGETHER, renewed_together
+from holdfast.core.lease import RENEWALS_TOGETHER, batched_renewal_ms
 from holdfast.core.runtime import GRAIN_MS
 from holdfast.errors import LockLost
 from holdfast.protocol.errors import Code
@@ -284,22 +284,22 @@ def test_leases_acquired_close_together_share_keepalive_batches(world: World, pe
 def test_renewal_delay_is_bounded_and_differs_between_clients(every_ms: int) -> None:
     moments = set()
     for client in range(1, 9):
-        waits = [renewed_together(at, at + every_ms, client) - at - every_ms for at in range(1000)]
+        waits = [batched_renewal_ms(at, at + every_ms, client) - at - every_ms for at in range(1000)]
         assert min(waits) >= 0
         assert max(waits) <= every_ms / RENEWALS_TOGETHER
-        moments.add(renewed_together(0, every_ms, client))
+        moments.add(batched_renewal_ms(0, every_ms, client))
     assert len(moments) == 8
 
 
 def test_renewal_times_differ_even_between_clients_with_large_ids() -> None:
     """Groups derive the first client number from a shifted timestamp, so real numbers are large."""
     first = 219_715_200 << 14
-    moments = {renewed_together(0, 28_800_000, first + client) for client in range(500)}
+    moments = {batched_renewal_ms(0, 28_800_000, first + client) for client in range(500)}
     assert len(moments) == 500
 
 
 def test_renewal_interval_below_32_ms_is_not_delayed() -> None:
-    assert renewed_together(1000, 1031, 1) == 1031
+    assert batched_renewal_ms(1000, 1031, 1) == 1031
 
 
 def test_one_keepalive_renews_all_locks_of_a_session_in_a_group(world: World, peer: Peer) -> None:

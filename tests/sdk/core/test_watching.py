@@ -59,11 +59,11 @@ class Core:
         """Do nothing, because the test delivers all messages itself."""
 
     def tell(self, *views: LockView, fresh: bool = False) -> None:
-        self.receiver.answered(7, encode(Watched(fresh, list(views))))
+        self.receiver.on_response(7, encode(Watched(fresh, list(views))))
 
     def answer(self, at: int, detail: LockView | LockPage) -> None:
         call, kind = self.asked[at]
-        call.answered(kind, Status.OK, 0, 0, msgspec.to_builtins(detail, builtin_types=(bytes,)), 0, 0.0)
+        call.on_response(kind, Status.OK, 0, 0, msgspec.to_builtins(detail, builtin_types=(bytes,)), 0, 0.0)
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_router_ends_only_the_watch_whose_changes_pile_up(core: Core, monkeypatc
     slow, fast = (Watch(cast(ClientCore, core), "", prefix=True, patient=False) for _ in range(2))
     for number in range(200):
         for watch in list(core.watches):
-            watch.note(held(f"name/{number}", 1))
+            watch.add_change(held(f"name/{number}", 1))
         assert taken(fast) == {f"name/{number}": [1]}
         assert slow.lives or number > 50
     assert (slow.lives, slow.changed, fast.lives) == (False, {}, True)
@@ -148,5 +148,5 @@ def test_backlog_is_taken_oldest_first_without_scanning_taken_entries(core: Core
     core.answer(0, LockPage([], ""))
     core.tell(LockView("a/2", 0, 1, []), LockView("a/1", 0, 1, []), LockView("a/2", 0, 2, []))
     assert isinstance(watch.changed, OrderedDict), "a dict scans its removed entries to find the first key"
-    assert [(view.name, view.waiters) for view in (watch.take(), watch.take())] == [("a/2", 2), ("a/1", 1)]
+    assert [(view.name, view.waiters) for view in (watch.pop_change(), watch.pop_change())] == [("a/2", 2), ("a/1", 1)]
     assert not watch.changed

@@ -64,7 +64,7 @@ def test_cancelled_write_is_left_out_of_a_refused_batch(world: World, peer: Peer
 def test_write_cancelled_before_sending_is_never_sent(world: World, peer: Peer) -> None:
     write(peer, Kind.MARK).drop()
     world.settle()
-    assert (world.log, peer.core.is_settled, peer.core.group(1).writes.order.lines) == ([], True, {})
+    assert (world.log, peer.core.is_settled, peer.core.group(1).writes.order.queues) == ([], True, {})
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])

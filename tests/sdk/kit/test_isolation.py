@@ -20,7 +20,7 @@ import pytest
 import holdfast
 import holdfast.admin
 import holdfast.sync
-from holdfast._sync.agent_threads import AgentLink
+from holdfast._sync.agent_threads import BlockingAgentTransport
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import files
 from holdfast.testing import Simulation, SyncSimulation, fresh_tenant, local_cluster
@@ -235,7 +235,7 @@ def test_agent_started_by_a_test_is_used_and_a_cached_client_follows_each_new_te
 
     with LocalCluster(shape=Shape(1, 1, 1), tls=True) as cluster:
         with fresh_tenant(cluster), agent_of(cluster.url) as url, holdfast.sync.connect(url) as client:
-            assert isinstance(client.lock("a").link, AgentLink)
+            assert isinstance(client.lock("a").transport, BlockingAgentTransport)
             cached = asyncio.run(connect())
         for _ in range(2):
             with fresh_tenant(cluster):
@@ -292,7 +292,7 @@ def test_real_locks_are_renewed_during_a_simulation_while_new_calls_are_redirect
 async def test_real_asyncio_lock_survives_a_simulation_and_a_reconnect_during_it(real, held_by: str) -> None:
     with agent_of(real.url) if held_by == "agent" else nullcontext(real.url) as url:
         async with holdfast.connect(url, real.api_key, held_by=held_by) as client, client.session() as session:
-            unused, link = client.lock("unused"), client._link
+            unused, link = client.lock("unused"), client._transport
             locks = [await client.lock("kept by task").acquire(), await session.lock("task session").acquire()]
             with Simulation():
                 link.drop("the test has cut the connection")

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import holdfast
-from holdfast.cli.commands.lock import hold
+from holdfast.cli.commands.lock import run_under_lock
 from holdfast.cli.exits import Stop
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, decode_batch, encode
@@ -27,7 +27,7 @@ async def level(request, client, other):
     """Set the level that the client assumes for its groups."""
     await other.offer("{q}/1")
     await client.get("{q}/1")
-    for group in client._link.core.all_groups():
+    for group in client._transport.core.all_groups():
         group.level = request.param
     return request.param
 
@@ -74,9 +74,9 @@ async def test_recording_success_raises_if_the_job_has_lost_its_lock(sim, client
 @pytest.mark.parametrize("loss", ["broken", "expired"])
 async def test_calling_done_raises_even_if_only_the_service_knows_that_the_lock_was_lost(sim, client, other, loss):
     order = await WORK["claim"](client).acquire()
-    core = client._link.core
-    core.group_of(order.name).event = lambda event: None
-    client._link.end_lease = lambda group, number: None
+    core = client._transport.core
+    core.group_of(order.name).on_event = lambda event: None
+    client._transport.end_lease = lambda group, number: None
     await (other.force_release(order.name, now=True) if loss == "broken" else sim.expire(order.name))
     assert order.held
     with pytest.raises(holdfast.LockLost, match="not recorded"):
@@ -93,7 +93,7 @@ async def test_calling_done_raises_if_the_service_does_not_respond(sim, client, 
 
 
 async def test_release_does_not_overtake_a_throttled_request_to_record_the_work(sim, client, other, work):
-    grant, link = await work(client).acquire(), client._link
+    grant, link = await work(client).acquire(), client._transport
     send, free_ms = link.send, link.core.clock() + 2000
 
     def throttle(message, group, request, body):
@@ -121,4 +121,4 @@ async def test_command_fails_if_its_success_was_not_recorded(sim, monkeypatch):
     monkeypatch.setattr("holdfast.cli.commands.lock._run", succeed_and_lose)
     monkeypatch.setattr("holdfast.cli.commands.lock.handle", lambda *_: None)
     with pytest.raises(Stop, match="lost"):
-        await hold("{q}/1", lambda client, _: WORK["run"](client).acquire(), [sys.executable], 20)
+        await run_under_lock("{q}/1", lambda client, _: WORK["run"](client).acquire(), [sys.executable], 20)

@@ -37,7 +37,7 @@ async def test_throttled_lock_set_keeps_its_locks_and_acquires_the_rest_later(
     sim: Simulation, client: Client, wire: Wire
 ) -> None:
     names = [name for group in (1, 2, 3) for name in wire.names_in(group, 4)]
-    throttle(wire, 20, group=client._link.core.group_of(min(names)).number)
+    throttle(wire, 20, group=client._transport.core.group_of(min(names)).number)
     async with sim.skipping():
         held = await client.lock_all(names, wait=60).acquire()
     assert sorted(held.tokens) == sorted(names)
@@ -57,7 +57,7 @@ def client_of_an_earlier_test() -> holdfast.sync.Client:
 async def test_lock_set_counts_a_retry_delay_from_the_rejection_and_not_from_the_end_of_the_other_tries(
     sim: Simulation, client: Client, wire: Wire
 ) -> None:
-    names, core = [*wire.names_in(1, 2), *wire.names_in(2, 2)], client._link.core
+    names, core = [*wire.names_in(1, 2), *wire.names_in(2, 2)], client._transport.core
     throttle(wire, 8, group=1)
     throttle(wire, 3, group=2)
     began_ms = core.clock()

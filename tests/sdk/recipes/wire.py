@@ -11,7 +11,7 @@ from holdfast.protocol.messages import Msg, decode_request
 
 class Wire:
     def __init__(self, client: holdfast.Client) -> None:
-        self.link = client._link
+        self.link = client._transport
         self.batches: list[list[Kind]] = []
         self.sent_ms: dict[Kind, float] = {}
         """The time at which each kind of operation was last sent."""

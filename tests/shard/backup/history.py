@@ -69,7 +69,7 @@ class History:
                     journal.append_tombstone(group, index, term)
             journal.flush()
             journal.sync()
-            journal.mark()
+            journal.append_sync_record()
             journal.flush()
             journal.sync()
             journal.close()

@@ -9,7 +9,7 @@ from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     OFFER,
-    POOLS,
+    POOL_SLOT,
     DelegatedHold,
     Hold,
     Lease,
@@ -52,7 +52,7 @@ def has_backlog(lock_table: LockTable, tenant: Tenant) -> bool:
 
 def check_rows(machine: LockMachine) -> None:
     lock_table = machine._lock_table
-    assert not lock_table.woken
+    assert not lock_table.newly_claimable
     assert not lock_table.unblocked
     assert not lock_table.sweeps
     marked = {item for queue in lock_table.unfreed.values() for item in queue}
@@ -65,7 +65,7 @@ def check_rows(machine: LockMachine) -> None:
         for tenant, names in table.items():
             for name, lock in names.items():
                 assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
-                assert slot == POOLS or machine.owns(slot), "a slot leaves with all its rows"
+                assert slot == POOL_SLOT or machine.owns(slot), "a slot leaves with all its rows"
                 assert lock_table.tenants.get(tenant) is lock.tenant
                 assert lock.is_closed == (lock.bucket is not None)
                 assert lock.is_closed == (lock.closed_until > lock_table.clock) or is_behind(lock_table, lock.tenant)
@@ -87,21 +87,21 @@ def check_rows(machine: LockMachine) -> None:
                     if isinstance(hold, DelegatedHold):
                         assert hold.token <= hold.last_token <= lock.tenant.last_token
                         assert hold.flags & SDK_HELD, "nobody else ends it"
-                        if not hold.answer_until:
+                        if not hold.recall_deadline:
                             delegated.setdefault(tenant, set()).add(hold)
-                    assert hold.counted == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.counted)
-                    assert hold.uses_quota == (hold.counted and not hold.lease.dead and hold not in marked)
-                    assert not (hold.uses_quota and lock_table.is_over(hold)) or is_behind(lock_table, lock.tenant)
+                    assert hold.needs_quota == (hold.mode != Mode.CACHE) or (lock.mark(OFFER) and not hold.needs_quota)
+                    assert hold.uses_quota == (hold.needs_quota and not hold.lease.end_reason and hold not in marked)
+                    assert not (hold.uses_quota and lock_table.has_ended(hold)) or is_behind(lock_table, lock.tenant)
                     if hold.uses_quota:
                         held[tenant] = held.get(tenant, 0) + 1
                 queue = list(lock.queue.values()) if lock.queue is not None else []
                 for waiter in queue:
                     assert waiter in waiter.lease.waiters()
-                    assert waiter.uses_quota != lock_table.is_void(waiter) or is_behind(lock_table, lock.tenant)
+                    assert waiter.uses_quota != lock_table.has_wait_ended(waiter) or is_behind(lock_table, lock.tenant)
                     if waiter.uses_quota:
                         waiting[tenant] = waiting.get(tenant, 0) + 1
                 if queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
-                    assert not lock_table.is_void(queue[0])
+                    assert not lock_table.has_wait_ended(queue[0])
                     assert queue[0].order or not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
                         "whoever can be granted is granted"
                     )
@@ -114,10 +114,12 @@ def check_rows(machine: LockMachine) -> None:
         assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
         locks = rows.get(number, [])
         assert set(tenant_row.awaited) == {lock for lock in locks if lock.queue}
-        assert tenant_row.account.holding == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)
+        assert tenant_row.account.active_holds == sum(
+            hold.mode != Mode.CACHE for lock in locks for hold in lock.holders
+        )
         _check_keys(tenant_row, [lock.key for lock in locks if lock.key is not None])
         _check_claims(lock_table, tenant_row, locks)
-        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOLS])
+        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOL_SLOT])
     clients: dict[int, int] = {}
     for bucket in lock_table.clients:
         for key, client in bucket.items():
@@ -126,17 +128,17 @@ def check_rows(machine: LockMachine) -> None:
             clients[client.tenant.number] = clients.get(client.tenant.number, 0) + 1
             assert client.nonce or 0 < client.number <= client.tenant.last_client
             assert all(seq >= client.watermark for seq in client.answers)
-            holds = [lease.only for lease in client.leases.values() if isinstance(lease.only, DelegatedHold)]
-            assert (client.recalled or set()) == {hold.lease.number for hold in holds if hold.answer_until}
+            holds = [lease.sole_item for lease in client.leases.values() if isinstance(lease.sole_item, DelegatedHold)]
+            assert (client.recalled or set()) == {hold.lease.number for hold in holds if hold.recall_deadline}
             for lease in client.leases.values():
-                is_late = not lease.dead and lease.deadline <= lock_table.clock
+                is_late = not lease.end_reason and lease.deadline <= lock_table.clock
                 assert not is_late or is_behind(lock_table, client.tenant), "what has run out is marked"
                 if isinstance(lease, Session):
                     _check_session(lease)
                 assert lease.session or lease.size() == 1, "a plain lease goes with what it has"
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.clients == clients.get(number, 0)
-        assert (tenant_row.bucket is not None) == tenant_row.is_gone
+        assert (tenant_row.bucket is not None) == tenant_row.is_deleted
 
 
 def _check_moves(machine: LockMachine) -> None:
@@ -146,21 +148,21 @@ def _check_moves(machine: LockMachine) -> None:
             index.setdefault(past.slot, {})[number, past.key] = past
     assert lock_table.request_index == index
     assert all(map(machine.owns, index)), "a slot leaves with its request ids"
-    assert all(machine.knows(*client) for client in lock_table.moves.old_claimers)
+    assert all(machine.has_client(*client) for client in lock_table.moves.old_claimers)
 
 
 def _check_keys(tenant: Tenant, keys: list[Hold]) -> None:
     assert tenant.key_owner().leases == {key.lease.number: key.lease for key in keys}
     for key in keys:
         assert key.lease.number <= tenant.last_order
-        assert (key.lease.bucket is None) == bool(key.lease.dead)
+        assert (key.lease.bucket is None) == bool(key.lease.end_reason)
         assert key.revocation is None or key.revocation.until == key.lease.deadline, "a key ends with its lease"
 
 
 def _check_session(session: Session) -> None:
     assert session.held_by_seq == {hold.seq: hold for hold in session.holds() if hold.seq}
-    assert session.dead or session.uncounted_holds == sum(not hold.uses_quota for hold in session.holds())
-    if not session.dead and not session.revoked:
+    assert session.end_reason or session.uncounted_holds == sum(not hold.uses_quota for hold in session.holds())
+    if not session.end_reason and not session.revoked:
         assert session.uncounted_waiters == sum(not waiter.uses_quota for waiter in session.waiters())
 
 
@@ -177,19 +179,19 @@ def _check_claims(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> N
             if mark.order and letter in "/:":
                 offered.setdefault(mark.lock.name[:end], mark.order)
     assert tenant.offers == {mark.order: mark for mark in marks if mark.order}
-    assert {prefix: tenant.offered.earliest_under(prefix) for prefix in offered} == offered
-    assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOLS}
+    assert {prefix: tenant.offer_index.earliest_under(prefix) for prefix in offered} == offered
+    assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOL_SLOT}
     assert not any(pool.holders or pool.marks for pool in tenant.pools.values())
     wanted: dict[str, set[Lock]] = {}
     for key, pool in tenant.pools.items():
         for name in key.split("\n")[1:]:
             wanted.setdefault(name, set()).add(pool)
-    assert {name: set(tenant.pools_wanting(name)) for name in tenant.wanted} == wanted
+    assert {name: set(tenant.pools_waiting_for(name)) for name in tenant.pools_by_name} == wanted
     assert offered.keys().isdisjoint(tenant.pools), "no claim waits while an offer is free"
     taken = {lock.name for lock in locks if not lock_table.is_free(lock)}
     assert set(wanted) <= taken | unserved, "nor while a name is free"
     for hold in tenant.delegated:
-        assert lock_table.is_over(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
+        assert lock_table.has_ended(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
 
 
 def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from holdfast.protocol.frames import (
     CHOSEN_CLIENT_MIN,
+    DELETED_VERSION,
     EACH_CALLER,
     FOLLOWS_TABLE_UNHELD,
-    GONE,
-    LEFT,
+    LEFT_TO_USER,
     NONCE_BYTES,
     REGISTRATION,
     SDK_HELD,
@@ -148,7 +148,7 @@ class World:
             case Allot():
                 self._allot(step)
             case Delete():
-                self._tell(QuotaShare(step.tenant, GONE, 0, 0, 0, 0, 0, 0))
+                self._tell(QuotaShare(step.tenant, DELETED_VERSION, 0, 0, 0, 0, 0, 0))
             case Join():
                 self._join(step)
             case Stray():
@@ -260,7 +260,7 @@ class World:
             case Kind.RENEW:
                 op.token = back_in(tokens, step.back)
             case Kind.SETTLE:
-                op.lease = (SDK_HELD, 0, LEFT)[min(step.lease, 2)]
+                op.lease = (SDK_HELD, 0, LEFT_TO_USER)[min(step.lease, 2)]
                 op.token = back_in(tokens, step.back)
             case Kind.FORCE | Kind.WITHDRAW:
                 op.token = back_in(tokens, step.back - 1) if step.back else 0
@@ -431,7 +431,9 @@ class World:
         assert machine.counts()["clients"] == len(reference.clients)
         for caller in self.callers:
             for tenant in (1, 2):
-                assert machine.knows(tenant, caller.number) == (reference.client(tenant, caller.number) is not None)
+                assert machine.has_client(tenant, caller.number) == (
+                    reference.client(tenant, caller.number) is not None
+                )
         known = {*reference.allotted, *reference.client_numbers, *reference.choosers}
         assert set(machine.tenant_numbers()) == known, "a tenant that is gone leaves no row"
         due, true = machine.due_ms(), reference.due()

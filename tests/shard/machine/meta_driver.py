@@ -60,7 +60,7 @@ class Meta:
         if self.write(Kind.JOIN, join).statuses[0] != Status.OK:
             assert self.state() == before
             self.machine.check_join(join)
-        return self.machine.layout.node_with(name).node
+        return self.machine.layout.node_by_identity(name).node
 
     def send(self, change: Change) -> Changed:
         answers = self.write(Kind.CHANGE, change)

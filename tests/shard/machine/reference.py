@@ -13,11 +13,11 @@ import msgspec
 
 from holdfast.protocol.frames import (
     BY_HOLDER,
+    DELETED_VERSION,
     FOLLOWS_TABLE,
     FOLLOWS_TABLE_UNHELD,
     FOR_OTHER,
-    GONE,
-    LEFT,
+    LEFT_TO_USER,
     SDK_HELD,
     Attributed,
     Kind,
@@ -133,7 +133,7 @@ class Reference(Book):
         if section.client == 0:
             if section.kinds != bytes([Kind.REGISTER]):
                 return [(Status.UNREGISTERED, 0, 0, None)] * len(section.kinds)
-            if self.quota_share(stamped.tenant).version == GONE:
+            if self.quota_share(stamped.tenant).version == DELETED_VERSION:
                 return [(Status.UNREGISTERED, 0, 0, None)]
             lowest = self.stamp << CLIENTS_PER_SECOND_BITS
             number = 1 + max([*self.client_numbers.get(stamped.tenant, []), lowest])
@@ -158,7 +158,7 @@ class Reference(Book):
             return None
         earlier = self.choosers.setdefault(tenant, [])
         forgotten = [each.chosen[0] for each in earlier if self.client(tenant, each.number) is not each]
-        if self.quota_share(tenant).version == GONE or chosen[0] <= max(forgotten, default=0):
+        if self.quota_share(tenant).version == DELETED_VERSION or chosen[0] <= max(forgotten, default=0):
             return None
         earlier.append(Client(number, tenant, self.clock, chosen=chosen))
         self.clients.append(earlier[-1])
@@ -180,7 +180,7 @@ class Reference(Book):
     def _allot(self, quota_share: QuotaShare) -> None:
         if quota_share.version > self.quota_share(quota_share.tenant).version:
             self.allotted[quota_share.tenant] = Allotted(*msgspec.structs.astuple(quota_share)[1:])
-            if quota_share.version == GONE:
+            if quota_share.version == DELETED_VERSION:
                 self.gone[quota_share.tenant] = self.clock
         if self.held(quota_share.tenant) > self.quota_share(quota_share.tenant).held:
             self.recall_all(quota_share.tenant)
@@ -478,7 +478,7 @@ class Reference(Book):
             hold.kept = (client.number, 0)
         is_keeper = hold.kept and hold.kept[0] == client.number and hold.kept[1] <= self.clock
         if asked.lease != SDK_HELD and (hold.lease.client is client or is_keeper):
-            if asked.lease != LEFT:
+            if asked.lease != LEFT_TO_USER:
                 hold.believed = False
             elif hold.believed:
                 hold.kept = (0, 0)

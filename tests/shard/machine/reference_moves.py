@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from holdfast.protocol.frames import GONE, MarkKind, Mode, Reason, Status
+from holdfast.protocol.frames import DELETED_VERSION, MarkKind, Mode, Reason, Status
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
@@ -132,7 +132,7 @@ class Moving:
     def _shift(self, rows: list[Mark | Hold], by: int, version: int = 0) -> dict[int, int]:
         tenants = [row.name[0] for row in rows]
         for share in map(self._book.quota_share, tenants):
-            if 0 < share.version < GONE:
+            if 0 < share.version < DELETED_VERSION:
                 share.held, share.version = max(share.held + by, 0), max(share.version, version)
         return {tenant: tenants.count(tenant) for tenant in tenants}
 

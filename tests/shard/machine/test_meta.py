@@ -56,7 +56,7 @@ def test_announcement_is_accepted_only_from_the_service_and_for_a_known_node() -
 
 def test_meta_machine_has_no_clients_or_deadlines() -> None:
     machine = Meta().machine
-    assert not machine.knows(1, 1)
+    assert not machine.has_client(1, 1)
     assert machine.due_ms() is None
     assert not machine.backlog
     assert set(machine.counts().values()) == {0}

@@ -7,7 +7,17 @@ import msgspec
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
+from holdfast.protocol.frames import (
+    DELETED_VERSION,
+    SDK_HELD,
+    EventKind,
+    Kind,
+    MarkKind,
+    Mode,
+    Options,
+    QuotaShare,
+    Status,
+)
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.snapshots import reader as snapshot_reader
 from holdfast_shard.machine.snapshots import writer as snapshot_writer
@@ -131,7 +141,7 @@ def test_delegated_holds_are_recalled_with_bounded_work(cluster, one) -> None:
 
 def test_offers_of_a_deleted_tenant_are_removed_with_bounded_work(cluster, one) -> None:
     many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER, ttl=0)
-    gone = Options(quota_share=QuotaShare(1, GONE, 0, 0, 0))
+    gone = Options(quota_share=QuotaShare(1, DELETED_VERSION, 0, 0, 0))
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=gone)])))
     cluster.elapsed += limits.CLIENT_IDLE_MS
     cluster.entry()

@@ -30,14 +30,14 @@ class Leader:
         self.started = 0.0
 
     @property
-    def proposes(self) -> bool:
+    def accepts_proposals(self) -> bool:
         return self.ready and not self.handing_over
 
     def elapsed_ms(self, now: float) -> int:
         return int((now - self.started) * 1000)
 
     def propose(self, group: int, payload: bytes, now: float) -> Proposal:
-        if not self.proposes:
+        if not self.accepts_proposals:
             raise NotLeader(group, self.leader)
         self.last += 1
         self.log.append((self.last, self.term, payload))
@@ -51,10 +51,10 @@ class Leader:
     def apply(self, index: int, term: int, payload: bytes | None) -> None:
         result = self.machine.apply(index, term, payload)
         self.applied_index = index
-        self.service.applied(Applied(index, term, result, payload is None), 0.0)
+        self.service.on_applied(Applied(index, term, result, payload is None), 0.0)
 
     def due_at(self, now: float) -> float:
-        self.service.rest(now)
+        self.service.schedule_next_turn(now)
         return self.service.due_at
 
     def codes(self) -> list[int | None]:

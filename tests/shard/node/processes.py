@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from holdfast.protocol.frames import Answers, decode_answer_list, encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.stream import Connection
@@ -98,7 +98,7 @@ class Caller:
 
     async def hello(self, formation: dict[str, Any], **fields: Any) -> tuple[int, bytes]:
         """Send a HELLO and return the kind and body of the first response."""
-        known = {"key": formation["secret"], "cluster": formation["cluster"], "levels": KNOWN}
+        known = {"key": formation["secret"], "cluster": formation["cluster"], "levels": SUPPORTED_LEVELS}
         values = {"role": Role.ROUTER, **known, **fields}
         self.connection.send(Msg.HELLO, 0, 0, encode(Hello(values.pop("version", PROTOCOL_VERSION), **values)))
         kind, _, _, body = await self.next()

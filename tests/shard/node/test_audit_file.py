@@ -31,8 +31,8 @@ def lines(directory: Path) -> list[dict[str, Any]]:
 def followed(directory: Path, audit: Audit) -> list[int]:
     """Simulate a node that starts, writes ``audit`` to the file and stops. Return the file's sequence numbers."""
     file = AuditFile(RealDisk(directory))
-    file.follow(audit)
-    file.follow(audit)
+    file.append_new(audit)
+    file.append_new(audit)
     return [line["seq"] for line in lines(directory)]
 
 
@@ -48,9 +48,9 @@ def test_each_record_is_written_once_across_restarts(tmp_path: Path) -> None:
 
 def test_new_file_is_started_after_rename(tmp_path: Path) -> None:
     file = AuditFile(RealDisk(tmp_path))
-    file.follow(audit_of(2))
+    file.append_new(audit_of(2))
     (tmp_path / AUDIT_FILE).rename(tmp_path / f"{AUDIT_FILE}.1")
-    file.follow(audit_of(3))
+    file.append_new(audit_of(3))
     assert [line["seq"] for line in lines(tmp_path)] == [3]
     (tmp_path / AUDIT_FILE).rename(tmp_path / f"{AUDIT_FILE}-20260801")
     (tmp_path / f"{AUDIT_FILE}.2.gz").write_bytes(b"\x1f\x8b\n")
@@ -58,7 +58,7 @@ def test_new_file_is_started_after_rename(tmp_path: Path) -> None:
 
 
 def test_empty_audit_log_creates_no_file(tmp_path: Path) -> None:
-    AuditFile(RealDisk(tmp_path)).follow(Audit(NEWEST))
+    AuditFile(RealDisk(tmp_path)).append_new(Audit(NEWEST))
     assert not (tmp_path / AUDIT_FILE).exists()
 
 

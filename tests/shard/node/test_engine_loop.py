@@ -39,7 +39,7 @@ class Driver:
             stamp=lambda: 0,
             on_messages=lambda messages: None,
             on_results=self.take,
-            on_progress=lambda changed: self.take(self.engine.active),
+            on_progress=lambda changed: self.take(self.engine.active_services),
             on_fatal=lambda error: pytest.fail(repr(error)),
         )
 
@@ -61,7 +61,7 @@ class Driver:
 async def driver():
     driver = Driver()
     await driver.write()
-    assert all(service.leads for service in driver.engine.services.values())
+    assert all(service.is_leader for service in driver.engine.services.values())
     driver.visited.clear()
     yield driver
     driver.engine.close()
@@ -72,13 +72,13 @@ async def test_turn_visits_only_groups_with_work_and_syncs_once_for_all(driver):
     await driver.write(2, 5, 7)
     assert driver.visited == {2, 5, 7}
     assert driver.replies == [(2, syncs + 1), (5, syncs + 1), (7, syncs + 1)]
-    assert not driver.engine.active
+    assert not driver.engine.active_services
 
 
 async def test_reply_does_not_wait_for_the_sync_of_a_later_entry(driver):
     service = driver.engine.services[1]
     service.write(GroupRequest("router", 1, NO_BATCHES))
-    service.turn(driver.now)
+    service.run_turn(driver.now)
     driver.engine.journal.flush()
     syncs = driver.engine.journal.syncs + 1
     driver.engine.host.synced(driver.engine.journal.sync(), driver.now)

@@ -19,10 +19,10 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.security.api_keys import is_secret_of, split_key
 from holdfast.servers.formation import FormationError
 from holdfast_shard.formation import (
-    BEGUN_FILE,
     FORMATION_FILE,
     FRESH_FILE,
     IDENTITY_FILE,
+    JOURNAL_MARKER_FILE,
     Formation,
     load_directory,
     new_formation,
@@ -208,7 +208,7 @@ def test_directory_with_lost_journal_is_rejected(tmp_path: Path) -> None:
     require_journal(RealDisk(paths[0]), formation, 1, has_journal=True)
     with pytest.raises(FormationError, match="lost its journal"):
         require_journal(RealDisk(paths[0]), formation, 1, has_journal=False)
-    assert (paths[0] / BEGUN_FILE).exists()
+    assert (paths[0] / JOURNAL_MARKER_FILE).exists()
 
 
 def test_replacing_node_updates_its_identity_and_rejects_old_disk(tmp_path: Path) -> None:
@@ -295,7 +295,7 @@ def test_created_directories_and_markers_survive_power_loss(tmp_path: Path, monk
     assert "b" in directories.kept[tmp_path / "a"]
     assert "new" in directories.kept[tmp_path]
     note_journal(RealDisk(new))
-    assert BEGUN_FILE in directories.kept[new]
+    assert JOURNAL_MARKER_FILE in directories.kept[new]
     note_caught_up(RealDisk(new))
     assert FRESH_FILE not in directories.kept[new]
 

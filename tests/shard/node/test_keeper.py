@@ -42,7 +42,7 @@ class Machine:
         self.start()
 
     async def learn(self, news):
-        self.node.members.learn(Addresses(layout=news))
+        self.node.members.merge(Addresses(layout=news))
         for _ in range(10):
             await asyncio.sleep(0)
 

@@ -29,14 +29,14 @@ async def test_leader_changes_and_leaderless_groups_are_logged(
     monkeypatch.setattr(leadership, "LEADERLESS_S", 0.01)
     log = LeadershipLog(1, [5])
     elected, alone, other = GroupRole(5, 1, 1, False), GroupRole(5, 1, 0, False), GroupRole(5, 2, 2, False)
-    log.changed(None, elected)
-    log.changed(elected, alone)
-    log.changed(alone, other)
+    log.on_role_changed(None, elected)
+    log.on_role_changed(elected, alone)
+    log.on_role_changed(alone, other)
     assert caplog.messages == [ELECTED, NO_LONGER], "a short election must not log a warning"
-    log.changed(other, alone)
+    log.on_role_changed(other, alone)
     while NONE not in caplog.messages:
         await asyncio.sleep(0.01)
-    log.changed(alone, other)
+    log.on_role_changed(alone, other)
     assert caplog.messages[2:] == [NONE, AGAIN]
     log.close()
 
@@ -54,7 +54,7 @@ def test_slow_sync_warnings_are_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(append_file, "SLOW_SYNC_S", -1.0)
-    monkeypatch.setattr(append_file, "_slow_syncs", append_file._SlowSyncs())
+    monkeypatch.setattr(append_file, "_slow_syncs", append_file._SlowSyncLogger())
     file = RealDisk(tmp_path).append("a")
     for _ in range(3):
         file.sync()

@@ -16,12 +16,12 @@ import pytest
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import EventKind, Kind, Status, decode_events, encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import (
     GROUP_REQUEST_BYTES_MAX,
     HELLO_BYTES_MAX,
-    LINK_LOOK_S,
-    LINK_SILENT_LOOKS,
+    LINK_CHECK_S,
+    LINK_SILENT_CHECKS,
     PROTOCOL_VERSION,
 )
 from holdfast.protocol.messages import (
@@ -35,8 +35,8 @@ from holdfast.protocol.messages import (
     decode_refusal,
 )
 from holdfast.protocol.stream import pack
-from holdfast_shard.formation import BEGUN_FILE, FRESH_FILE
-from holdfast_shard.raft.segments import MARK
+from holdfast_shard.formation import FRESH_FILE, JOURNAL_MARKER_FILE
+from holdfast_shard.raft.segments import SYNC_RECORD
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
 from tests.support.ports import free_addresses
@@ -238,12 +238,12 @@ async def test_silent_router_or_peer_is_disconnected_and_responsive_one_is_kept(
     cluster.nodes.pop(3).stop()
     writes = encode({me[2]: 1 << 40})  # A low number would be refused as that of an old copy.
     took = await asyncio.gather(
-        seconds_until_closed(Hello(PROTOCOL_VERSION, Role.ROUTER, secret, number, levels=KNOWN)),
+        seconds_until_closed(Hello(PROTOCOL_VERSION, Role.ROUTER, secret, number, levels=SUPPORTED_LEVELS)),
         seconds_until_closed(
-            Hello(PROTOCOL_VERSION, Role.NODE, secret, number, me[0], me[2], levels=KNOWN, writes=writes)
+            Hello(PROTOCOL_VERSION, Role.NODE, secret, number, me[0], me[2], levels=SUPPORTED_LEVELS, writes=writes)
         ),
     )
-    assert min(took) > LINK_LOOK_S * LINK_SILENT_LOOKS - 0.1
+    assert min(took) > LINK_CHECK_S * LINK_SILENT_CHECKS - 0.1
     assert not answering.closed.is_set()
 
 
@@ -315,7 +315,7 @@ def test_damaged_directory_exits_with_one_line_message(tmp_path: Path) -> None:
 def test_unwritable_directory_exits_with_disk_error_code(tmp_path: Path) -> None:
     formed = run("form", "--nodes", free_addresses(1)[0], "--replicas", "1", "--out", str(tmp_path))
     assert formed.returncode == 0
-    (tmp_path / "node-1" / f"{BEGUN_FILE}.tmp").mkdir()
+    (tmp_path / "node-1" / f"{JOURNAL_MARKER_FILE}.tmp").mkdir()
     failed = run("node", "--data", str(tmp_path / "node-1"))
     assert (failed.returncode, "Traceback" in failed.stderr) == (4, False), failed.stderr
 
@@ -339,10 +339,10 @@ async def test_idle_node_writes_sync_record_and_keeps_leadership(cluster: Cluste
 
     def last_kinds() -> set[bytes]:
         journals = [path for node in cluster.nodes.values() for path in node.directory.glob("journal-*.log")]
-        return {data[data.rindex(MARK[:3]) :][:4] for data in map(Path.read_bytes, journals)}
+        return {data[data.rindex(SYNC_RECORD[:3]) :][:4] for data in map(Path.read_bytes, journals)}
 
     async with asyncio.timeout(10):
-        while last_kinds() != {MARK}:
+        while last_kinds() != {SYNC_RECORD}:
             await asyncio.sleep(0.05)
     # Wait longer than the time after which a leader with an unsynced write steps down.
     await asyncio.sleep(1.2)
@@ -351,7 +351,7 @@ async def test_idle_node_writes_sync_record_and_keeps_leadership(cluster: Cluste
     assert [group["term"] for group in after["groups"]] == [group["term"] for group in before["groups"]]
     for node in cluster.nodes.values():
         assert node.stop() == 0
-    assert last_kinds() == {MARK}
+    assert last_kinds() == {SYNC_RECORD}
 
 
 async def test_node_announces_its_new_address_to_routers(cluster: Cluster) -> None:

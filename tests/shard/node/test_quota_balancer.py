@@ -22,10 +22,10 @@ class Leader:
     def __init__(self, now=time.monotonic):
         limits = Quotas(**dict.fromkeys(Quotas.__struct_fields__, 1200))
         self.shares = QuotaShares([1, 2], dict.fromkeys(range(1, TENANTS + 1), limits))
-        self.shares.follow(set(range(3, GROUPS + 1)), set())
+        self.shares.set_empty_groups(set(range(3, GROUPS + 1)), set())
         self.machine = SimpleNamespace(quota_shares=self.shares, applied_index=0, level=HARDENED)
         self.written = {group: [] for group in range(GROUPS + 1)}
-        services = {group: SimpleNamespace(leads=True, write=each.append) for group, each in self.written.items()}
+        services = {group: SimpleNamespace(is_leader=True, write=each.append) for group, each in self.written.items()}
         self.balancer = quotas.QuotaBalancer(
             None, 1, self.machine, SimpleNamespace(ready=True), services, tls=None,
             members=SimpleNamespace(book=SimpleNamespace(current={})), on_input=bool, on_leading=bool, on_link=None,
@@ -62,7 +62,7 @@ async def test_added_groups_get_their_shares_in_bounded_entries(monkeypatch):
             await asyncio.sleep(0.001)
     leader.balancer.close()
     assert largest == 20
-    assert all(shares.is_supplied(group) for group in shares.filling)
+    assert all(shares.has_initial_shares(group) for group in shares.filling)
     assert min(shares.quota_share(TENANTS, group).held for group in shares.groups) >= 1200 // GROUPS // 4
 
 
@@ -72,7 +72,7 @@ async def test_report_without_effect_is_repeated_at_growing_intervals():
     leader.balancer.after_turn()
     for second in range(24):
         leader.balancer.report(Report(1, [Usage(1, leader.shares.quota_share(1, 1).version, (5, 0, 0), NOTHING)]))
-        leader.balancer._work()  # Its timers run on the real clock.
+        leader.balancer._run_round()  # Its timers run on the real clock.
         sent_at += [second] * len(leader.take(META_GROUP))
     leader.balancer.close()
     assert sent_at == [0, 1, 3, 7, 15, 23]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.layout import GroupLayout, Layout, NodeLayout
 from holdfast.protocol.messages import NodeRecord
-from holdfast.servers.address_book import Addresses, Reported
+from holdfast.servers.address_book import Addresses, ReportedAddress
 from holdfast.servers.formation import FormationError
 from holdfast_shard import formation as released
 from holdfast_shard.formation import (
@@ -162,7 +162,7 @@ def test_removed_node_is_neither_replaced_nor_a_survivor(tmp_path: Path) -> None
 
 def test_replacement_gets_the_newest_members_that_any_survivor_can_read(tmp_path: Path) -> None:
     cluster = Directories(tmp_path, 3, 3)
-    moved = replace(cluster.swap_node_3_for_node_4(), reported={2: Reported("127.0.0.1:9000", 5)})
+    moved = replace(cluster.swap_node_3_for_node_4(), reported={2: ReportedAddress("127.0.0.1:9000", 5)})
     (cluster.path(1) / MEMBERS_FILE).write_bytes(b"damaged")
     write_members(cluster.disk(2), cluster.formation.cluster, moved)
     cluster.replace(4, 1, 2)

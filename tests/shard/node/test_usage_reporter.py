@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.protocol.frames import GONE, Kind, Options, QuotaShare, Status
+from holdfast.protocol.frames import DELETED_VERSION, Kind, Options, QuotaShare, Status
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast_shard.machine import Genesis, LockMachine
 from holdfast_shard.machine.meta_state.quota_shares import Report, Usage
-from holdfast_shard.node.quotas import PROMPT_S, SCAN_S, WANTED_S, UsageReporter
+from holdfast_shard.node.quotas import DEMAND_TTL_S, REPORT_GAP_S, SCAN_S, UsageReporter
 from tests.shard.machine.driver import ALL_SLOTS, Cluster, Op, frame, section
 
 
@@ -20,7 +20,7 @@ class Leader:
 
     def __init__(self) -> None:
         self.ready = True
-        self.proposes = True
+        self.accepts_proposals = True
         self.leader: int | None = 1
         self.term = 1
         self.applied_index = 1
@@ -53,16 +53,16 @@ class Reporting:
 
     async def scan(self) -> list[Usage]:
         """Run a scan of all tenants now, and return the reported usage."""
-        self.reporter._arm(0.0)
+        self.reporter._schedule_scan(0.0)
         for _ in range(3):
             await asyncio.sleep(0)
         return self.take()
 
     async def begin(self) -> list[Usage]:
-        self.reporter.begin()
+        self.reporter.report_all()
         return await self.scan()
 
-    def look(self, later_s: float = PROMPT_S) -> list[Usage]:
+    def look(self, later_s: float = REPORT_GAP_S) -> list[Usage]:
         self.now += later_s
         self.reporter.after_turn()
         return self.take()
@@ -121,7 +121,7 @@ async def test_exhausted_quota_share_is_reported_promptly_and_its_demand_expires
     assert reporting.look(0.0) == [], "reports are at least PROMPT_S apart"
     assert reporting.look() == [use(1, 2, wanted=2)]
     assert await reporting.scan() == []
-    reporting.now += WANTED_S
+    reporting.now += DEMAND_TTL_S
     assert await reporting.scan() == [use(1, 2)]
 
 
@@ -135,15 +135,15 @@ async def test_deleted_tenant_is_confirmed_and_then_forgotten(reporting: Reporti
     await reporting.begin()
     client = reporting.cluster.client(2)
     client.acquire("a", ttl=1000)
-    reporting.allot(GONE, 0)
-    assert reporting.look() == [use(2, 1, version=GONE)]
+    reporting.allot(DELETED_VERSION, 0)
+    assert reporting.look() == [use(2, 1, version=DELETED_VERSION)]
     reporting.cluster.pass_time(1000)
-    assert await reporting.scan() == [use(2, 0, version=GONE)]
+    assert await reporting.scan() == [use(2, 0, version=DELETED_VERSION)]
     for _ in range(3):
         reporting.cluster.pass_time(CLIENT_IDLE_MS)
     assert await reporting.scan() == []
     (group,) = reporting.reporter._groups.values()
-    assert set(group._told) == {1}
+    assert set(group._reported) == {1}
     assert await reporting.begin() == [use(1, 0)]
 
 

@@ -29,10 +29,10 @@ class _Anything:
 
 def _give_up_the_oldest(self: Journal) -> None:
     _COLLECT(self)
-    if len(self._sizes) > 4:
-        oldest = next(iter(self._sizes))
-        del self._sizes[oldest]
-        self._doomed.append((oldest, self.appended))
+    if len(self._segment_sizes) > 4:
+        oldest = next(iter(self._segment_sizes))
+        del self._segment_sizes[oldest]
+        self._pending_deletions.append((oldest, self.appended))
 
 
 def _reopen_without_sync(self: Journal, found: recovery.Recovery) -> None:
@@ -42,10 +42,10 @@ def _reopen_without_sync(self: Journal, found: recovery.Recovery) -> None:
 
 def _delete_at_once(self: Journal) -> None:
     _COLLECT(self)
-    for segment, _ in self._doomed:
+    for segment, _ in self._pending_deletions:
         self._disk.remove(f"journal-{segment:016x}.log")
         self._disk.sync_directory()
-    self._doomed.clear()
+    self._pending_deletions.clear()
 
 
 def _crc_is_not_looked_at(*_: object) -> _Anything:
@@ -56,14 +56,14 @@ def _replace(owner: Any, name: str, replacement: Any) -> Apply:
     return lambda monkeypatch: monkeypatch.setattr(owner, name, replacement)
 
 
-_REOPEN, _COLLECT = Journal._reopen, Journal._collect
+_REOPEN, _COLLECT = Journal._reopen, Journal._collect_garbage
 BUGS: dict[str, Apply] = {
     "a sync that does nothing": _replace(SimAppendFile, "sync", lambda self: None),
     "names that are never synced": _replace(SimDisk, "sync_directory", lambda self: None),
     "records taken unchecked": _replace(recovery, "zlib", mock.Mock(crc32=_crc_is_not_looked_at)),
     "a torn tail left in place": _replace(SimDisk, "truncate", lambda self, name, size: None),
-    "every bad record refused": _replace(recovery, "highest_mark", lambda *_: 1 << 60),
-    "segments deleted with live entries": _replace(Journal, "_collect", _give_up_the_oldest),
+    "every bad record refused": _replace(recovery, "highest_synced_write", lambda *_: 1 << 60),
+    "segments deleted with live entries": _replace(Journal, "_collect_garbage", _give_up_the_oldest),
     "what was read not synced": _replace(Journal, "_reopen", _reopen_without_sync),
-    "segments deleted before that is durable": _replace(Journal, "_collect", _delete_at_once),
+    "segments deleted before that is durable": _replace(Journal, "_collect_garbage", _delete_at_once),
 }

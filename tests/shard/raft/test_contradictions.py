@@ -12,9 +12,9 @@ from holdfast_shard.raft.segments import (
     SEGMENT,
     TOMBSTONE,
     TRUNCATE,
+    crc_seed,
     encode_checkpoint,
     encode_header,
-    place,
     segment_name,
 )
 from tests.simulation.disk import SimDisk
@@ -26,7 +26,7 @@ def disk_of(*records: tuple[bytes, int]) -> SimDisk:
     checkpoint = encode_checkpoint([])
     for number, (kind, index) in enumerate([(SEGMENT, 0), *records], start=1):
         payload = checkpoint if kind == SEGMENT else b""
-        content += encode_header(kind, 1, number, number - 1, index, 1, payload, place(1, len(content))) + payload
+        content += encode_header(kind, 1, number, number - 1, index, 1, payload, crc_seed(1, len(content))) + payload
     disk = SimDisk()
     disk.write_atomic(segment_name(1), content)
     return disk

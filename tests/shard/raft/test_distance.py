@@ -148,7 +148,7 @@ def test_follower_does_not_make_an_older_leader_repeat_chunks(monkeypatch: pytes
     """Up to release 0.5.0, `nudge` repeated all chunks in flight."""
     cluster = sending_snapshot(0.15, 20, 3e6)
     cluster.run_until(lambda: cluster.replica(1).snapshot_transfer.confirmed_bytes(2) > 0)
-    monkeypatch.setattr(SnapshotTransfer, "nudge", lambda *_: pytest.fail("the leader would repeat chunks"))
+    monkeypatch.setattr(SnapshotTransfer, "on_beat_reply", lambda *_: pytest.fail("the leader would repeat chunks"))
     cluster.run_until(lambda: cluster.replica(2).has_state)
 
 

@@ -111,7 +111,7 @@ def test_replica_with_apply_backlog_lets_another_win_election(seed: int, monkeyp
     cluster = Cluster(3, seed=seed)
     leader = cluster.elect()
     behind, abreast = others(cluster, leader)
-    monkeypatch.setattr(replica_of(behind).durability, "appliable", lambda commit: 1)
+    monkeypatch.setattr(replica_of(behind).durability, "apply_limit", lambda commit: 1)
     behind.sync_delay_s = cluster.config.apply_budget_s  # models the time spent applying entries in each turn
     for n in range(LAGGING_ENTRIES + 10):
         cluster.put(b"%d" % n)

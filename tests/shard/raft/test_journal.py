@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast_shard.raft import segments as files
-from holdfast_shard.raft.append_file import AHEAD_BYTES
+from holdfast_shard.raft.append_file import PREALLOCATED_BYTES
 from holdfast_shard.raft.disk import Disk, RealDisk
 from holdfast_shard.raft.disk_errors import DiskError, DiskFull, JournalFailed, JournalFull
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.recovery import JournalDamaged, RecoveredGroup
-from holdfast_shard.raft.segments import ENTRY, HEADER, UNTOLD, Tombstone, highest_mark
+from holdfast_shard.raft.segments import ENTRY, HEADER, SYNCED_UNKNOWN, Tombstone, highest_synced_write
 from tests.shard.raft.journal_bugs import BUGS
 from tests.simulation.disk import SimAppendFile, SimDisk
 
@@ -50,7 +50,7 @@ def written(disk: Disk, count: int = 10, **settings: int) -> Journal:
 
 def rest(journal: Journal) -> None:
     """Write and sync a sync record, as the engine loop does when the journal is idle."""
-    if journal.mark() > journal.durable:
+    if journal.append_sync_record() > journal.durable:
         commit(journal)
 
 
@@ -173,7 +173,7 @@ class Schedule:
         self.journal.flush()
 
     def mark(self) -> None:
-        self.journal.mark()
+        self.journal.append_sync_record()
 
     def sync_alone(self) -> None:
         """Sync without flushing, as another thread would while new records are still buffered."""
@@ -321,11 +321,11 @@ def test_preallocated_zeros_are_not_reported_as_torn_tail(tmp_path: Path) -> Non
 def test_zeros_beyond_the_preallocation_limit_count_as_a_torn_tail() -> None:
     disk = SimDisk()
     written(disk)
-    disk.append(segments(disk)[-1]).write(bytes(AHEAD_BYTES + 1))
+    disk.append(segments(disk)[-1]).write(bytes(PREALLOCATED_BYTES + 1))
     journal, recovered = Journal.open(disk)
     assert indices(recovered) == list(range(1, 11))
     assert journal.torn is not None
-    assert journal.torn.size_bytes == AHEAD_BYTES + 1
+    assert journal.torn.size_bytes == PREALLOCATED_BYTES + 1
 
 
 def test_zeroed_last_record_of_a_segment_is_detected_from_the_next_segment() -> None:
@@ -348,7 +348,7 @@ def test_forged_record_inside_payload_is_ignored() -> None:
     disk = SimDisk()
     journal = written(disk)
     end = len(disk.read(segments(disk)[-1]))
-    forged = files.encode_header(files.MARK, 0, 100, 99, 0, 0, b"", files.place(1, 0))
+    forged = files.encode_header(files.SYNC_RECORD, 0, 100, 99, 0, 0, b"", files.crc_seed(1, 0))
     journal.append_entry(1, 11, 1, forged * 50)
     journal.flush()
     disk.rot(segments(disk)[-1], end + 5)
@@ -565,8 +565,8 @@ def test_sync_record_makes_corruption_of_previous_record_detectable() -> None:
     journal.append_vote(1, 5, 1)
     journal.flush()
     journal.sync()
-    journal.mark()
-    assert journal.marked
+    journal.append_sync_record()
+    assert journal.ends_with_sync_record
     journal.flush()
     journal.sync()
     name = segments(disk)[-1]
@@ -580,6 +580,6 @@ def test_sync_record_makes_corruption_of_previous_record_detectable() -> None:
 def test_payload_full_of_fake_headers_does_not_stall_recovery() -> None:
     """Computing a CRC for every fake header could take hours for the data that a single client can write."""
     data = b"\x01" * 3 + b"HFR\0" * (1 << 20)
-    assert highest_mark(data, 0, 1, 1) == 0
+    assert highest_synced_write(data, 0, 1, 1) == 0
     like = HEADER.pack(0, 1 << 16, 7, 6, 1, ENTRY, 1, 1)
-    assert highest_mark(like * 20_000, 0, 1, 1) == UNTOLD
+    assert highest_synced_write(like * 20_000, 0, 1, 1) == SYNCED_UNKNOWN

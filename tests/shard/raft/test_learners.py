@@ -8,7 +8,7 @@ from itertools import groupby
 import pytest
 
 from holdfast_shard.raft import ReplicaConfig, Role
-from holdfast_shard.raft.compaction import PATIENCE
+from holdfast_shard.raft.compaction import LOG_OVERRUN_FACTOR
 from holdfast_shard.raft.messages import SnapshotChunk, decode
 from holdfast_shard.raft.reconfiguration import LEARNER_STALL_S
 from holdfast_shard.raft.snapshot_turn import IDLE_TURN_S
@@ -120,7 +120,7 @@ def test_first_snapshot_is_resumed_after_a_reconnect() -> None:
     assert cluster.replica(1).compaction.taken == 1
 
 
-@pytest.mark.parametrize(("written", "snapshots"), [(PATIENCE - 2, 1), (3 * PATIENCE, 2)])
+@pytest.mark.parametrize(("written", "snapshots"), [(LOG_OVERRUN_FACTOR - 2, 1), (3 * LOG_OVERRUN_FACTOR, 2)])
 def test_leader_keeps_the_entries_that_a_learner_needs_within_a_bound(written: int, snapshots: int) -> None:
     cluster = Cluster(1, spare=1, config=replace(SMALL, kept_tail_bytes=1))
     cluster.machine(1).export = lambda: iter(())  # The bound would grow with the snapshot.
@@ -129,7 +129,7 @@ def test_leader_keeps_the_entries_that_a_learner_needs_within_a_bound(written: i
     for _ in range(written * SMALL.snapshot_log_bytes // 2000):
         cluster.put(bytes(2000))
     assert cluster.replica(1).compaction.taken > 1
-    assert cluster.replica(1).log.size_bytes <= (PATIENCE + 2) * SMALL.snapshot_log_bytes
+    assert cluster.replica(1).log.size_bytes <= (LOG_OVERRUN_FACTOR + 2) * SMALL.snapshot_log_bytes
     cluster.heal()
     cluster.settle()
     assert cluster.replica(2).snapshot_transfer.installed == snapshots

@@ -114,7 +114,7 @@ def test_leadership_transfer_to_spare_follower_is_not_delayed():
 
 def test_lagging_follower_campaigns_at_once_if_the_spare_follower_cannot_win(monkeypatch):
     cluster, leader, (fast, spare) = busy()
-    monkeypatch.setattr(fast.host.replicas[1].durability, "appliable", lambda commit: 1)
+    monkeypatch.setattr(fast.host.replicas[1].durability, "apply_limit", lambda commit: 1)
     commit_times(cluster, LAGGING_ENTRIES + 4)
     assert spare.host.replicas[1].last_index < fast.host.replicas[1].last_index
     cluster.crash(leader.number)

@@ -125,7 +125,7 @@ class Claims(Recipe):
 
     def _settled_exports(self, client: holdfast.Client, names: Iterable[str]) -> Counter[str]:
         """Count the exports of each name's slot. The count is 0 unless the client knows which group has the slot."""
-        core, watch = client._link.core, self.watch
+        core, watch = client._transport.core, self.watch
         settled: Counter[str] = Counter()
         for name in names if core.ready else ():
             slot = slot_of(TENANT, name)

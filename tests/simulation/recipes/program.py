@@ -37,7 +37,7 @@ class Part:
 
     @property
     def id(self) -> str:
-        return LockID(TENANT, self.name, self.token).text(self.lock.link.core.signing_key)
+        return LockID(TENANT, self.name, self.token).text(self.lock.transport.core.signing_key)
 
     def remaining(self) -> float:
         return self.lock.remaining()
@@ -54,7 +54,7 @@ class Program:
 
     @property
     def is_running(self) -> bool:
-        return self.process.alive and not self.client._link.core.closing
+        return self.process.alive and not self.client._transport.core.closing
 
     def named(self, what: str) -> Program:
         return replace(self, who=f"{what}.{self.process.name}")
@@ -97,7 +97,7 @@ class Recipe:
     ) -> None:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
         watch, began, wait_ms = self.watch, self.world.now, lock.wait_ms
-        floors = watch.tops.copy() if lock._mine().idle else {}
+        floors = watch.tops.copy() if lock._for_caller().idle else {}
         levels = watch.levels.copy()
         asks: list[Ask] = []
         try:

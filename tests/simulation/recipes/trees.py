@@ -56,7 +56,7 @@ class Trees(Recipe):
             for hold in holds:
                 if _are_nested(waiter.lock.name, hold.lock.name) and Mode.EXCLUSIVE in (waiter.mode, hold.mode):
                     self.reached("tree lock waits for another name")
-                    if arrived[waiter] < arrived[hold] and not machine._lock_table.is_void(waiter):
+                    if arrived[waiter] < arrived[hold] and not machine._lock_table.has_wait_ended(waiter):
                         text = f"{hold.lock.name} was granted before {waiter.lock.name}, which came first"
                         self.watch.violate("no tree lock is overtaken", text)
 

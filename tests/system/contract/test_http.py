@@ -220,7 +220,7 @@ def test_endpoints_report_whether_aborted_request_is_fully_undone(
     endpoint: str, asked: Struct | None, *, taken_back: bool
 ) -> None:
     (found,) = [each for each in ENDPOINTS if each.id == endpoint]
-    assert found.is_taken_back(asked) is taken_back
+    assert found.cancels_cleanly(asked) is taken_back
 
 
 async def until_held(http: httpx.AsyncClient, name: str, *, held: bool) -> None:

@@ -140,7 +140,7 @@ class Case:
     async def use_tenant_in(self, group: int) -> None:
         """Switch to a tenant whose name belongs to ``group``. A name's slot depends on the tenant's number."""
         first, attempts = self.tenant, itertools.count(2)
-        while self.client._link.core.group_of(NAME).number != group:
+        while self.client._transport.core.group_of(NAME).number != group:
             self.tenant = f"{first}-{next(attempts)}"
             await self._create_tenant()
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 
 from holdfast.cluster import LocalCluster
-from holdfast.cluster.forming import Known
+from holdfast.cluster.forming import LocalRecord
 from holdfast.protocol.levels import DELEGATING
 
 
 class NotUpgraded(LocalCluster):
-    def _form(self) -> Known:
+    def _form(self) -> LocalRecord:
         known = super()._form()
         for path in self.directory.rglob("formation.json"):
             path.write_text(

@@ -19,7 +19,7 @@ import holdfast
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.security.join_tokens import new_join_token
@@ -60,7 +60,7 @@ def hello(cluster: LocalCluster, role: Role = Role.ROUTER, node: int = 0) -> byt
     """Return a HELLO message with the same credentials as a real server of the cluster."""
     formed = formation(cluster)
     identity = formed["nodes"][node - 1][2] if node else ""
-    body = Hello(PROTOCOL_VERSION, role, formed["secret"], formed["cluster"], node, identity, levels=KNOWN)
+    body = Hello(PROTOCOL_VERSION, role, formed["secret"], formed["cluster"], node, identity, levels=SUPPORTED_LEVELS)
     return pack(Msg.HELLO, 0, 0, encode(body))
 
 

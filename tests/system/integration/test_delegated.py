@@ -24,7 +24,7 @@ class Agent:
     """A fake agent that keeps a delegated hold and reports its current user on request."""
 
     def __init__(self, client: holdfast.Client, name: str) -> None:
-        self.core = client._link.core
+        self.core = client._transport.core
         self.hold = DelegatedHold(self.core, name, 30_000, 0, None, True, 16)
         self.is_used = True
         self.is_silent = False

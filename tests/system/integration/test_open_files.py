@@ -18,7 +18,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.server_process import ServerProcess
-from holdfast.servers.connections import FILES_KEPT
+from holdfast.servers.connections import RESERVED_FILES
 from tests.support.polling import wait_until
 
 ROOM = 20
@@ -109,7 +109,7 @@ def test_server_at_file_limit_delays_or_rejects_connections_and_recovers(listene
         time.sleep(0.5)
         assert listener.cpu_s - cpu_s < 0.25, "it tries without end"
         assert said(caller) is None
-        listener.limit(listener.open_files + FILES_KEPT + ROOM)
+        listener.limit(listener.open_files + RESERVED_FILES + ROOM)
         wait_until(lambda: bool(said(caller)), "a response", TIMEOUT_S)
     with listener.calling(CALLERS) as callers:
         wait_until(lambda: said(callers[-1]) == b"", "the connection to close", TIMEOUT_S)

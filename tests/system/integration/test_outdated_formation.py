@@ -31,7 +31,7 @@ def test_routers_follow_the_cluster_to_nodes_that_are_not_in_the_formation(tmp_p
         async def start_router(join):
             router = Router(read_formation(cluster.formation), Certificates(files), join=join)
             try:
-                await until(lambda: router.is_whole, 30)
+                await until(lambda: router.is_fully_ready, 30)
             finally:
                 await router.close()
 
@@ -43,7 +43,7 @@ def test_routers_follow_the_cluster_to_nodes_that_are_not_in_the_formation(tmp_p
 
         cluster.kill(1)
         asyncio.run(start_router([newcomer["address"]]))
-        tls = "--tls-cert", str(files.certificate), "--tls-key", str(files.key), "--tls-ca", str(files.authority)
+        tls = "--tls-cert", str(files.certificate), "--tls-key", str(files.key), "--tls-ca", str(files.ca)
         assert command("key", "recover", "--formation", str(cluster.formation), "--join", newcomer["address"], *tls)
 
         # Another node with the address in the formation is enough, although it has only the shared name.

@@ -13,7 +13,7 @@ import pytest
 
 import holdfast.admin
 import holdfast.sync
-from holdfast.cli.commands.backup import checked
+from holdfast.cli.commands.backup import verify_backup
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld
@@ -53,7 +53,7 @@ def test_dash_writes_only_the_backup_to_standard_output(settings: dict[str, str]
     assert b'"file": "-"' in done.stderr
     assert not list(tmp_path.iterdir())
     (tmp_path / "file").write_bytes(done.stdout)
-    assert checked(tmp_path / "file").groups == 2
+    assert verify_backup(tmp_path / "file").groups == 2
 
 
 @pytest.mark.long

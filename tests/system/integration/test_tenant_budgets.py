@@ -75,7 +75,7 @@ async def test_unnecessary_renewals_are_delayed(service: LocalCluster, flooder: 
 async def test_operations_on_locks_that_are_not_held_are_delayed(
     service: LocalCluster, flooder: holdfast.Client, kind: Kind
 ) -> None:
-    await check_bounded(service, lambda: asyncio.gather(*(flooder._link.ask(kind, name, 1) for name in NAMES)))
+    await check_bounded(service, lambda: asyncio.gather(*(flooder._transport.ask(kind, name, 1) for name in NAMES)))
 
 
 async def test_withdrawals_without_a_token_count_against_the_rate(
@@ -133,7 +133,7 @@ async def test_holder_keeps_its_locks_through_a_flood_and_a_restart_of_the_route
 
             async def flood() -> None:
                 while True:
-                    releases = (flooder._link.ask(Kind.RELEASE, name, 1) for name in NAMES * 5)
+                    releases = (flooder._transport.ask(Kind.RELEASE, name, 1) for name in NAMES * 5)
                     await asyncio.gather(*releases, return_exceptions=True)
 
             async with honest.lock_all([f"{{held}}/{number}" for number in range(450)], ttl=8) as locks:

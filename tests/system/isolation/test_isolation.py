@@ -197,8 +197,8 @@ async def test_reading_a_lock_held_by_another_tenant_takes_as_long_as_reading_a_
 def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     many = [key_of(key_text(chr(ord("a") + n % 26) + chr(ord("a") + n // 26))) for n in range(500)]
     directory = Directory(lambda: 0.0)
-    directory.adopt(meta_of(tenant_of(0), tenant_of(1, *many)))
-    directory.beat(Beat(1, 1))
+    directory.apply_record(meta_of(tenant_of(0), tenant_of(1, *many)))
+    directory.on_beat(Beat(1, 1))
     texts = {"known": key_text("aa", "x"), "unknown": key_text("zzz", "x"), "no key": "hf_"}
     times: dict[str, list[float]] = {what: [] for what in texts}
     for _ in range(2_000):

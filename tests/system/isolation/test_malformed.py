@@ -17,7 +17,7 @@ import pytest
 import holdfast
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role
 from holdfast.protocol.stream import pack
@@ -142,7 +142,9 @@ async def test_node_rejects_garbage_from_router_and_keeps_serving(two: Two, serv
         Msg.HELLO,
         0,
         0,
-        encode(Hello(PROTOCOL_VERSION, Role.ROUTER, formation["secret"], formation["cluster"], levels=KNOWN)),
+        encode(
+            Hello(PROTOCOL_VERSION, Role.ROUTER, formation["secret"], formation["cluster"], levels=SUPPORTED_LEVELS)
+        ),
     )
     async with two.mine.lock("router") as lock:
         for _ in range(ROUNDS // 3):

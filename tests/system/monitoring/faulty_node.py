@@ -48,7 +48,7 @@ def delay_every_sync(switch: Path) -> None:
 
 
 def slow_down_applying(switch: Path) -> None:
-    appliable = Durability.appliable
+    appliable = Durability.apply_limit
     last_healthy: dict[int, tuple[int, float]] = {}
 
     def limited(self: Durability, committed: int) -> int:
@@ -58,7 +58,7 @@ def slow_down_applying(switch: Path) -> None:
         reached, at = last_healthy[id(self)]
         return min(index, reached + int((time.monotonic() - at) / APPLY_EVERY_S))
 
-    Durability.appliable = limited
+    Durability.apply_limit = limited
 
 
 def skip_entries(switch: Path) -> None:

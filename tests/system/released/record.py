@@ -146,7 +146,7 @@ def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
         keys = [
             usage.KeyCounts(
                 key,
-                tuple(rng.randrange(100) for _ in usage.COUNTED),
+                tuple(rng.randrange(100) for _ in usage.COUNTER_NAMES),
                 {f"10.0.1.{rng.randrange(20)}": 1_790_000_000_000 + number},
             )
             for key in [*(key.id for key in tenant.keys), f"revoked{rng.randrange(20)}"]

@@ -28,7 +28,7 @@ import msgspec
 import redis
 
 import holdfast.sync
-from holdfast.agent.reload import VARIABLE
+from holdfast.agent.reload import STATE_FD_VARIABLE
 from holdfast.agent.saved import Passed, SavedAgent
 from holdfast.cluster import LocalCluster
 from holdfast.fencing import files
@@ -41,9 +41,9 @@ HOUR_S = 3600
 AGENT = f"""
 import os, sys
 from holdfast.cli import main
-if "{VARIABLE}" in os.environ:
+if "{STATE_FD_VARIABLE}" in os.environ:
     with open("agent.state", "wb") as file:
-        file.write(os.pread(int(os.environ["{VARIABLE}"]), 1 << 20, 0))
+        file.write(os.pread(int(os.environ["{STATE_FD_VARIABLE}"]), 1 << 20, 0))
 sys.exit(main())
 """
 """A script that runs an agent, and keeps a copy of the state that the agent passes on."""

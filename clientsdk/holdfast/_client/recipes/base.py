@@ -9,9 +9,9 @@ from typing import Any, Self
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.lock import Lock
 from holdfast._steps.base import Recipe, WaitLimit
-from holdfast._transport.base import Connector
+from holdfast._transport.base import Transport
 from holdfast.core.duration import DurationLimit
-from holdfast.core.finish import Finish, Record, Work, unrecorded
+from holdfast.core.finish import Finish, Record, WorkGrant, unrecorded_error
 from holdfast.core.grant import HELD, LOST
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter
@@ -28,11 +28,11 @@ class RecipeSteps(BaseLock[Any], Recipe):
     has several grants and cannot tell which one a caller means, it raises an error instead of guessing.
     """
 
-    _link: Connector
+    _transport: Transport
     _hold: Hold
 
-    def __init__(self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None) -> None:
-        super().__init__(link, name, ttl_ms, wait_ms, options, None, True)
+    def __init__(self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None) -> None:
+        super().__init__(transport, name, ttl_ms, wait_ms, options, None, True)
         self._name = name
         self._ttl_ms = ttl_ms
         self._options = options
@@ -40,8 +40,8 @@ class RecipeSteps(BaseLock[Any], Recipe):
 
     def _reset(self) -> None:
         super()._reset()
-        self._others = {}  # with None, the subclasses would acquire through this object itself
-        self._is_taking = False
+        self._other_handles = {}  # with None, the subclasses would acquire through this object itself
+        self._is_running_steps = False
         self._was_acquired = False
         self._replaced: list[Self] = []
         """The lock objects of earlier grants that were lost. This object releases them before it acquires."""
@@ -49,8 +49,8 @@ class RecipeSteps(BaseLock[Any], Recipe):
     def __bool__(self) -> bool:
         """Raise ``TypeError`` before the first grant, because ``if client.once(...):`` would run the job on every
         host."""
-        mine = self._mine()
-        if not (mine._was_acquired or mine._is_ambiguous):
+        handle = self._for_caller()
+        if not (handle._was_acquired or handle._is_ambiguous):
             raise TypeError(f"{self._name!r} is not acquired yet: use a 'with' block, or test acquire(blocking=False)")
         return True
 
@@ -58,138 +58,142 @@ class RecipeSteps(BaseLock[Any], Recipe):
 
     @property
     def _admits_first_block(self) -> bool:
-        return not self._asks  # Only the result of an acquire has a grant in the object itself.
+        return not self._is_acquiring  # Only the result of an acquire has a grant in the object itself.
 
-    def _of(self, owner: Any) -> Self:
+    def _find_handle(self, owner: Any) -> Self:
         """Return the lock object that the task or thread ``owner`` uses.
 
         If it has none, return this object if it has a grant, or else the only other object with a grant. If the choice
         is ambiguous, return this object.
         """
-        places = self._places
-        own = [place for place in places if place._is_of(owner)]
-        found = [place for place in own if place._is_used] or ([self] if self._has_grant else own[-1:])
-        found = found or [place for place in places if place._has_grant] or [places[-1]]
-        return found[0] if len(found) == 1 else self
+        handles = self._handles
+        own = [handle for handle in handles if handle._is_owned_by(owner)]
+        candidates = [handle for handle in own if handle._is_used] or ([self] if self._has_grant else own[-1:])
+        candidates = candidates or [handle for handle in handles if handle._has_grant] or [handles[-1]]
+        return candidates[0] if len(candidates) == 1 else self
 
-    def _place(self, owner: Any) -> Self:
-        places, replaced = self._places, []
-        for place in places:
-            is_own = place._is_of(owner)
-            if is_own and (place.in_block or place._is_taking or place._is_valid):
-                return place
-            if place._has_grant and (is_own or not place._is_used):
-                replaced.append(place)
+    def _handle_for(self, owner: Any) -> Self:
+        handles, replaced = self._handles, []
+        for handle in handles:
+            is_own = handle._is_owned_by(owner)
+            if is_own and (handle.in_block or handle._is_running_steps or handle._is_valid):
+                return handle
+            if handle._has_grant and (is_own or not handle._is_used):
+                replaced.append(handle)
                 if not is_own:
-                    self._keep_loss_of(place)
-        is_alone = all(place in replaced or not place._is_used for place in places)
-        previous = self._of(owner)
+                    self._save_unreported_loss(handle)
+        is_alone = all(handle in replaced or not handle._is_used for handle in handles)
+        previous = self._find_handle(owner)
         # Ended grants are remembered only while they overlap with others: see _tidy.
-        self._others = {} if is_alone else {key: each for key, each in (self._others or {}).items() if key is not owner}
-        place = self._new_place(owner)
-        place._replaced = replaced
+        self._other_handles = (
+            {} if is_alone else {key: each for key, each in (self._other_handles or {}).items() if key is not owner}
+        )
+        handle = self._new_handle(owner)
+        handle._replaced = replaced
         if is_alone:
             # The program may have obtained ``lost`` before this acquire.
-            place._lost, previous._lost = previous._lost, None
-            place._was_acquired = previous._was_acquired
-        return place
+            handle._lost, previous._lost = previous._lost, None
+            handle._was_acquired = previous._was_acquired
+        return handle
 
-    def _tidy(self) -> None:
+    def _prune_handles(self) -> None:
         """Forget unused lock objects.
 
         One whose grant has ended is kept while its task or thread lives, so that late calls do not reach another grant.
         """
-        latest = self._places[-1]
-        self._keep_only(lambda place: place is latest or place._is_used or not place._is_orphaned)
+        latest = self._handles[-1]
+        self._keep_only(lambda handle: handle is latest or handle._is_used or not handle._is_orphaned)
 
-    def _another(self) -> Self:
-        other = super()._another()
+    def _clone(self) -> Self:
+        other = super()._clone()
         other._callbacks = list(other._callbacks or ())  # a callback that is added to one grant is for that one only
         return other
 
     def _add_callback(self, callback: LostCallback) -> None:
-        for place in self._places:
-            BaseLock._add_callback(place, callback)
+        for handle in self._handles:
+            BaseLock._add_callback(handle, callback)
 
     @property
     def _is_ambiguous(self) -> bool:
-        return not self._has_grant and sum(place._has_grant for place in self._places) > 1
+        return not self._has_grant and sum(handle._has_grant for handle in self._handles) > 1
 
     def _check_unambiguous(self) -> None:
         if self._is_ambiguous:
-            raise self._not_held()
+            raise self._not_held_error()
 
-    def _not_held(self) -> LockLost | NotHeld:
+    def _not_held_error(self) -> LockLost | NotHeld:
         if self._is_ambiguous:
             return NotHeld(
                 f"the lock object for {self._name!r} has several grants, and cannot tell which one the caller means: "
                 "use the object that acquire() or the 'with' statement returned"
             )
-        return super()._not_held()
+        return super()._not_held_error()
 
     # Steps.
 
     @property
-    def _step_link(self) -> Connector:
-        return self._link
+    def _step_transport(self) -> Transport:
+        return self._transport
 
     @property
     def _is_active(self) -> bool:
-        return self._is_taking or super()._is_active
+        return self._is_running_steps or super()._is_active
 
-    async def take(self, wait_ms: int | None = None) -> None:
+    async def run_acquire(self, wait_ms: int | None = None) -> None:
         while self._replaced:
             replaced = self._replaced.pop()
-            if replaced._link is self._link:
+            if replaced._transport is self._transport:
                 replaced._hold.check_clock()
-                replaced.abandon()
+                replaced.cancel_or_release()
         self._hold.check_clock()
-        if self._is_taking or self._hold.state is HELD:
+        if self._is_running_steps or self._hold.state is HELD:
             raise AlreadyHeld(f"the lock object for {self._name!r} is in use: create another")
         if self._hold.state is LOST or self._awaits_release:
-            lost, self._awaits_release = self._not_held(), False
-            self.let_go()
+            loss_error, self._awaits_release = self._not_held_error(), False
+            self.release_if_lost()
             if self.in_block:
                 # The block was meant for the name, window or term that was acquired before it.
-                raise lost
+                raise loss_error
         if self._lost is not None:
-            self._rearm()
+            self._reset_lost_signal()
         self._released_by_id, self.handed_out = None, False
         wait_ms = self._wait_ms if wait_ms is None else wait_ms
         self._hold = self._new_hold(self._name, wait_ms)
-        self._is_taking = True
+        self._is_running_steps = True
         try:
-            await self._obtain(WaitLimit(self._link, wait_ms))
+            await self._run_steps(WaitLimit(self._transport, wait_ms))
             self._was_acquired = True
         except BaseException:
-            self.abandon()
+            self.cancel_or_release()
             raise
         finally:
-            self._is_taking = False
+            self._is_running_steps = False
         if self._max_duration_ms:
-            self._limit_duration(DurationLimit(self._link.core.clock(), self._max_duration_ms))
+            self._limit_duration(DurationLimit(self._transport.core.clock(), self._max_duration_ms))
 
     def _limit_duration(self, duration: DurationLimit) -> None:
-        if not self._is_taking:  # The recipe's remaining steps must not use up the holder's time.
+        if not self._is_running_steps:  # The recipe's remaining steps must not use up the holder's time.
             super()._limit_duration(duration)
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         self._check_unambiguous()
-        return await super().leave(lost_for_certain=lost_for_certain)
+        return await super().exit_block(lost_for_certain=lost_for_certain)
 
-    def _start_finish(self, record: Record, waiter: Waiter, trace: TraceContext | None, *, patient: bool) -> None:
+    def _start_finish(
+        self, record: Record, waiter: Waiter, trace: TraceContext | None, *, waits_for_lease: bool
+    ) -> None:
         """Record the work and release the held lock. See :class:`holdfast.core.finish.Finish`."""
         hold = self._hold
-        work = Work(hold.name, hold.token, hold.until_ms, hold.lease)
-        hold.leave_to_its_caller()
-        Finish(hold.core, work, record, waiter, trace, patient=patient)
+        work = WorkGrant(hold.name, hold.token, hold.until_ms, hold.lease)
+        hold.disown()
+        Finish(hold.core, work, record, waiter, trace, patient=waits_for_lease)
         self._note_release()
 
-    async def _finish(self, record: Record, *, patient: bool) -> None:
+    async def _finish(self, record: Record, *, waits_for_lease: bool) -> None:
         """Record the work and release the lock. Return only if the group has recorded it."""
         await self._check_may_finish()
-        waiter, reporter = self._link.waiter(), self._link.reporter
-        start = partial(self._start_finish, record, waiter, patient=patient)
+        waiter, reporter = self._transport.waiter(), self._transport.reporter
+        start = partial(self._start_finish, record, waiter, waits_for_lease=waits_for_lease)
         if reporter is None:
             start(None)
         else:
@@ -205,22 +209,22 @@ class RecipeSteps(BaseLock[Any], Recipe):
         hold = self._hold
         hold.check_clock()
         if hold.state is not HELD:
-            await self.give_up()  # this raises, except after a release by LockID through this client
-            raise unrecorded(hold.name, hold.token, Reason.RELEASED)
+            await self.release_or_raise()  # this raises, except after a release by LockID through this client
+            raise unrecorded_error(hold.name, hold.token, Reason.RELEASED)
 
     def _note_release(self) -> None:
         """Report a release that did not go through the hold."""
         if self._lost is not None:
             self._notify_release()
-        if self._link.reporter is not None:
-            self._link.reporter.lost(Reason.RELEASED, self._granted_ms)
+        if self._transport.reporter is not None:
+            self._transport.reporter.lost(Reason.RELEASED, self._granted_ms)
 
     def _check_held(self) -> None:
         if not self._is_valid:
-            raise self._not_held()
+            raise self._not_held_error()
 
-    async def _take_by_name(self, limit: WaitLimit) -> None:
-        await super().take(limit.left_ms)
+    async def _acquire_by_name(self, limit: WaitLimit) -> None:
+        await super().run_acquire(limit.left_ms)
 
     def _adopt(self, hold: Hold) -> None:
         """Take over a hold that an attempt has acquired, and make it this object's hold."""
@@ -232,5 +236,5 @@ class RecipeSteps(BaseLock[Any], Recipe):
 class RecipeLock(RecipeSteps, Lock):
     """The base class of the recipes for asyncio."""
 
-    def _bequeath(self, place: Self) -> None:
+    def _share_with_child_tasks(self, handle: Self) -> None:
         """Do nothing. A new task must not inherit its creator's grant, because it may be working under another one."""

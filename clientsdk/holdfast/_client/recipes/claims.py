@@ -6,8 +6,8 @@ import logging
 from typing import Final, Self
 
 from holdfast._steps.claims import REMEMBERED_MAX, WITHDRAWAL, Choice, Claiming, History
-from holdfast._transport.base import Connector
-from holdfast.core.call import Nobody
+from holdfast._transport.base import Transport
+from holdfast.core.call import NullWaiter
 from holdfast.errors import (
     LockLost,
     NotHeld,
@@ -24,11 +24,11 @@ The backoff starts at ``BACKOFF_MS``, and doubles each time the client leaves th
 """
 
 
-class _Unawaited(Nobody):
+class _LoggingWaiter(NullWaiter):
     """The waiter of a ``done(wait=False)``. It logs a failure, because no caller awaits the result."""
 
-    def __init__(self, link: Connector, name: str) -> None:
-        self._link = link
+    def __init__(self, transport: Transport, name: str) -> None:
+        self._transport = transport
         self._name = name
         self._has_warned = False
 
@@ -37,9 +37,9 @@ class _Unawaited(Nobody):
             return
         self._has_warned = True
         if isinstance(exception, LockLost):
-            self._link.log(logging.WARNING, "lost %r before done(); it can be claimed again", self._name)
+            self._transport.log(logging.WARNING, "lost %r before done(); it can be claimed again", self._name)
         else:
-            self._link.log(
+            self._transport.log(
                 logging.WARNING, "done() failed for %r, so it may be claimed again: %s", self._name, exception
             )
 
@@ -53,15 +53,15 @@ class ClaimSteps(Claiming, RecipeSteps):
     """The logic of a claim, for both asyncio and threads."""
 
     def __init__(
-        self, link: Connector, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
+        self, transport: Transport, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
     ) -> None:
-        super().__init__(link, choice.title, ttl_ms, wait_ms, options)
+        super().__init__(transport, choice.title, ttl_ms, wait_ms, options)
         self._choice = choice
         self._history = history
         self._may_back_off = False
 
     def _copy(self) -> Self:
-        return type(self)(self._link, self._choice, self._ttl_ms, self._wait_ms, self._options, self._history)
+        return type(self)(self._transport, self._choice, self._ttl_ms, self._wait_ms, self._options, self._history)
 
     @property
     def name(self) -> str:
@@ -70,9 +70,9 @@ class ClaimSteps(Claiming, RecipeSteps):
         Raises:
             NotHeld: If no name has been claimed yet.
         """
-        mine = self._mine()
-        mine._check_unambiguous()
-        hold = mine._hold
+        handle = self._for_caller()
+        handle._check_unambiguous()
+        hold = handle._hold
         if not hold.token:
             raise NotHeld(f"{self._name!r} is not claimed yet: use a 'with' block, or call acquire()")
         return hold.name
@@ -82,15 +82,15 @@ class ClaimSteps(Claiming, RecipeSteps):
         hold = self._hold
         self._history.backoffs_ms.pop(hold.name, None)
         if wait:
-            await self._finish(WITHDRAWAL, patient=False)
+            await self._finish(WITHDRAWAL, waits_for_lease=False)
         else:
             self._history.finishing = hold.group
-            self._start_finish(WITHDRAWAL, _Unawaited(self._link, hold.name), None, patient=False)
+            self._start_finish(WITHDRAWAL, _LoggingWaiter(self._transport, hold.name), None, waits_for_lease=False)
 
-    def _block_ends(self, error: type[BaseException] | None) -> None:
+    def _on_block_end(self, error: type[BaseException] | None) -> None:
         self._may_back_off = bool(self._choice.prefix) and (error is None or issubclass(error, Exception))
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         """End the block, and delay the release if this client has left the same name unfinished before.
 
         Without this backoff, work that always fails would use up a CPU core and the tenant's rate. For
@@ -103,24 +103,24 @@ class ClaimSteps(Claiming, RecipeSteps):
         backoff_ms = backoffs_ms.get(name, 0.0)
         if is_unfinished and backoff_ms:
             self._release_after(backoff_ms)
-        lost = await super().leave(lost_for_certain=lost_for_certain)
+        loss_error = await super().exit_block(lost_for_certain=lost_for_certain)
         if is_unfinished:
             if len(backoffs_ms) >= REMEMBERED_MAX:
                 backoffs_ms.clear()
             backoffs_ms[name] = min(2 * backoff_ms or BACKOFF_MS, BACKOFF_MS_MAX)
-        return lost
+        return loss_error
 
     def _release_after(self, delay_ms: float) -> None:
         """Let the client hold the lock for another ``delay_ms``, but free this object and its worker at once."""
-        link, hold = self._link, self._hold
-        link.log(
+        transport, hold = self._transport, self._hold
+        transport.log(
             logging.WARNING,
             "%r was left without done() again; it can be claimed again in %g s",
             hold.name,
             delay_ms / 1000,
         )
         hold.listen(_NoListener())
-        link.core.after(delay_ms, hold.give_up)
+        transport.core.after(delay_ms, hold.cancel_or_release)
         self._hold = self._new_hold(hold.name, self._wait_ms)
         self._hold.token = hold.token
         self._note_release()
@@ -153,6 +153,6 @@ class Claim(ClaimSteps, RecipeLock):
             Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
         try:
-            await self._mine()._done(wait=wait)
+            await self._for_caller()._done(wait=wait)
         finally:
-            self._tidy()
+            self._prune_handles()

@@ -11,9 +11,9 @@ import msgspec
 from holdfast._client.signals import Signal
 from holdfast._client.watch import Watching
 from holdfast._steps.base import WaitLimit
-from holdfast._steps.election import DEPOSED, Campaigning, Leader, Succession, candidates, leader_in, proclaim
-from holdfast._steps.parallel import accepted
-from holdfast._transport.base import Connector
+from holdfast._steps.election import DEPOSED_MESSAGE, Campaigning, Leader, Succession, candidates, leader_in, proclaim
+from holdfast._steps.parallel import check_accepted
+from holdfast._transport.base import Transport
 from holdfast._util.arguments import Seconds, max_duration_ms_of, metadata_of, wait_ms_of
 from holdfast.errors import LockLost, NotHeld
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
@@ -33,35 +33,35 @@ class LeadershipSteps(Campaigning, RecipeSteps):
     """The logic of a campaign and of the term that follows it, for both asyncio and threads."""
 
     def __init__(
-        self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
+        self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
     ) -> None:
-        super().__init__(link, name, ttl_ms, wait_ms, options)
+        super().__init__(transport, name, ttl_ms, wait_ms, options)
         self._terms = terms
 
     def _copy(self) -> Self:
-        return type(self)(self._link, self._name, self._ttl_ms, self._wait_ms, self._options, self._terms)
+        return type(self)(self._transport, self._name, self._ttl_ms, self._wait_ms, self._options, self._terms)
 
-    async def _ready(self, wait_ms: int | None = None) -> None:
+    async def _wait_ready(self, wait_ms: int | None = None) -> None:
         """Start connecting without waiting for the connection, because a campaign may start during an outage."""
-        self._link.start()
+        self._transport.start()
 
-    async def _obtain(self, limit: WaitLimit) -> None:
-        await super()._obtain(limit)
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        await super()._run_steps(limit)
         note_leader(self._hold)
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         # A thread's steps may run in another thread. A task's steps run in the thread that leaves the block.
         thread = self._owner if isinstance(self._owner, threading.Thread) else threading.current_thread()
         self._resign_later(thread.ident)
-        return await super().leave(lost_for_certain=lost_for_certain)
+        return await super().exit_block(lost_for_certain=lost_for_certain)
 
-    async def give_up(self) -> None:
+    async def release_or_raise(self) -> None:
         if not self._resign_later():
-            await super().give_up()
+            await super().release_or_raise()
 
-    def abandon(self) -> None:
+    def cancel_or_release(self) -> None:
         self._resign_later()
-        super().abandon()
+        super().cancel_or_release()
 
     def _resign_later(self, leaving_thread: int | None = None) -> bool:
         """Pass the lock to a :class:`LateResignation` if threads may still be working under it. Return True if so."""
@@ -76,8 +76,8 @@ class LeadershipSteps(Campaigning, RecipeSteps):
     async def _proclaim(self, value: bytes | str) -> None:
         self._check_held()
         hold, token = self._hold, self._hold.token
-        if not await proclaim(self._link, self._name, token, value):
-            hold.lose(Reason.EXPIRED, DEPOSED)
+        if not await proclaim(self._transport, self._name, token, value):
+            hold.lose(Reason.EXPIRED, DEPOSED_MESSAGE)
             raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.text)
 
 
@@ -103,7 +103,7 @@ class Leadership(LeadershipSteps, RecipeLock):
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._mine()._proclaim(value)
+        await self._for_caller()._proclaim(value)
 
     async def resign(self) -> None:
         """Give up the leadership, so that the next candidate can lead. The end of a block does this automatically.
@@ -121,14 +121,14 @@ class Leadership(LeadershipSteps, RecipeLock):
         self._terms[term] = Signal()
         return term
 
-    def _block_ends(self, error: type[BaseException] | None) -> None:
+    def _on_block_end(self, error: type[BaseException] | None) -> None:
         if end := self._terms.pop(self, None):
             end.set(True)
 
     def _interrupt(self) -> bool:
         """Make another task leave the leader's block, without releasing the lock. Return whether there is such a
         task."""
-        body = self._body
+        body = self._body_task
         if body is None or body.done() or body is asyncio.current_task():
             return False
         if body.cancelling():
@@ -140,22 +140,22 @@ class Leadership(LeadershipSteps, RecipeLock):
         return True
 
 
-async def step_down(link: Connector, terms: Terms) -> None:
+async def step_down(transport: Transport, terms: Terms) -> None:
     """Interrupt the leaders of a closing client, and wait for them to finish.
 
     Closing releases all locks, and the next leader must not start while one of these is still cleaning up.
     """
 
-    async def all_have_left() -> None:
+    async def wait_for_blocks() -> None:
         for end in ends:
             await end
 
-    ends = [end for leadership, end in terms.items() if not link.core.closed and leadership._interrupt()]
+    ends = [end for leadership, end in terms.items() if not transport.core.closed and leadership._interrupt()]
     try:
         if ends:
-            await link.within(STEP_DOWN_S, all_have_left())
+            await transport.within(STEP_DOWN_S, wait_for_blocks())
     finally:
-        await wait_for_threads(link, STEP_DOWN_S)
+        await wait_for_threads(transport, STEP_DOWN_S)
 
 
 class Observing:
@@ -176,7 +176,7 @@ class Observing:
         return self
 
     async def __anext__(self) -> Leader | None:
-        while not self._succession.is_news((await anext(self._watching)).holders):
+        while not self._succession.update((await anext(self._watching)).holders):
             pass
         return self._succession.leader
 
@@ -193,12 +193,12 @@ class Election:
     """
 
     def __init__(
-        self, link: Connector, name: str, ttl_ms: int, terms: Terms, max_duration: Seconds | None = None
+        self, link: Transport, name: str, ttl_ms: int, terms: Terms, max_duration: Seconds | None = None
     ) -> None:
         if max_duration is not None:
             max_duration_ms_of(max_duration)  # Reject an invalid value before the first campaign.
         self._max_duration = max_duration
-        self._first_link = link
+        self._first_transport = link
         self._client = link.owner()
         self._terms = terms
         self._ttl_ms = ttl_ms
@@ -208,9 +208,9 @@ class Election:
         return f"<holdfast.Election {self.name!r}>"
 
     @property
-    def _link(self) -> Connector:
+    def _transport(self) -> Transport:
         """The client's current link. The test kit may have replaced the first one."""
-        return self._first_link.latest()
+        return self._first_transport.latest()
 
     def campaign(
         self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
@@ -237,12 +237,14 @@ class Election:
         return self._campaign(Leadership, value, wait, handle_sigterm)
 
     def _campaign(
-        self, kind: type[AnyLeadership], value: bytes | str, wait: Seconds | None, handle_sigterm: bool
+        self, lock_class: type[AnyLeadership], value: bytes | str, wait: Seconds | None, handle_sigterm: bool
     ) -> AnyLeadership:
         options, wait_ms = Options(metadata=metadata_of(value)), wait_ms_of(wait)
         if handle_sigterm:
             exit_on_sigterm()
-        return kind(self._link, self.name, self._ttl_ms, wait_ms, options, self._terms)._limited_to(self._max_duration)
+        return lock_class(self._transport, self.name, self._ttl_ms, wait_ms, options, self._terms)._with_max_duration(
+            self._max_duration
+        )
 
     async def leader(self) -> Leader | None:
         """Ask the service for the current leader.
@@ -253,7 +255,7 @@ class Election:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        _, _, view = accepted(await self._link.ask(Kind.GET, self.name), self.name)
+        _, _, view = check_accepted(await self._transport.ask(Kind.GET, self.name), self.name)
         return leader_in(msgspec.convert(view, LockView).holders)
 
     async def candidates(self) -> list[bytes]:
@@ -265,7 +267,7 @@ class Election:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await candidates(self._link, self.name)
+        return await candidates(self._transport, self.name)
 
     def observe(self) -> Observing:
         """Follow the leader of the election.
@@ -279,5 +281,5 @@ class Election:
         Raises:
             ClientClosed: If the client is closed, either now or during the iteration.
         """
-        self._link.core.check_open()
-        return Observing(Watching(self._link, self.name, prefix=False))
+        self._transport.core.check_open()
+        return Observing(Watching(self._transport, self.name, prefix=False))

@@ -17,8 +17,8 @@ from typing import Final, NoReturn, Self
 import msgspec
 
 from holdfast._steps.base import WaitLimit, names_of
-from holdfast._steps.parallel import Attempt, Parallel, Pending, accepted
-from holdfast._transport.base import Connector
+from holdfast._steps.parallel import Attempt, Parallel, Pending, check_accepted
+from holdfast._transport.base import Transport
 from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.duration import DurationLimit
 from holdfast.core.grant import HELD, LOST
@@ -57,10 +57,10 @@ higher locks away from the caller that has just acquired the lowest, and so slow
 
 
 def sorted_names(names: Iterable[str]) -> list[str]:
-    found = sorted(names_of(names))
-    if not 1 <= len(found) <= LOCK_SET_NAMES_MAX:
-        raise InvalidArgument(f"names must contain between 1 and {LOCK_SET_NAMES_MAX} names, got {len(found)}")
-    return found
+    ordered = sorted(names_of(names))
+    if not 1 <= len(ordered) <= LOCK_SET_NAMES_MAX:
+        raise InvalidArgument(f"names must contain between 1 and {LOCK_SET_NAMES_MAX} names, got {len(ordered)}")
+    return ordered
 
 
 class LockSetSteps(RecipeSteps):
@@ -72,7 +72,7 @@ class LockSetSteps(RecipeSteps):
 
     def __init__(
         self,
-        link: Connector,
+        transport: Transport,
         names: list[str],
         ttl_ms: int,
         wait_ms: int,
@@ -81,14 +81,14 @@ class LockSetSteps(RecipeSteps):
     ) -> None:
         self._names = names
         self._contended = contended
-        super().__init__(link, names[0], ttl_ms, wait_ms, options)
+        super().__init__(transport, names[0], ttl_ms, wait_ms, options)
 
     def _reset(self) -> None:
         super()._reset()
         self._holds: list[Hold] = []
 
     def _copy(self) -> Self:
-        return type(self)(self._link, self._names, self._ttl_ms, self._wait_ms, self._options, self._contended)
+        return type(self)(self._transport, self._names, self._ttl_ms, self._wait_ms, self._options, self._contended)
 
     def __del__(self) -> None:
         for hold in getattr(self, "_holds", ()):
@@ -100,18 +100,18 @@ class LockSetSteps(RecipeSteps):
 
     # Acquiring.
 
-    async def _obtain(self, limit: WaitLimit) -> None:
-        if not self._link.core.ready:
-            await self._ready(limit.left_ms)
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        if not self._transport.core.ready:
+            await self._wait_ready(limit.left_ms)
         for name in self._names:
-            self._link.core.check_acquire(name, self._options)
-        parallel = Parallel(self._link)
+            self._transport.core.check_acquire(name, self._options)
+        parallel = Parallel(self._transport)
         parallel.owner = self
         attempts: list[Attempt] = []
         try:
             await parallel.acquire("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
         except BaseException as error:
-            _give_back(attempts, 0)
+            _cancel_or_release_from(attempts, 0)
             self._note_own_hold(error, self._hold)
             raise
         self._holds = [attempt.hold for attempt in attempts]
@@ -121,56 +121,63 @@ class LockSetSteps(RecipeSteps):
     async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
         """Acquire all locks of the set. ``attempts`` always corresponds to a prefix of the sorted names."""
         names = self._names
-        contended = 0 if self._contended.get(names[0], -inf) > self._link.core.clock() else None
+        contended = 0 if self._contended.get(names[0], -inf) > self._transport.core.clock() else None
         granted = 0
-        while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
-            if held == len(attempts):
-                step = names[held : held + _width(held, contended)]
-                wait_ms = limit.left_ms if len(step) == 1 else 0
-                attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in step]
-            elif _was_delayed(attempts[held]) and not limit.is_over:
-                granted = await self._try_again(parallel, attempts, granted, limit)
-            elif attempts[held].done():
-                _check_may_wait(attempts[held], limit)
-                _give_back(attempts, held)
-                contended = held
-                if held == 0:
+        while (
+            held_count := next((index for index, each in enumerate(attempts) if not each.is_held), len(attempts))
+        ) < len(names):
+            if held_count == len(attempts):
+                batch = names[held_count : held_count + _batch_size(held_count, contended)]
+                wait_ms = limit.left_ms if len(batch) == 1 else 0
+                attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in batch]
+            elif _was_delayed(attempts[held_count]) and not limit.is_over:
+                granted = await self._retry_delayed(parallel, attempts, granted, limit)
+            elif attempts[held_count].done():
+                _check_may_wait(attempts[held_count], limit)
+                _cancel_or_release_from(attempts, held_count)
+                contended = held_count
+                if held_count == 0:
                     self._remember_contention()
             else:
-                await parallel.change()
+                await parallel.wait_for_change()
 
-    async def _try_again(self, parallel: Parallel, attempts: list[Attempt], before: int, limit: WaitLimit) -> int:
+    async def _retry_delayed(
+        self, parallel: Parallel, attempts: list[Attempt], granted_before: int, limit: WaitLimit
+    ) -> int:
         """Repeat the tries that the tenant's limits have delayed, and return the number of locks held until then.
 
-        ``before`` is that number from the previous round. The other locks stay held, because releasing and acquiring
+        ``granted_before`` is that number from the previous round. The other locks stay held, because releasing and acquiring
         them again would use up the rate once more. A try does not queue, so this cannot deadlock.
         """
         while not all(attempt.done() for attempt in attempts):
-            await parallel.change()
-        missing = [at for at, attempt in enumerate(attempts) if not attempt.is_held]
-        delayed = list(takewhile(lambda at: _was_delayed(attempts[at]), missing))
+            await parallel.wait_for_change()
+        missing = [index for index, attempt in enumerate(attempts) if not attempt.is_held]
+        delayed = list(takewhile(lambda index: _was_delayed(attempts[index]), missing))
         granted = len(attempts) - len(missing)
         if not delayed or limit.is_over:
             return granted
         error = attempts[delayed[0]].error
-        if granted == before:
+        if granted == granted_before:
             if isinstance(error, QuotaExceeded):
                 raise error
             del delayed[1:]  # A single try needs the least of the rate, and shows whether the quota is used up.
         if isinstance(error, Throttled):
             # The error may be seconds old. Each group's channel knows how much of its delay is left.
-            pause_ms = min(attempts[at].hold.group.writes.free_ms for at in delayed) - self._link.core.clock()
+            pause_ms = (
+                min(attempts[index].hold.group.writes.throttled_until_ms for index in delayed)
+                - self._transport.core.clock()
+            )
             if pause_ms >= limit.left_ms:
                 raise error
-            await self._link.pause(max(pause_ms, THROTTLE_BACKOFF_MS) / 1000)
-        for at in delayed:
-            attempts[at] = Attempt(parallel, self._new_hold(self._names[at], 0))
+            await self._transport.pause(max(pause_ms, THROTTLE_BACKOFF_MS) / 1000)
+        for index in delayed:
+            attempts[index] = Attempt(parallel, self._new_hold(self._names[index], 0))
         return granted
 
     def _remember_contention(self) -> None:
         if len(self._contended) >= CONTENDED_MAX:
             self._contended.clear()
-        self._contended[self._names[0]] = self._link.core.clock() + CONTENDED_MS
+        self._contended[self._names[0]] = self._transport.core.clock() + CONTENDED_MS
 
     # Holding.
 
@@ -186,10 +193,10 @@ class LockSetSteps(RecipeSteps):
             LockLost: If one of the locks was lost.
             NotHeld: If the set was released or never acquired.
         """
-        mine, now_ms = self._mine(), self._link.core.clock()
-        holds = mine._holds
-        if not holds or not mine._is_valid:
-            raise mine._not_held()
+        handle, now_ms = self._for_caller(), self._transport.core.clock()
+        holds = handle._holds
+        if not holds or not handle._is_valid:
+            raise handle._not_held_error()
         for hold in holds:
             if hold.until_ms <= now_ms:
                 raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
@@ -208,10 +215,10 @@ class LockSetSteps(RecipeSteps):
         holds, left_s = self._holds, super()._remaining()
         if not holds or not left_s or any(hold.in_doubt for hold in holds):
             return 0.0
-        return max((min(hold.until_ms for hold in holds) - self._link.core.clock()) / 1000, 0.0)
+        return max((min(hold.until_ms for hold in holds) - self._transport.core.clock()) / 1000, 0.0)
 
     async def _renew(self) -> None:
-        parallel = Parallel(self._link)
+        parallel = Parallel(self._transport)
         renewals = {hold.lease: Pending(parallel) for hold in self._holds if hold.lease is not None}
         for lease, renewal in renewals.items():
             lease.renew(renewal)
@@ -219,7 +226,7 @@ class LockSetSteps(RecipeSteps):
             await renewal.outcome()
         self._check_clock()
         if not self._is_valid:
-            raise self._not_held()
+            raise self._not_held_error()
 
     async def _extend(self, seconds: Seconds) -> None:
         ttl_ms = ttl_ms_of(seconds)
@@ -231,13 +238,13 @@ class LockSetSteps(RecipeSteps):
     async def _locked(self) -> bool:
         """Return whether any client holds at least one of the names."""
         for name in self._names:
-            if msgspec.convert(accepted(await self._link.ask(Kind.GET, name), name)[2], LockView).holders:
+            if msgspec.convert(check_accepted(await self._transport.ask(Kind.GET, name), name)[2], LockView).holders:
                 return True
         return False
 
     async def _owned(self) -> bool:
         for hold in self._holds:
-            if (await self._link.ask(Kind.CHECK, hold.name, hold.token))[0] != Status.OK:
+            if (await self._transport.ask(Kind.CHECK, hold.name, hold.token))[0] != Status.OK:
                 return False
         return self._remaining() > 0
 
@@ -263,15 +270,15 @@ class LockSetSteps(RecipeSteps):
         """Send the releases of all holds except ``_hold``, which the base class releases."""
         self._check_clock()
         holds, self._holds = self._holds, []
-        parallel = Parallel(self._link)
+        parallel = Parallel(self._transport)
         releases = {hold: Pending(parallel) for hold in holds if hold is not self._hold and hold.state in (HELD, LOST)}
         for hold, release in releases.items():
             hold.release(release)
         return list(releases.values())
 
-    async def give_up(self) -> None:
+    async def release_or_raise(self) -> None:
         releases = self._release_others()
-        await super().give_up()
+        await super().release_or_raise()
         try:
             for release in releases:
                 await release.outcome()
@@ -279,9 +286,9 @@ class LockSetSteps(RecipeSteps):
             self._note_late_loss(loss)
             raise
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         releases = self._release_others()
-        lost = await super().leave(lost_for_certain=lost_for_certain)
+        lost = await super().exit_block(lost_for_certain=lost_for_certain)
         for release in releases if lost is None else ():
             try:
                 await release.outcome()
@@ -292,14 +299,14 @@ class LockSetSteps(RecipeSteps):
                 pass
         return lost
 
-    def let_go(self) -> None:
+    def release_if_lost(self) -> None:
         if self._hold.state is LOST:
             self._release_others()
-            super().let_go()
+            super().release_if_lost()
 
-    def abandon(self) -> None:
+    def cancel_or_release(self) -> None:
         self._release_others()
-        super().abandon()
+        super().cancel_or_release()
 
 
 class LockSet(LockSetSteps, RecipeLock):
@@ -310,11 +317,11 @@ class LockSet(LockSetSteps, RecipeLock):
     """
 
 
-def _width(held: int, contended: int | None) -> int:
+def _batch_size(held_count: int, contended: int | None) -> int:
     """Return how many locks to request next. The number doubles with the distance from the last contended lock."""
     if contended is None:
         return LOCK_SET_NAMES_MAX
-    return 1 if held == contended else max(held - contended, TRIES_AFTER_WAIT)
+    return 1 if held_count == contended else max(held_count - contended, TRIES_AFTER_WAIT)
 
 
 def _was_delayed(attempt: Attempt) -> bool:
@@ -338,6 +345,6 @@ def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
         raise error.after(limit.seconds) if isinstance(error, LockTimeout) else error
 
 
-def _give_back(attempts: list[Attempt], kept: int) -> None:
-    while len(attempts) > kept:
-        attempts.pop().hold.give_up()
+def _cancel_or_release_from(attempts: list[Attempt], start: int) -> None:
+    while len(attempts) > start:
+        attempts.pop().hold.cancel_or_release()

@@ -7,9 +7,9 @@ from typing import Any, Final, ParamSpec, Self, TypeVar
 
 from holdfast._client.decorators import locked_coroutine_function
 from holdfast._steps.base import WaitLimit
-from holdfast._steps.once import Starting
+from holdfast._steps.once import JobStart
 from holdfast._steps.windows import Windows
-from holdfast._transport.base import Connector
+from holdfast._transport.base import Transport
 from holdfast.errors import (
     LockLost,
     NotHeld,
@@ -27,14 +27,14 @@ T = TypeVar("T")
 RECORD_PAUSE_S: Final = 0.2
 
 
-class OnceSteps(Starting, RecipeSteps):
+class OnceSteps(JobStart, RecipeSteps):
     """The logic of a ``once`` job, for both asyncio and threads."""
 
     def __init__(
-        self, link: Connector, name: str, ttl_ms: int, wait_ms: int, options: Options | None, windows: Windows,
+        self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, windows: Windows,
         retry: bool,
     ) -> None:  # fmt: skip
-        super().__init__(link, name, ttl_ms, wait_ms, options)
+        super().__init__(transport, name, ttl_ms, wait_ms, options)
         self._windows = windows
         self._retry = retry
 
@@ -47,7 +47,7 @@ class OnceSteps(Starting, RecipeSteps):
 
     def _copy(self) -> Self:
         return type(self)(
-            self._link, self._name, self._ttl_ms, self._wait_ms, self._options, self._windows, self._retry
+            self._transport, self._name, self._ttl_ms, self._wait_ms, self._options, self._windows, self._retry
         )
 
     @property
@@ -58,26 +58,26 @@ class OnceSteps(Starting, RecipeSteps):
     @property
     def succeeded(self) -> bool:
         """Whether the run's block has ended without an exception."""
-        return self._mine()._succeeded
+        return self._for_caller()._succeeded
 
     @succeeded.setter
     def succeeded(self, value: bool) -> None:
-        self._mine()._succeeded = value
+        self._for_caller()._succeeded = value
 
     @property
     def window(self) -> float:
         """The Unix time at which the window of this run starts. It is in the future if the call was early by
         ``tolerance``."""
-        mine = self._mine()
-        mine._check_unambiguous()
-        return mine._window_ms / 1000
+        handle = self._for_caller()
+        handle._check_unambiguous()
+        return handle._window_ms / 1000
 
-    async def _obtain(self, limit: WaitLimit) -> None:
+    async def _run_steps(self, limit: WaitLimit) -> None:
         self._succeeded, self._must_record = False, self._retry
-        await super()._obtain(limit)
+        await super()._run_steps(limit)
 
     async def _record_success(self) -> None:
-        until_ms = self._link.core.clock() + self._ttl_ms
+        until_ms = self._transport.core.clock() + self._ttl_ms
         try:
             while self._must_record:
                 await self._check_may_finish()
@@ -85,24 +85,24 @@ class OnceSteps(Starting, RecipeSteps):
                     await self._mark(self._record.value)
                     self._must_record = False
                 except (Unavailable, OutcomeUnknown, Throttled) as error:
-                    if self._link.core.clock() >= until_ms or self._link.core.closing:
+                    if self._transport.core.clock() >= until_ms or self._transport.core.closing:
                         raise OutcomeUnknown(f"job {self._name!r} has run, but may run again: {error}") from error
-                    await self._link.pause(RECORD_PAUSE_S)
+                    await self._transport.pause(RECORD_PAUSE_S)
         except BaseException:
             self.in_block = False
-            self.abandon()
+            self.cancel_or_release()
             raise
 
     async def _done(self) -> None:
         if self._must_record:
-            await self._finish(self._record, patient=True)
+            await self._finish(self._record, waits_for_lease=True)
             self._must_record = False
         else:
-            await self.give_up()
+            await self.release_or_raise()
 
-    async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
+    async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         if not (self._succeeded and self._must_record and (self._is_valid or self._released_by_id is not None)):
-            return await super().leave(lost_for_certain=lost_for_certain)
+            return await super().exit_block(lost_for_certain=lost_for_certain)
         self.in_block = False
         try:
             await self._done()
@@ -110,7 +110,7 @@ class OnceSteps(Starting, RecipeSteps):
             return lost
         return None
 
-    def _block_ends(self, error: type[BaseException] | None) -> None:
+    def _on_block_end(self, error: type[BaseException] | None) -> None:
         # SystemExit(0) does not count as a success, because many SIGTERM handlers raise it in the middle of a job.
         self._succeeded = error is None
 
@@ -139,9 +139,9 @@ class Once(OnceSteps, RecipeLock):
             OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
         try:
-            await self._mine()._done()
+            await self._for_caller()._done()
         finally:
-            self._tidy()
+            self._prune_handles()
 
     async def record_success(self) -> None:
         """Record the run as a success, but keep the lock. The call keeps trying for the duration of one lease.
@@ -151,10 +151,10 @@ class Once(OnceSteps, RecipeLock):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
-        mine = self._mine()
-        if self._retry and not mine._hold.token:
-            raise mine._not_held()
-        await mine._record_success()
+        handle = self._for_caller()
+        if self._retry and not handle._hold.token:
+            raise handle._not_held_error()
+        await handle._record_success()
 
     def __call__(  # type: ignore[override]  # a skipped call has no result
         self, work: Callable[P, Coroutine[Any, Any, T]]

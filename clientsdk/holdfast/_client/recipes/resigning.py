@@ -18,8 +18,8 @@ from math import inf
 from typing import Final
 
 from holdfast._transport.after_exit import release_after_exit
-from holdfast._transport.base import Connector, all_links
-from holdfast._transport.exit_handlers import skip_farewells_if
+from holdfast._transport.base import Transport, all_transports
+from holdfast._transport.exit_handlers import skip_exit_handlers_if
 from holdfast._util.clock import boottime_ms
 from holdfast._util.working_threads import queued_jobs, working_threads
 from holdfast.core.grant import HELD
@@ -30,7 +30,7 @@ POLL_S: Final = 0.05
 
 
 @dataclass
-class _Process:
+class _LeaderState:
     """The state of all elections that this process leads."""
 
     pid: int = field(default_factory=os.getpid)
@@ -41,18 +41,18 @@ class _Process:
     """The earliest end of a lease that a closing client has left to expire after SIGTERM."""
 
 
-_process = _Process()
+_state = _LeaderState()
 
 
-def _this_process() -> _Process:
-    global _process  # noqa: PLW0603 - a forked child leads nothing and has not received its parent's signal
-    if _process.pid != os.getpid():
-        _process = _Process()
-    return _process
+def _leader_state() -> _LeaderState:
+    global _state  # noqa: PLW0603 - a forked child leads nothing and has not received its parent's signal
+    if _state.pid != os.getpid():
+        _state = _LeaderState()
+    return _state
 
 
 def note_leader(hold: Hold) -> None:
-    holds = _this_process().holds
+    holds = _leader_state().holds
     for earlier in list(holds):
         if earlier.state is not HELD:
             holds.pop(earlier, None)
@@ -60,12 +60,12 @@ def note_leader(hold: Hold) -> None:
 
 
 def note_sigterm() -> None:
-    _this_process().got_sigterm = True
+    _leader_state().got_sigterm = True
 
 
 def must_wait(hold: Hold, leaving_thread: int | None = None) -> bool:
     """Return whether ``hold`` is the lock of an interrupted leader whose threads can still work."""
-    is_leader = hold.state is HELD and hold in _this_process().holds
+    is_leader = hold.state is HELD and hold in _leader_state().holds
     return is_leader and _is_interrupted() and bool(working_threads([leaving_thread]))
 
 
@@ -80,7 +80,7 @@ class LateResignation:
         self._leadership = leadership
         """A reference that keeps the client from being garbage collected after the program has left the block."""
         self._hold = hold
-        self._leaving_thread = _this_process().holds[hold] = leaving_thread
+        self._leaving_thread = _leader_state().holds[hold] = leaving_thread
         self._until_ms = hold.core.clock() + hold.ttl_ms
         hold.listen(self)
         hold.core.after(POLL_S * 1000, self._poll)
@@ -97,10 +97,10 @@ class LateResignation:
         if core.clock() < self._until_ms and working_threads([self._leaving_thread]):
             core.after(POLL_S * 1000, self._poll)
         else:
-            hold.give_up()
+            hold.cancel_or_release()
 
 
-async def wait_for_threads(link: Connector, seconds: float) -> None:
+async def wait_for_threads(transport: Transport, seconds: float) -> None:
     """Delay the closing of a client while the threads of its interrupted leaders are working.
 
     The wait ends after ``seconds``, or at once if only daemon threads are left. If a thread may still be working at
@@ -109,28 +109,28 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
     If there was no SIGTERM, nothing ends the process before the lease expires. The wait then also continues while
     thread pools work through their queues.
     """
-    if not (_leading(link) and (_is_interrupted() or any(_leading(link).values()))):
+    if not (_leader_holds(transport) and (_is_interrupted() or any(_leader_holds(transport).values()))):
         return
-    until_ms, jobs = link.core.clock() + seconds * 1000, queued_jobs()
+    until_ms, jobs = transport.core.clock() + seconds * 1000, queued_jobs()
     try:
-        while link.core.clock() < until_ms and _threads_of(link).intersection(_awaited_at_exit()):
-            await link.pause(POLL_S)
+        while transport.core.clock() < until_ms and _leader_threads(transport).intersection(_non_daemon_threads()):
+            await transport.pause(POLL_S)
             earlier_jobs, jobs = jobs, queued_jobs()
-            if jobs < earlier_jobs and not _this_process().got_sigterm:
-                until_ms = link.core.clock() + seconds * 1000
+            if jobs < earlier_jobs and not _leader_state().got_sigterm:
+                until_ms = transport.core.clock() + seconds * 1000
     finally:
-        if _threads_of(link):
-            process = _this_process()
-            process.unrenewed_until_ms = min(process.unrenewed_until_ms, boottime_ms() + _lease_left_ms(link))
-            if not process.got_sigterm and _threads_of(link).intersection(_awaited_at_exit()):
-                link.log(
+        if _leader_threads(transport):
+            state = _leader_state()
+            state.unrenewed_until_ms = min(state.unrenewed_until_ms, boottime_ms() + _lease_left_ms(transport))
+            if not state.got_sigterm and _leader_threads(transport).intersection(_non_daemon_threads()):
+                transport.log(
                     logging.WARNING,
                     "a leader's client was closed while threads still run. They may overlap with the next leader once "
                     "the lease has expired: stop them before you close the client",
                 )
-            link.core.stop("the client was closed while a leader's threads were still running")
-            link.releases_on_close = False
-            release_after_exit(link, only_renewed=False)
+            transport.core.stop("the client was closed while a leader's threads were still running")
+            transport.releases_on_close = False
+            release_after_exit(transport, only_renewed=False)
 
 
 def ms_until_succession() -> float:
@@ -138,43 +138,45 @@ def ms_until_succession() -> float:
 
     Any thread may call this.
     """
-    process = _this_process()
-    unrenewed_ms = process.unrenewed_until_ms - boottime_ms()
+    state = _leader_state()
+    unrenewed_ms = state.unrenewed_until_ms - boottime_ms()
     return min(_lease_left_ms(), unrenewed_ms if unrenewed_ms < inf and working_threads() else inf)
 
 
-@skip_farewells_if
+@skip_exit_handlers_if
 def _postpone_releases() -> bool:
     """Release after the exit if daemon threads could still work during the exit handlers. Return True if so."""
-    if not ((_this_process().got_sigterm or _leading()) and working_threads()):
+    if not ((_leader_state().got_sigterm or _leader_holds()) and working_threads()):
         return False
-    for link in list(all_links):
-        if link.says_farewell:
-            release_after_exit(link, only_renewed=True)
+    for transport in list(all_transports):
+        if transport.releases_at_exit:
+            release_after_exit(transport, only_renewed=True)
     return True
 
 
-def _leading(link: Connector | None = None) -> dict[Hold, int | None]:
-    holds = _this_process().holds.copy()
-    return {hold: holds[hold] for hold in holds if hold.state is HELD and (link is None or hold.core is link.core)}
+def _leader_holds(transport: Transport | None = None) -> dict[Hold, int | None]:
+    holds = _leader_state().holds.copy()
+    return {
+        hold: holds[hold] for hold in holds if hold.state is HELD and (transport is None or hold.core is transport.core)
+    }
 
 
-def _threads_of(link: Connector) -> set[int]:
-    leading = _leading(link)
-    return working_threads(leading.values()) if leading else set()
+def _leader_threads(transport: Transport) -> set[int]:
+    holds = _leader_holds(transport)
+    return working_threads(holds.values()) if holds else set()
 
 
-def _lease_left_ms(link: Connector | None = None) -> float:
-    return min((hold.until_ms - hold.core.clock() for hold in _leading(link)), default=inf)
+def _lease_left_ms(transport: Transport | None = None) -> float:
+    return min((hold.until_ms - hold.core.clock() for hold in _leader_holds(transport)), default=inf)
 
 
-def _awaited_at_exit() -> set[int | None]:
+def _non_daemon_threads() -> set[int | None]:
     return {thread.ident for thread in threading.enumerate() if not thread.daemon}
 
 
 def _is_interrupted() -> bool:
     """Return whether the main thread is unwinding after SIGTERM, Ctrl-C or ``sys.exit``. Any thread may call this."""
-    if _this_process().got_sigterm:
+    if _leader_state().got_sigterm:
         return True
     # ``asyncio.run`` turns Ctrl-C into the cancellation of the main task. Only its handler knows the difference.
     runner = getattr(getattr(signal.getsignal(signal.SIGINT), "func", None), "__self__", None)

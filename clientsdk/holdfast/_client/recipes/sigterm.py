@@ -35,7 +35,7 @@ REPEAT_S: Final = 0.5
 LEASE_MARGIN_MS: Final = 200.0
 """How long before a leader's lease expires the process must have ended."""
 
-_KILLER: Final = """
+_KILLER_SCRIPT: Final = """
 trap '' HUP INT TERM
 exec 3<&0
 {
@@ -52,7 +52,7 @@ never sees it. ``echo`` fails once the program has closed the shell's output. So
 ``exec`` has started, nor a later process with the same id.
 """
 
-_NEEDS: Final = (
+_REQUIRED_FUNCTIONS: Final = (
     (faulthandler, "register"), (os, "register_at_fork"), (signal, "pthread_kill"), (signal, "pthread_sigmask"),
 )  # fmt: skip
 
@@ -67,7 +67,7 @@ class _Handler:
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._has_run = False
-        self._running = threading.RLock()
+        self._mutex = threading.RLock()
         """A mutex that keeps the signal from being repeated once the handler has restored the default action."""
         self._reader, self._writer = os.pipe()
         self._descriptors = [self._reader, self._writer]
@@ -89,20 +89,20 @@ class _Handler:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 
-    def __call__(self, number: int, frame: FrameType | None) -> None:
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
         if os.getpid() != self._pid:  # a forked child has restored the handler that its parent had saved
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
-        with self._running:
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
+        with self._mutex:
             if self._has_run:
                 return
             self._has_run = True
-        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
+        signal.signal(signum, signal.SIG_DFL)  # a second signal ends the process at once
         note_sigterm()
         # Start a fallback in case no thread reads the pipe. ``Thread.start`` would block, which gevent does not allow
         # in a handler.
         with contextlib.suppress(RuntimeError):
-            _thread.start_new_thread(self._end_in_time, ())
+            _thread.start_new_thread(self._exit_by_deadline, ())
         try:
             # Exit between two callbacks of the event loop, so that none of the client's callbacks is interrupted.
             asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
@@ -113,12 +113,12 @@ class _Handler:
         if self._pid == 1:
             return  # the first process of a container cannot be killed from within
         seconds = ceil(exit_handlers.SIGTERM_GRACE_S) + 1
-        kept, given = os.pipe()
-        self._descriptors.append(kept)
+        read_fd, write_fd = os.pipe()
+        self._descriptors.append(read_fd)
         # If the shell cannot be started, only the thread enforces the deadline.
-        with open(given, "wb") as output, contextlib.suppress(OSError, subprocess.SubprocessError):
+        with open(write_fd, "wb") as output, contextlib.suppress(OSError, subprocess.SubprocessError):
             subprocess.run(
-                ["/bin/sh", "-c", _KILLER, "holdfast-sigterm", str(self._pid), str(seconds)],
+                ["/bin/sh", "-c", _KILLER_SCRIPT, "holdfast-sigterm", str(self._pid), str(seconds)],
                 stdin=self._reader, stdout=output, stderr=subprocess.DEVNULL,
                 cwd="/", env={"PATH": os.defpath}, start_new_session=True, check=False,
             )  # fmt: skip
@@ -130,15 +130,15 @@ class _Handler:
             # The report has several lines. The shell takes one of them, and this thread one byte.
             if os.read(self._reader, 1):
                 note_sigterm()
-                self._end_in_time()
+                self._exit_by_deadline()
 
-    def _end_in_time(self) -> None:
+    def _exit_by_deadline(self) -> None:
         """End the process after the grace period, or earlier if a leader's lease is about to end."""
-        began = repeated = time.monotonic()
-        while time.monotonic() < began + exit_handlers.SIGTERM_GRACE_S and ms_until_succession() > LEASE_MARGIN_MS:
+        started_s = repeated_s = time.monotonic()
+        while time.monotonic() < started_s + exit_handlers.SIGTERM_GRACE_S and ms_until_succession() > LEASE_MARGIN_MS:
             time.sleep(POLL_S)
-            if time.monotonic() >= repeated + REPEAT_S:
-                repeated = time.monotonic()
+            if time.monotonic() >= repeated_s + REPEAT_S:
+                repeated_s = time.monotonic()
                 self._repeat_signal()
         if os.getpid() == self._pid:  # gevent's threads survive a fork
             # Exit directly instead of raising the signal: only the main thread can restore its default action, and
@@ -147,7 +147,7 @@ class _Handler:
 
     def _repeat_signal(self) -> None:
         """Wake the main thread, which misses a signal that arrives just as it begins a blocking call."""
-        with self._running:
+        with self._mutex:
             if not self._has_run and signal.getsignal(signal.SIGTERM) is self:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
@@ -157,7 +157,9 @@ def exit_on_sigterm() -> None:
 
     It does nothing if the program handles or ignores the signal, outside the main thread, or without Unix signals.
     """
-    if threading.current_thread() is not threading.main_thread() or not all(hasattr(*need) for need in _NEEDS):
+    if threading.current_thread() is not threading.main_thread() or not all(
+        hasattr(*need) for need in _REQUIRED_FUNCTIONS
+    ):
         return
     handler = signal.getsignal(signal.SIGTERM)
     if handler == signal.SIG_DFL or isinstance(handler, _Handler):

@@ -13,8 +13,8 @@ from typing import Final
 from holdfast._transport.agent import steps
 from holdfast._transport.agent.steps import Suspension
 from holdfast._transport.agent.stream import AgentStream, Lane, connect
-from holdfast._transport.aio import Link
-from holdfast._transport.api_keys import source_of
+from holdfast._transport.aio import AsyncTransport
+from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.forgotten import RECHECK_S
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
@@ -66,14 +66,14 @@ class TaskHold(AgentHold):
         """Fail the pending acquire with ``error``. Its lock object then cancels the request."""
         fail(self._grant, error)
 
-    def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
-        self._alive_ms = asked_ms
-        super().set_deadline(asked_ms, remaining_ms)
+    def set_deadline(self, sent_ms: float, remaining_ms: float) -> None:
+        self._last_heartbeat_ms = sent_ms
+        super().set_deadline(sent_ms, remaining_ms)
         if self.refresh_ms != inf:
             # Ask as soon as the agent's renewal is due, and then at each step until the renewal has arrived.
             step_ms = max(self.ttl_ms / REFRESH_STEPS, GRAIN_MS)
-            renewal_ms = max(self.deadline_ms - self.ttl_ms * RESERVE, asked_ms)
-            alive_ms = asked_ms + self._max_hold_ms * REFRESH_AFTER
+            renewal_ms = max(self.deadline_ms - self.ttl_ms * RESERVE, sent_ms)
+            alive_ms = sent_ms + self._max_hold_ms * REFRESH_AFTER
             self.refresh_ms = min(self.refresh_ms, alive_ms, (renewal_ms // step_ms + 1) * step_ms)
 
     def wants_refresh(self, now_ms: float) -> bool:
@@ -98,13 +98,13 @@ class TaskHold(AgentHold):
             self.expire()
 
 
-class AgentTasks:
+class AsyncAgentTransport:
     """The :class:`holdfast.core.agent.AgentTransport` for asyncio. It connects when the first lock is requested."""
 
     start = staticmethod(steps.run)
 
-    def __init__(self, link: Link, address: Address, api_key: str, timeout_s: float) -> None:
-        self._link = link
+    def __init__(self, transport: AsyncTransport, address: Address, api_key: str, timeout_s: float) -> None:
+        self._transport = transport
         self.path = address.agent
         self.has_routers = bool(address.hosts)
         self._stream: AgentStream | None = None
@@ -117,7 +117,7 @@ class AgentTasks:
         self._period_ends_ms = 0.0
         self.on_acquires: Callable[[], None] = lambda: None
         """A callback for the first acquire of each period."""
-        keys = source_of(api_key)
+        keys = key_source_of(api_key)
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
@@ -127,7 +127,7 @@ class AgentTasks:
 
     # The interface for locks and the client.
 
-    def takes_acquire(self) -> bool:
+    def admit_acquire(self) -> bool:
         """Count an acquire that the agent could handle, and return whether to send it there."""
         core, now_ms = self.core, boottime_ms()
         if now_ms >= self._period_ends_ms:
@@ -137,14 +137,14 @@ class AgentTasks:
         self._acquires += 1
         if self._is_busy:
             return False
-        if self._acquires > BUSY_ACQUIRES and len(core.asked) >= BUSY_PENDING:
+        if self._acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
             self._is_busy = True
             return False
         if self.has_routers and not self.is_there():
             return False
         if not core.is_watched:
-            if self._link.reporter is not None:
-                core.on_retry = self._link.reporter.retried
+            if self._transport.reporter is not None:
+                core.on_retry = self._transport.reporter.retried
             core.watch()
         return True
 
@@ -154,15 +154,15 @@ class AgentTasks:
     def close(self) -> Awaitable[object]:
         """Start releasing all locks, and return what to await for the responses."""
         core = self.core
-        ends = [self._finished(core.close())]
+        futures = [self._start_as_future(core.close())]
         for key, hold in [*core.held.items()][1:]:  # The core releases one lock after another, which may take too long.
             release = core.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), core.timeout_ms, hold)
-            ends.append(self._finished(release))
-        return asyncio.gather(*ends)
+            futures.append(self._start_as_future(release))
+        return asyncio.gather(*futures)
 
-    def _finished(self, work: Awaitable[object]) -> asyncio.Future[None]:
+    def _start_as_future(self, work: Awaitable[object]) -> asyncio.Future[None]:
         """Start ``work`` as a step, and return a future for its end."""
-        end: asyncio.Future[None] = self._link.loop.create_future()
+        end: asyncio.Future[None] = self._transport.loop.create_future()
 
         async def step() -> None:
             await work
@@ -195,24 +195,24 @@ class AgentTasks:
 
     # The core's transport interface.
 
-    def _later(self, delay_ms: float, callback: Callable[[], object]) -> asyncio.TimerHandle | None:
-        loop = getattr(self._link, "loop", None)
+    def _call_later(self, delay_ms: float, callback: Callable[[], object]) -> asyncio.TimerHandle | None:
+        loop = getattr(self._transport, "loop", None)
         if loop is None or loop.is_closed() or self.core.is_forked:
             return None
-        return self._link.loop.call_later(max(delay_ms, 0.0) / 1000, callback)
+        return self._transport.loop.call_later(max(delay_ms, 0.0) / 1000, callback)
 
     def spawn(self, step: Callable[[], Step]) -> None:
         self.start(step())
 
     def enqueue(self, step: Callable[[], Step]) -> None:
-        self._later(0.0, lambda: self.start(step()))
+        self._call_later(0.0, lambda: self.start(step()))
 
     def wake(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self.core.wake_ms != inf and not self.core.closed:
             # Sleep only briefly, because the loop's clock does not advance while the machine is suspended.
-            self._timer = self._later(min(self.core.wake_ms - boottime_ms(), LOOK_MS), self.advance)
+            self._timer = self._call_later(min(self.core.wake_ms - boottime_ms(), LOOK_MS), self.advance)
 
     def advance(self) -> None:
         """Run the core's timer if it is due, or if the machine may have been suspended."""
@@ -228,14 +228,14 @@ class AgentTasks:
         if self.core.closed:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the client was closed")
         if self._stream is None or not self._stream.is_open:
-            self._link._check_confinement()
+            self._transport._check_confinement()
             self.core.pool.close_idle()
-            self._stream = AgentStream(self._link.loop, self.path, on_lost, self._link.throttle_log.note)
+            self._stream = AgentStream(self._transport.loop, self.path, on_lost, self._transport.throttle_log.note)
         return Lane(self._stream)
 
     async def pause(self, delay_ms: float) -> None:
         suspension = Suspension()
-        self._later(delay_ms, suspension.resume)
+        self._call_later(delay_ms, suspension.resume)
         await suspension
 
     async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
@@ -245,7 +245,7 @@ class AgentTasks:
                 return None
             turn = Suspension()
             self._queued[turn] = None
-            timer = self._later(left_ms, turn.resume)
+            timer = self._call_later(left_ms, turn.resume)
             await turn
             self._queued.pop(turn, None)
             if timer is not None:
@@ -256,7 +256,7 @@ class AgentTasks:
         finally:
             self._is_connecting = False
             if self._queued:
-                self._later(0.0, self._resume_queued)
+                self._call_later(0.0, self._resume_queued)
 
     def _resume_queued(self) -> None:
         for turn in [*self._queued]:
@@ -273,18 +273,18 @@ class AgentTasks:
                 return isinstance(error, BlockingIOError)  # The agent's backlog is full.
         return True
 
-    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+    def on_listen_error(self, error: HoldfastError, *, is_final: bool) -> None:
         # The other connection has the same trouble, and reports it at a higher level.
-        self._link.log(logging.DEBUG, "cannot listen for lost locks: %s", error)
+        self._transport.log(logging.DEBUG, "cannot listen for lost locks: %s", error)
 
 
-class LinkWithAgent(Link):
-    """A :class:`Link` with a second connection, which uses the agent's own protocol."""
+class TransportWithAgent(AsyncTransport):
+    """A :class:`AsyncTransport` with a second connection, which uses the agent's own protocol."""
 
     releases_lazily = False
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ClientTls) -> None:
-        self.agent = AgentTasks(self, address, api_key, timeout_s)
+        self.agent = AsyncAgentTransport(self, address, api_key, timeout_s)
         super().__init__(address, api_key, timeout_s, tls)
 
     def describe(self, process: bytes) -> None:
@@ -310,7 +310,7 @@ class LinkWithAgent(Link):
         self.agent.end()
 
     def _end_when_idle(self) -> None:
-        if not self.core.closing and (self.agent.core.holds_locks or self.agent.core.asked):
+        if not self.core.closing and (self.agent.core.holds_locks or self.agent.core.acquiring):
             self.core.after(RECHECK_S * 1000, self._end_when_idle)
         else:
             super()._end_when_idle()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from holdfast._util.clock import boottime_ms
-from holdfast.core.agent_pool import extra_patience_ms
+from holdfast.core.agent_pool import extra_timeout_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
@@ -28,7 +28,7 @@ _RESPONSE_BYTES: Final = 256
 """The size of the first read. It fits a HELD, and is small enough for Python's fast allocator."""
 _FIRST_WAIT_MS: Final = 200
 _HEADER: Final = struct.Struct("<IBHI")
-_USUAL: Final = (int(AgentMsg.HELD), int(AgentMsg.DONE))
+_SUCCESS_KINDS: Final = (int(AgentMsg.HELD), int(AgentMsg.DONE))
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)
 _LOST: Final = int(AgentMsg.LOST)
 _THROTTLED: Final = int(AgentMsg.THROTTLED)
@@ -55,37 +55,37 @@ class AgentConnection:
         self._splitter = Splitter()
         self._on_lost = on_lost
         self._on_throttled = on_throttled
-        self._number = 0
+        self._last_request_id = 0
         self.has_sent = False
         self.used_ms = 0.0
         self.calm = 0
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
-        number = self._number = self._number % REQUEST_MAX + 1
+        request_id = self._last_request_id = self._last_request_id % REQUEST_MAX + 1
         self.has_sent = False
-        self._send(_HEADER.pack(len(body), kind, 0, number) + body, until_ms)
+        self._send(_HEADER.pack(len(body), kind, 0, request_id) + body, until_ms)
         self.has_sent = True
-        answer, is_pinged = None, False
+        response, is_pinged = None, False
         # Wait in poll, because Linux also wakes a thread that waits in recv when the agent reads the request.
         if limit_ms > _FIRST_WAIT_MS and self._readable.poll(_FIRST_WAIT_MS):
             data = self._stream.recv(_RESPONSE_BYTES, _DONTWAIT)
-            if len(data) >= HEADER_BYTES and not self._splitter.unfinished:
-                size, received, _, request = _HEADER.unpack_from(data)
-                if request == number and size == len(data) - HEADER_BYTES and received in _USUAL:
+            if len(data) >= HEADER_BYTES and not self._splitter.has_partial:
+                size, response_kind, _, response_id = _HEADER.unpack_from(data)
+                if response_id == request_id and size == len(data) - HEADER_BYTES and response_kind in _SUCCESS_KINDS:
                     return data[HEADER_BYTES:]  # The usual case: the response and nothing else.
-            answer = self._handle(number, data)
-        while answer is None:
+            response = self._handle_data(request_id, data)
+        while response is None:
             left_ms = until_ms - boottime_ms()
-            silence_ms = SILENCE_S * 1000 + (extra_patience_ms(kind, body) if is_pinged else 0)
+            silence_ms = SILENCE_S * 1000 + (extra_timeout_ms(kind, body) if is_pinged else 0)
             if self._wait(min(left_ms, silence_ms)):
                 is_pinged = False
-                answer = self._receive(number)
+                response = self._receive(request_id)
             elif left_ms <= 0 or is_pinged:
                 raise TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
             elif left_ms > SILENCE_S * 1000:
                 is_pinged = True
                 self._send(pack(Msg.PING, 0, 0, b""), until_ms)
-        return error_of(decode_lock_refusal(answer[1])) if answer[0] == _REFUSED else answer[1]
+        return error_of(decode_lock_refusal(response[1])) if response[0] == _REFUSED else response[1]
 
     def _wait(self, limit_ms: float) -> bool:
         """Wait for data, and return whether any has arrived."""
@@ -112,25 +112,25 @@ class AgentConnection:
                 if not writable.poll(max(until_ms - boottime_ms(), 0.0)):
                     raise TimeoutError(errno.ETIMEDOUT, "the agent is not reading from its socket") from None
 
-    def _receive(self, number: int) -> tuple[int, bytes] | None:
-        """Read from the socket once, and return the response to request ``number`` if it has arrived."""
-        return self._handle(number, self._stream.recv(_RECEIVED_BYTES, _DONTWAIT))
+    def _receive(self, request_id: int) -> tuple[int, bytes] | None:
+        """Read from the socket once, and return the response to request ``request_id`` if it has arrived."""
+        return self._handle_data(request_id, self._stream.recv(_RECEIVED_BYTES, _DONTWAIT))
 
-    def _handle(self, number: int, data: bytes) -> tuple[int, bytes] | None:
+    def _handle_data(self, request_id: int, data: bytes) -> tuple[int, bytes] | None:
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
-        answer = None
-        for kind, _, request, body in self._splitter.feed(data):
-            if request != number or kind not in _USUAL:
+        response = None
+        for kind, _, response_id, body in self._splitter.feed(data):
+            if response_id != request_id or kind not in _SUCCESS_KINDS:
                 self.calm += 1
             if kind == _LOST:
                 self._on_lost(decode_lost(body or b""))
             elif kind == _THROTTLED:
                 self._on_throttled(decode_lock_refusal(body or b""))
-            elif request == number:
-                answer = kind, body or b""
-        self.calm += self._splitter.unfinished
-        return answer
+            elif response_id == request_id:
+                response = kind, body or b""
+        self.calm += self._splitter.has_partial
+        return response
 
     def read_losses(self) -> None:
         if self._readable.poll(0):

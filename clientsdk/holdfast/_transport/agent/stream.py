@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast._transport.agent.steps import Suspension
 from holdfast._util.clock import boottime_ms
-from holdfast.core.agent_pool import extra_patience_ms
+from holdfast.core.agent_pool import extra_timeout_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
@@ -27,7 +27,7 @@ CHECK_MS: Final = 500.0
 """The longest interval between two checks for a silent agent."""
 
 _RECEIVED_BYTES: Final = 65_536
-_GREETINGS: Final = (int(Msg.HELLO), int(AgentMsg.LISTEN))
+_HANDSHAKE_KINDS: Final = (int(Msg.HELLO), int(AgentMsg.LISTEN))
 _LOST: Final = int(AgentMsg.LOST)
 _THROTTLED: Final = int(AgentMsg.THROTTLED)
 _REFUSED: Final = int(Msg.REFUSED)
@@ -60,17 +60,17 @@ class AgentStream:
         self._on_throttled = on_throttled
         self._socket = connect(path)
         self._splitter = Splitter()
-        self._number = 0
+        self._last_request_id = 0
         self._pending: dict[int, tuple[Suspension, float, int, bytes]] = {}
         """The step, the deadline, the kind and the body of each request."""
         self._unsent = bytearray()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = inf
-        self._heard_ms = 0.0
+        self._last_received_ms = 0.0
         """The time at which the agent last sent something, or at which the client began to wait for it."""
         self._pinged_ms = inf
         self.is_open = True
-        self.greetings: dict[int, bytes] = {}
+        self.handshake_responses: dict[int, bytes] = {}
         """The responses to HELLO and LISTEN, which are sent once for all lanes."""
         self.end = Suspension()
         """The suspension of the step that waits for the connection to end."""
@@ -80,15 +80,15 @@ class AgentStream:
         """Send a request, and return what to await. Raise ``OSError`` if the agent cannot have received the request."""
         if not self.is_open:
             raise BrokenPipeError(errno.EPIPE, "the connection is closed")
-        number = self._number = self._number % REQUEST_MAX + 1
-        self._send(pack(kind, 0, number, body))
+        request_id = self._last_request_id = self._last_request_id % REQUEST_MAX + 1
+        self._send(pack(kind, 0, request_id, body))
         suspension = Suspension()
-        self._pending[number] = suspension, until_ms, kind, body
+        self._pending[request_id] = suspension, until_ms, kind, body
         if until_ms < self._timer_ms:
             now_ms = boottime_ms()
             if self._timer is None:
-                self._heard_ms = now_ms
-            self._check_at(min(until_ms, now_ms + CHECK_MS), now_ms)
+                self._last_received_ms = now_ms
+            self._schedule_check(min(until_ms, now_ms + CHECK_MS), now_ms)
         return suspension
 
     # Writing.
@@ -148,16 +148,16 @@ class AgentStream:
         if not data:
             self.fail(ConnectionResetError(errno.ECONNRESET, "the agent closed the connection"))
             return False
-        self._heard_ms, self._pinged_ms = boottime_ms(), inf
+        self._last_received_ms, self._pinged_ms = boottime_ms(), inf
         try:
-            for kind, _, number, body in self._splitter.feed(data):
+            for kind, _, request_id, body in self._splitter.feed(data):
                 if kind == _LOST:
                     self._on_lost(decode_lost(body or b""))
                 elif kind == _THROTTLED:
                     self._on_throttled(decode_lock_refusal(body or b""))
-                elif number in self._pending:
+                elif request_id in self._pending:
                     response = error_of(decode_lock_refusal(body or b"")) if kind == _REFUSED else body or b""
-                    self._pending.pop(number)[0].resume(response)
+                    self._pending.pop(request_id)[0].resume(response)
         except BaseException as error:
             # The rest of the data is gone. On a new connection, the agent reports the lost locks again.
             self._fail_soon(OSError(errno.EPROTO, f"a message could not be handled: {error!r}"))
@@ -166,35 +166,39 @@ class AgentStream:
 
     # Deadlines.
 
-    def _check_at(self, due_ms: float, now_ms: float) -> None:
+    def _schedule_check(self, due_ms: float, now_ms: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_ms = due_ms
-        self._timer = self._loop.call_later(max(due_ms - now_ms, 0.0) / 1000, self._check)
+        self._timer = self._loop.call_later(max(due_ms - now_ms, 0.0) / 1000, self._check_deadlines)
 
-    def _check(self) -> None:
+    def _check_deadlines(self) -> None:
         """Fail the requests that are overdue, and ping an agent that has been silent for long."""
         now_ms = boottime_ms()
         while self.is_open and self._pending and self._read() and boottime_ms() < now_ms + CHECK_MS:
             pass  # If the loop was blocked, the responses may have arrived long ago.
-        for number in [number for number, (_, until_ms, _, _) in self._pending.items() if until_ms <= now_ms]:
-            if number in self._pending:
-                self._pending.pop(number)[0].resume(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
+        for request_id in [
+            request_id for request_id, (_, until_ms, _, _) in self._pending.items() if until_ms <= now_ms
+        ]:
+            if request_id in self._pending:
+                self._pending.pop(request_id)[0].resume(
+                    TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
+                )
         if not self.is_open or not self._pending:
             self._stop_timer()
-        elif self._is_out_of_patience(now_ms - self._pinged_ms - PING_MS):
+        elif self._is_pong_overdue(now_ms - self._pinged_ms - PING_MS):
             self.fail(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
         else:
-            if now_ms >= self._heard_ms + PING_MS and self._pinged_ms == inf:
+            if now_ms >= self._last_received_ms + PING_MS and self._pinged_ms == inf:
                 self._pinged_ms = now_ms
                 if not self._unsent:  # Otherwise a response to the unsent requests does as well.
                     self._send(pack(Msg.PING, 0, 0, b""))
             deadlines = [until_ms for _, until_ms, _, _ in self._pending.values()]
-            self._check_at(min(now_ms + CHECK_MS, *deadlines), now_ms)
+            self._schedule_check(min(now_ms + CHECK_MS, *deadlines), now_ms)
 
-    def _is_out_of_patience(self, late_ms: float) -> bool:
+    def _is_pong_overdue(self, late_ms: float) -> bool:
         """Return whether a pong that is ``late_ms`` overdue is too late for every pending request."""
-        return all(late_ms >= extra_patience_ms(kind, body) for _, _, kind, body in self._pending.values())
+        return all(late_ms >= extra_timeout_ms(kind, body) for _, _, kind, body in self._pending.values())
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -236,9 +240,9 @@ class Lane:
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
         stream, self.has_sent = self._stream, False
-        is_greeting = kind in _GREETINGS
-        if is_greeting and kind in stream.greetings:
-            return stream.greetings[kind]
+        is_handshake = kind in _HANDSHAKE_KINDS
+        if is_handshake and kind in stream.handshake_responses:
+            return stream.handshake_responses[kind]
         try:
             suspension = stream.request(kind, body, until_ms)
             self.has_sent = True
@@ -246,10 +250,10 @@ class Lane:
         except OSError as error:
             response = error
         if isinstance(response, bytes):
-            if is_greeting:
-                stream.greetings[kind] = response
+            if is_handshake:
+                stream.handshake_responses[kind] = response
             return response
-        if is_greeting:  # The next lane needs a new socket, because the agent accepts only one HELLO.
+        if is_handshake:  # The next lane needs a new socket, because the agent accepts only one HELLO.
             stream.fail(ConnectionAbortedError(errno.ECONNABORTED, "the handshake failed"))
         if isinstance(response, HoldfastError):
             return response

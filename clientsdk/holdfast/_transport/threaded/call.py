@@ -60,28 +60,28 @@ class Waiter:
 class BlockingCall(Generic[T]):
     """A coroutine that runs during the turns of any thread, while the calling thread waits for its result."""
 
-    __slots__ = ("_bell", "_context", "_error", "_on_end", "_result", "_work", "awaits", "is_over")
+    __slots__ = ("_context", "_coroutine", "_error", "_on_end", "_result", "_wakeup", "awaits", "is_done")
 
     def __init__(self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None) -> None:
-        self._work = work
+        self._coroutine = work
         self._context = copy_context()
         """The caller's context, including its current span. It is needed because another thread may run the turn."""
         self._on_end = on_end
-        self._bell: threading.Lock | None = None
+        self._wakeup: threading.Lock | None = None
         self._result: T
         self._error: BaseException | None = None
         self.awaits: Waiter | None = None
-        self.is_over = False
+        self.is_done = False
 
-    def go_on(self, error: BaseException | None = None) -> None:
+    def resume(self, error: BaseException | None = None) -> None:
         """Run the coroutine until it waits again.
 
         An exception is stored for the caller. This method raises only if the current thread is interrupted.
         """
-        if self.is_over:
+        if self.is_done:
             return
         try:
-            waiter = self._context.run(self._work.send, None) if error is None else self._work.throw(error)
+            waiter = self._context.run(self._coroutine.send, None) if error is None else self._coroutine.throw(error)
         except StopIteration as end:
             self._result = end.value
         except BaseException as failure:  # noqa: BLE001 - result() raises it in the calling thread
@@ -90,31 +90,31 @@ class BlockingCall(Generic[T]):
             self.awaits = waiter
             waiter.resume_when_done(self)
             return
-        self.is_over = True
+        self.is_done = True
         self.awaits = None  # The waiter refers to this call. A cycle would keep both until the garbage collector runs.
-        if self._bell is not None:
-            ring(self._bell)
+        if self._wakeup is not None:
+            send_wakeup(self._wakeup)
         if self._on_end is not None:
             self._on_end()
-        if self._error is not None and not _is_own(self._error):
+        if self._error is not None and not _is_call_error(self._error):
             raise self._error
 
     def cancel(self) -> None:
-        self.go_on(asyncio.CancelledError())
+        self.resume(asyncio.CancelledError())
 
-    def expect_ring(self) -> None:
-        """Prepare for :meth:`sleep`, which returns after the next :meth:`ring`."""
-        if self._bell is None:
-            self._bell = threading.Lock()
-            self._bell.acquire()
+    def prepare_sleep(self) -> None:
+        """Prepare for :meth:`sleep`, which returns after the next :meth:`wake`."""
+        if self._wakeup is None:
+            self._wakeup = threading.Lock()
+            self._wakeup.acquire()
 
     def sleep(self) -> None:
-        assert self._bell is not None
-        self._bell.acquire()
+        assert self._wakeup is not None
+        self._wakeup.acquire()
 
-    def ring(self) -> None:
-        if self._bell is not None:
-            ring(self._bell)
+    def wake(self) -> None:
+        if self._wakeup is not None:
+            send_wakeup(self._wakeup)
 
     def result(self) -> T:
         if self._error is None:
@@ -124,7 +124,7 @@ class BlockingCall(Generic[T]):
         raise self._error
 
 
-def _is_own(error: BaseException) -> bool:
+def _is_call_error(error: BaseException) -> bool:
     """Return whether the error could come from the call itself, as opposed to being an interruption.
 
     An interruption is an exception that another library raises in the thread, or one that ends the program.
@@ -134,6 +134,6 @@ def _is_own(error: BaseException) -> bool:
     return isinstance(error, Exception) and type(error).__module__ == "builtins"
 
 
-def ring(bell: threading.Lock) -> None:
+def send_wakeup(wakeup: threading.Lock) -> None:
     with contextlib.suppress(RuntimeError):  # The bell has already been rung.
-        bell.release()
+        wakeup.release()

@@ -40,12 +40,12 @@ class BlockingConnection:
             if tls is not None and port:
                 with delaying_forks(TLS_SETUP):
                     self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-                self._shake_hands(self._tls)
+                self._handshake(self._tls)
         except BaseException:
             self._socket.close()
             raise
 
-    def _shake_hands(self, tls: ssl.SSLObject) -> None:
+    def _handshake(self, tls: ssl.SSLObject) -> None:
         while True:
             try:
                 with delaying_forks(TLS_SETUP):
@@ -106,7 +106,7 @@ class BlockingConnection:
         data = self._socket.recv(RECEIVED_BYTES)
         if self._tls is not None and data:
             self._incoming.write(data)
-            plain = self._decrypted(self._tls)
+            plain = self._decrypt(self._tls)
             if plain is None:
                 return ()
             data = plain
@@ -114,7 +114,7 @@ class BlockingConnection:
             raise ConnectionResetError("the router closed the connection")
         return self._splitter.feed(data)
 
-    def _decrypted(self, tls: ssl.SSLObject) -> bytes | None:
+    def _decrypt(self, tls: ssl.SSLObject) -> bytes | None:
         """Return the decrypted bytes: empty if the router has closed the TLS session, or None if more data is
         needed."""
         parts = []

@@ -17,11 +17,11 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
 
-from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S
-from holdfast._transport.exit_handlers import at_end
+from holdfast._transport.base import CLOSE_POLL_S, CLOSE_TIMEOUT_S
+from holdfast._transport.exit_handlers import at_exit
 from holdfast._transport.threads import start_thread
 from holdfast._util.fork import after_fork_in_child, before_fork, delaying_forks
-from holdfast.core.call import Call, Nobody
+from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import LazyRelease
 from holdfast.errors import HoldfastError
@@ -108,7 +108,7 @@ class ReleaseTimer:
         pause: Callable[[float], Awaitable[None]],
     ) -> None:
         core.wakes_for_deferred = False
-        self._core, self._turn, self._run, self._pause = core, turn, run, pause
+        self._core, self._run_turn, self._run, self._pause = core, turn, run, pause
         self._alarm: KernelAlarm | PortableAlarm | None = None
         self._is_closed = False
         self.due_ms = inf
@@ -134,23 +134,23 @@ class ReleaseTimer:
                 alarm = KernelAlarm()
         except (OSError, ImportError, AttributeError):
             alarm = PortableAlarm()
-        if start_thread("holdfast release timer", partial(self._keep_time, alarm)) is not None:
+        if start_thread("holdfast release timer", partial(self._run_timer, alarm)) is not None:
             self._alarm = alarm
             _timers.add(self)
         return self._alarm
 
-    def _keep_time(self, alarm: KernelAlarm | PortableAlarm) -> None:
+    def _run_timer(self, alarm: KernelAlarm | PortableAlarm) -> None:
         while not self._is_closed:
             alarm.wait()
             with contextlib.suppress(HoldfastError):  # A turn was interrupted, which closes the timer.
-                self._turn(self._expire)
+                self._run_turn(self._expire)
 
     def _expire(self) -> None:
         self.due_ms = -inf  # The alarm has to be set again in any case.
         self._core.send_deferred(self._core.clock())
 
     def finish_releases(self) -> None:
-        """Send the lazy releases, and wait up to ``FAREWELL_S`` for their responses."""
+        """Send the lazy releases, and wait up to ``CLOSE_TIMEOUT_S`` for their responses."""
         with contextlib.suppress(HoldfastError):
             self._run(self._finish_releases())
 
@@ -158,11 +158,15 @@ class ReleaseTimer:
         core = self._core
         core.send_deferred()
         # Other threads may go on releasing locks, so wait only for these releases.
-        pending = [(group.writes.lazy, *each) for group in core.groups.values() for each in group.writes.lazy.items()]
-        until_ms = core.clock() + FAREWELL_S * 1000
+        pending = [
+            (group.writes.lazy_releases, *each)
+            for group in core.groups.values()
+            for each in group.writes.lazy_releases.items()
+        ]
+        until_ms = core.clock() + CLOSE_TIMEOUT_S * 1000
         for lazy, name, release in pending:
             while lazy.get(name) is release and core.connected and core.clock() < until_ms:
-                await self._pause(FAREWELL_LOOK_S)
+                await self._pause(CLOSE_POLL_S)
 
     def close(self) -> None:
         """End the thread."""
@@ -179,7 +183,7 @@ class ReleaseTimer:
         self.close()
 
 
-class SpareLink(Protocol):
+class SpareTransport(Protocol):
     """A new transport to the same service."""
 
     core: ClientCore
@@ -190,41 +194,41 @@ class SpareLink(Protocol):
     async def close(self) -> None: ...
 
 
-def rescue_releases(core: ClientCore, new_link: Callable[[], SpareLink]) -> None:
+def rescue_releases(core: ClientCore, new_transport: Callable[[], SpareTransport]) -> None:
     """Send the unfinished lazy releases of a core that was interrupted over a new connection, in the background."""
     grants = {
         (release.name, release.token)
         for group in core.groups.values()
-        for release in (*group.writes.callers(), *group.writes.lazy.values())
+        for release in (*group.writes.callers(), *group.writes.lazy_releases.values())
         # A repeated release must not free a reentrant lock that another lock object still uses.
         if isinstance(release, LazyRelease) and release.token not in group.held
     }
 
-    async def release_all(link: SpareLink) -> None:
+    async def release_all(transport: SpareTransport) -> None:
         try:
-            await link.ready()
+            await transport.ready()
             for name, token in grants:
-                Call(link.core, Nobody(), int(Kind.RELEASE), name, token, lease=BY_HOLDER)
-            until_ms = link.core.clock() + link.core.timeout_ms
-            while link.core.busy and link.core.clock() < until_ms:
-                await link.pause(FAREWELL_LOOK_S)
+                Call(transport.core, NullWaiter(), int(Kind.RELEASE), name, token, lease=BY_HOLDER)
+            until_ms = transport.core.clock() + transport.core.timeout_ms
+            while transport.core.busy and transport.core.clock() < until_ms:
+                await transport.pause(CLOSE_POLL_S)
         finally:
-            await link.close()
+            await transport.close()
 
     def rescue() -> None:
         with contextlib.suppress(HoldfastError):  # The leases will expire.
-            link = new_link()
-            link.run(release_all(link))
+            transport = new_transport()
+            transport.run(release_all(transport))
 
     # The releases of a simulated client do not wait, and it must not connect to a real service.
     if grants and core.may_defer and (thread := start_thread("holdfast releases", rescue)) is not None:
         _rescuers.add(thread)
 
 
-@at_end
+@at_exit
 def _wait_for_rescuers() -> None:
     for thread in list(_rescuers):
-        thread.join(FAREWELL_S)
+        thread.join(CLOSE_TIMEOUT_S)
 
 
 def _before_fork() -> None:

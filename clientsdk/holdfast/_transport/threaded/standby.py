@@ -13,24 +13,26 @@ ALARMS_MAX: Final = 4096
 
 if hasattr(select, "poll"):
 
-    def _news(alarm: int, line: int, wait_ms: float, is_full: bool) -> tuple[bool, bool]:
+    def _poll(alarm_fd: int, socket_fd: int, wait_ms: float, has_unsent: bool) -> tuple[bool, bool]:
         poll = select.poll()
-        poll.register(line, select.POLLIN | select.POLLOUT if is_full else select.POLLIN)
-        poll.register(alarm, select.POLLIN)
-        found = poll.poll(ceil(wait_ms))
-        alarmed = bool(found) and alarm in (found[0][0], found[-1][0])
-        return alarmed, len(found) > alarmed
+        poll.register(socket_fd, select.POLLIN | select.POLLOUT if has_unsent else select.POLLIN)
+        poll.register(alarm_fd, select.POLLIN)
+        ready = poll.poll(ceil(wait_ms))
+        alarmed = bool(ready) and alarm_fd in (ready[0][0], ready[-1][0])
+        return alarmed, len(ready) > alarmed
 
 else:
 
-    def _news(alarm: int, line: int, wait_ms: float, is_full: bool) -> tuple[bool, bool]:
+    def _poll(alarm_fd: int, socket_fd: int, wait_ms: float, has_unsent: bool) -> tuple[bool, bool]:
         try:
-            found, free, _ = select.select({alarm, line}, [line] if is_full else [], [], wait_ms / 1000)
+            ready, writable, _ = select.select(
+                {alarm_fd, socket_fd}, [socket_fd] if has_unsent else [], [], wait_ms / 1000
+            )
         except OSError as error:
             if error.errno is None:
                 raise  # A signal handler raised this error.
             return True, True  # One of the sockets has just been closed.
-        return alarm in found, (line != alarm and line in found) or bool(free)
+        return alarm_fd in ready, (socket_fd != alarm_fd and socket_fd in ready) or bool(writable)
 
 
 class Alarm:
@@ -41,7 +43,7 @@ class Alarm:
         self._sender.setblocking(False)
         self._receiver.setblocking(False)
 
-    def sound(self) -> None:
+    def trigger(self) -> None:
         with contextlib.suppress(OSError):  # Enough wake-ups are pending, or the client is closed.
             self._sender.send(b"\0")
 
@@ -49,16 +51,16 @@ class Alarm:
         with contextlib.suppress(OSError):
             self._receiver.recv(ALARMS_MAX)
 
-    def wait(self, line: int | None, wait_ms: float, is_full: bool = False) -> tuple[bool, bool]:
-        """Sleep, and return whether the alarm has sounded and whether the descriptor ``line`` is ready.
+    def wait(self, socket_fd: int | None, wait_ms: float, has_unsent: bool = False) -> tuple[bool, bool]:
+        """Sleep, and return whether the alarm has sounded and whether the descriptor ``socket_fd`` is ready.
 
-        The descriptor is ready if it is readable. With ``is_full``, it is also ready if it is writable.
+        The descriptor is ready if it is readable. With ``has_unsent``, it is also ready if it is writable.
         """
-        alarm = self._receiver.fileno()
-        if alarm == -1 or line == -1:
+        alarm_fd = self._receiver.fileno()
+        if alarm_fd == -1 or socket_fd == -1:
             return True, True  # One of the sockets has just been closed.
         # Catch no errors here: they come from a signal handler, which may well raise TimeoutError.
-        return _news(alarm, alarm if line is None else line, wait_ms, is_full)
+        return _poll(alarm_fd, alarm_fd if socket_fd is None else socket_fd, wait_ms, has_unsent)
 
     def close(self) -> None:
         """Close the sockets. The sleeping thread wakes up, and no thread can sleep on them again."""
@@ -78,7 +80,7 @@ class Standby:
         self.alarm = Alarm()
         self._epoll = select.epoll()  # type: ignore[attr-defined, unused-ignore]  # Linux only
         self._descriptor = self._epoll.fileno()
-        self._line = -1
+        self._socket_fd = -1
         self._events = 0
 
     def wait(self, wait_ms: float) -> bool:
@@ -88,27 +90,27 @@ class Standby:
             self.alarm.clear()
         return is_ready
 
-    def attach(self, line: int) -> None:
+    def attach(self, socket_fd: int) -> None:
         """Add the descriptor of a new connection. It does not wake the keeper until :meth:`watch` is called."""
-        self._epoll.register(line, 0)
-        self._line, self._events = line, 0
+        self._epoll.register(socket_fd, 0)
+        self._socket_fd, self._events = socket_fd, 0
 
     def detach(self) -> None:
         """Remove the connection. Closing it would not be enough while a child process has a copy of it."""
-        line, self._line = self._line, -1
-        if line != -1:
-            self._epoll.unregister(line)
+        socket_fd, self._socket_fd = self._socket_fd, -1
+        if socket_fd != -1:
+            self._epoll.unregister(socket_fd)
 
     def watch(self, reads: bool, writes: bool = False) -> None:
         """Set whether the keeper wakes up when the connection is readable, and when it is writable."""
         events = (select.POLLIN | select.POLLOUT if writes else select.POLLIN) if reads else 0  # the same as epoll's
-        if events != self._events and self._line != -1:
+        if events != self._events and self._socket_fd != -1:
             self._events = events
-            self._epoll.modify(self._line, events)
+            self._epoll.modify(self._socket_fd, events)
 
     def close(self) -> None:
         """Close all descriptors. The keeper wakes up, and the other methods have no effect from now on."""
-        self._line = self._descriptor = -1
+        self._socket_fd = self._descriptor = -1
         self.alarm.close()
         self._epoll.close()
 

@@ -24,21 +24,21 @@ from random import Random
 from threading import get_ident
 from typing import Any, Final, TypeVar
 
-from holdfast._transport.base import Connector, log
+from holdfast._transport.base import Transport, log
 from holdfast._transport.confinement import NOWHERE
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.dialing import DIAL_S_MAX, Attempt
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.opening import current_context
-from holdfast._transport.threaded.call import BlockingCall, Waiter, ring
+from holdfast._transport.threaded.call import BlockingCall, Waiter, send_wakeup
 from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast._transport.threaded.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.threaded.standby import Alarm, Standby, open_standby
 from holdfast._transport.threads import (
-    Teller,
-    as_any_thread,
+    CallbackThread,
     block_signals,
     signals_can_be_blocked,
+    signals_unblocked,
     start_thread,
     unblock_signals,
 )
@@ -46,11 +46,11 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast.core.runtime import settle
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.tls import ClientTls
 
-LOOK_S: Final = 0.02
+IDLE_CHECK_S: Final = 0.02
 """How long the program must make no calls before the keeper thread takes over reading, if there is no epoll."""
 DOZE_S: Final = 1.0
 """The longest time that the listener thread or the keeper thread sleeps."""
@@ -67,10 +67,10 @@ FIRST_DIAL_S: Final = 1.0
 T = TypeVar("T")
 
 
-class BlockingLink(Connector):
+class BlockingTransport(Transport):
     """Drives a :class:`ClientCore` from blocking threads.
 
-    Any thread may call :meth:`run`, :meth:`soon`, :meth:`surely` and :meth:`call_back`. The other methods may be called
+    Any thread may call :meth:`run`, :meth:`call_soon`, :meth:`call_in_background` and :meth:`call_back`. The other methods may be called
     only during a turn.
     """
 
@@ -87,11 +87,11 @@ class BlockingLink(Connector):
     ) -> None:
         super().__init__(address, api_key, timeout_s, tls, clock_ms, wall, rng)
         self.releases_lazily = not address.agent
-        self._new_link = partial(BlockingLink, address, api_key, timeout_s, tls)
-        self._main = threading.main_thread().ident
-        self._using = threading.Lock()
+        self._new_transport = partial(BlockingTransport, address, api_key, timeout_s, tls)
+        self._main_thread = threading.main_thread().ident
+        self._core_mutex = threading.Lock()
         """The mutex that a thread holds during its turn, that is, while it uses the core."""
-        self._user = 0
+        self._core_thread = 0
         """The id of the thread that is currently using the core, or 0."""
         self._listener = 0
         """The id of the thread that is reading the socket, or 0. This is only a hint: it is harmless if two threads
@@ -99,51 +99,51 @@ class BlockingLink(Connector):
         self._alarm = Alarm()
         """The alarm that wakes the listener."""
         self._standby = open_standby()
-        self._attending: BlockingCall[Any] | None = None
+        self._listening_call: BlockingCall[Any] | None = None
         """An unfinished call whose thread will read the socket, so that the keeper on standby need not."""
-        self._asleep_until_ms = 0.0
+        self._listener_wake_ms = 0.0
         """The time at which the sleeping listener will wake up, or 0 if no listener is sleeping."""
-        self._kept_until_ms = 0.0
+        self._keeper_wake_ms = 0.0
         """The time at which the sleeping keeper will wake up, or 0 if it need not be woken for an earlier timer."""
         self._needs_keeper = False
         """Whether the keeper on standby has to take a turn when it wakes up. A changed timer alone requires none."""
         self._due_ms = inf
-        self._release_timer = ReleaseTimer(self.core, self._turn, self.run, self.pause)
+        self._release_timer = ReleaseTimer(self.core, self._run_turn, self.run, self.pause)
         self._has_to_flush = False
         self._inbox: deque[Callable[[], object]] = deque()
         self._ready: deque[BlockingCall[Any]] = deque()
         self.waiter = partial(Waiter, self._ready)
         self._waiting: dict[BlockingCall[Any], None] = {}
         """The calls whose threads sleep while another thread listens."""
-        self._served: dict[BlockingCall[Any], None] = {}
+        self._keeper_calls: dict[BlockingCall[Any], None] = {}
         """The calls that the keeper thread runs on behalf of their callers."""
-        self._calls = 0
+        self._call_count = 0
         """The number of calls so far that ran in their own thread instead of in the keeper thread."""
         self._keeper: threading.Thread | None = None
-        self._keeping = threading.Lock()
+        self._keeper_mutex = threading.Lock()
         """The mutex that the keeper holds while it runs."""
-        self._bell = threading.Lock()
+        self._keeper_wakeup = threading.Lock()
         """A mutex that is released to wake the keeper, if it has no standby."""
-        self._bell.acquire()
-        self._dozes = False
+        self._keeper_wakeup.acquire()
+        self._is_keeper_idle = False
         self._connection: BlockingConnection | None = None
         self._needs_dialer = False
         """Whether the dialer thread has to take a turn. That thread runs only while connections are being opened."""
         self._is_dialing = False
         self._unused_since_ms: float | None = None if address == NOWHERE else clock_ms()
         """The time at which the transport was created, or None once it has started connecting."""
-        self._dialer_bell = threading.Lock()
+        self._dialer_wakeup = threading.Lock()
         """A mutex that is released to wake the dialer thread."""
         self._closed = threading.Event()
         self._is_forked = False
-        self._news = Teller("holdfast news")
+        self._notifications = CallbackThread("holdfast news")
         """The queue of callbacks that set threading events.
 
         Events must not be set during a turn, because one of the program's threads may be holding the event's mutex.
         """
-        self._callbacks = Teller("holdfast callbacks")
+        self._callbacks = CallbackThread("holdfast callbacks")
         """The queue for the program's callbacks, which may block."""
-        self._logs = Teller("holdfast log")
+        self._logs = CallbackThread("holdfast log")
         """The queue for log records. A log handler may block, or wait for a thread that is waiting for a turn."""
         self.is_broken = False
         """Whether a thread was interrupted while it was using the core, which leaves the core's state unreliable."""
@@ -152,97 +152,99 @@ class BlockingLink(Connector):
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` and return its result. If the calling thread is interrupted, the work is cancelled."""
-        me = get_ident()
+        thread_id = get_ident()
         call = BlockingCall(work)
-        if self._user == me:
-            self.soon(call.go_on)
+        if self._core_thread == thread_id:
+            self.call_soon(call.resume)
             raise OutcomeUnknown("called from __del__ during another call; it will run in the background")
         if self._keeper is None and self._clock_ms() > self.core.now_ms + UNREAD_MS:
             self._inbox.append(self.receive)
-        nested = self._listener == me
+        nested = self._listener == thread_id
         """Whether this call comes from a signal handler that has interrupted the listener."""
         try:
-            self._run_to_end(call, me)
+            self._run_to_end(call, thread_id)
         except BaseException:
             self._waiting.pop(call, None)  # First, so that no later turn relies on this thread to listen.
             if self.is_broken:
                 work.close()
             else:
-                self.surely(call.cancel)
+                self.call_in_background(call.cancel)
             raise
         finally:
-            self._leave(call, me, nested=nested)
-        if self._keeper is None and (self.core.is_engaged or self._listeners):
+            self._end_call(call, thread_id, nested=nested)
+        if self._keeper is None and (self.core.has_background_work or self._listeners):
             self._start_keeper()
         if self.reporter is not None and self.reporter.pending:
             self.reporter.flush()  # Flush outside the turn, so that a blocking exporter cannot delay renewals.
         return call.result()
 
-    def _run_to_end(self, call: BlockingCall[Any], me: int) -> None:
-        has_begun = False
-        while not call.is_over:
-            if has_begun and self._listener != me:
-                self._listen_or_sleep(call, me)
+    def _run_to_end(self, call: BlockingCall[Any], thread_id: int) -> None:
+        has_started = False
+        while not call.is_done:
+            if has_started and self._listener != thread_id:
+                self._listen_or_sleep(call, thread_id)
             # Check on every iteration, because a callback may have started a thread meanwhile.
-            elif me == self._main and not signals_can_be_blocked(self._clock_ms()) and self._start_keeper():
+            elif (
+                thread_id == self._main_thread and not signals_can_be_blocked(self._clock_ms()) and self._start_keeper()
+            ):
                 self._run_in_keeper(call)
-            elif not has_begun:
-                has_begun = True
-                self._calls += 1
-                self._turn(call.go_on, call)
+            elif not has_started:
+                has_started = True
+                self._call_count += 1
+                self._run_turn(call.resume, call)
             else:
                 self._listen(call)
 
-    def _listen_or_sleep(self, call: BlockingCall[Any], me: int) -> None:
+    def _listen_or_sleep(self, call: BlockingCall[Any], thread_id: int) -> None:
         """Become the listener, or sleep until the call has finished or the current listener has left."""
         if self._listener:
             self._start_keeper()  # The listener could be interrupted before it wakes a successor.
-            call.expect_ring()
+            call.prepare_sleep()
             self._waiting[call] = None
         # Check last: the listener may have just left or received our response, without seeing this call.
         if not self._listener or self._closed.is_set():
-            self._listener = me
-        elif not call.is_over:
+            self._listener = thread_id
+        elif not call.is_done:
             call.sleep()
 
-    def _leave(self, call: BlockingCall[Any], me: int, *, nested: bool) -> None:
+    def _end_call(self, call: BlockingCall[Any], thread_id: int, *, nested: bool) -> None:
         self._waiting.pop(call, None)
         if nested:
-            self._alarm.sound()  # The interrupted call's response may have been read already.
+            self._alarm.trigger()  # The interrupted call's response may have been read already.
             return
-        self._stop_listening(me)
+        self._stop_listening(thread_id)
 
-    def _stop_listening(self, me: int) -> None:
+    def _stop_listening(self, thread_id: int) -> None:
         """Stop being the listener, and wake a waiting thread or the keeper to take over."""
-        if self._listener == me:
+        if self._listener == thread_id:
             self._listener = 0
         if not self._listener:
             if self._waiting:
                 for other in list(self._waiting)[:1]:
-                    other.ring()
-            elif self._dozes or self._served:
-                ring(self._bell)
+                    other.wake()
+            elif self._is_keeper_idle or self._keeper_calls:
+                send_wakeup(self._keeper_wakeup)
 
     def _run_in_keeper(self, call: BlockingCall[Any]) -> None:
         """Let the keeper thread run the call, and sleep until the call has finished or the client is closed."""
-        call.expect_ring()
-        self._served[call] = None
+        call.prepare_sleep()
+        self._keeper_calls[call] = None
         try:
-            if self._listener == self._main:
+            if self._listener == self._main_thread:
                 self._listener = 0
             self._waiting.pop(call, None)
-            self.soon(call.go_on)
+            self.call_soon(call.resume)
             # Check last: the keeper may have just exited, or another thread may have finished the call.
-            if not self._closed.is_set() and not call.is_over:
+            if not self._closed.is_set() and not call.is_done:
                 call.sleep()
         finally:
-            del self._served[call]
+            del self._keeper_calls[call]
 
     # Turns.
 
-    def _turn(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
+    def _run_turn(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
         """Run ``work`` in a turn. ``call`` is the call for which this thread will listen until it has finished."""
-        if get_ident() != self._main:
+        if get_ident() != self._main_thread:
             self._use_core(work, call)
             return
         blocked = None
@@ -253,31 +255,31 @@ class BlockingLink(Connector):
             unblock_signals(blocked)
 
     def _use_core(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
-        with self._using:
+        with self._core_mutex:
             if self.is_broken:
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
-            self._user = get_ident()
+            self._core_thread = get_ident()
             try:
-                if call is not None and self._standby is not None and self._listener in (0, self._user):
-                    self._attending = call
+                if call is not None and self._standby is not None and self._listener in (0, self._core_thread):
+                    self._listening_call = call
                 # Run queued callbacks first, so that the cleanup of an earlier acquire cannot cancel this one.
                 while self._inbox:
                     self._inbox.popleft()()
                 work()
-                self._finish()
+                self._finish_turn()
             except BaseException as error:
-                self._break(error)
+                self._abort(error)
                 raise
             finally:
-                self._user = 0
+                self._core_thread = 0
 
-    def _finish(self) -> None:
+    def _finish_turn(self) -> None:
         """Finish the turn: run the queued callbacks and the calls that are ready, and send their messages."""
         while True:
             if self._inbox:
                 self._inbox.popleft()()
             elif self._ready:
-                self._ready.popleft().go_on()
+                self._ready.popleft().resume()
             elif self._has_to_flush:
                 self._has_to_flush = False
                 self.core.flush()
@@ -287,7 +289,11 @@ class BlockingLink(Connector):
                 if self.core.deferred or self._release_timer.due_ms != inf:
                     self._release_timer.update()
                 if self._connection is not None and self._connection.outbox:
-                    if self._attending is not None and not self._attending.is_over and self._standby is not None:
+                    if (
+                        self._listening_call is not None
+                        and not self._listening_call.is_done
+                        and self._standby is not None
+                    ):
                         self._standby.watch(False)
                     self._flush(self._connection)
                 elif not self._has_to_flush:
@@ -296,36 +302,36 @@ class BlockingLink(Connector):
             self._start_dialer()
         if self._standby is not None:
             self._instruct_keeper(self._standby)
-        if self._due_ms < self._asleep_until_ms:
-            self._alarm.sound()
-        if self._due_ms < self._kept_until_ms:
-            self._kept_until_ms = 0.0
+        if self._due_ms < self._listener_wake_ms:
+            self._alarm.trigger()
+        if self._due_ms < self._keeper_wake_ms:
+            self._keeper_wake_ms = 0.0
             self._wake_keeper()
-        if self._news.calls:
-            self._news.start()
+        if self._notifications.calls:
+            self._notifications.start()
 
     def _instruct_keeper(self, standby: Standby) -> None:
         """Leave the connection to the keeper, unless a calling thread is going to listen.
 
         That thread either takes another turn or wakes the keeper, so the connection never stays unattended.
         """
-        if self._attending is not None and self._attending.is_over:
-            self._attending = None
+        if self._listening_call is not None and self._listening_call.is_done:
+            self._listening_call = None
             for other in list(self._waiting):
-                if not other.is_over:
-                    self._attending = other
+                if not other.is_done:
+                    self._listening_call = other
                     break
-        standby.watch(self._attending is None, self._connection is not None and bool(self._connection.unsent))
+        standby.watch(self._listening_call is None, self._connection is not None and bool(self._connection.unsent))
 
     def _flush(self, connection: BlockingConnection) -> None:
         try:
             connection.flush()
             if connection.unsent:
-                self._alarm.sound()  # The listener must also wait for the socket to become writable.
+                self._alarm.trigger()  # The listener must also wait for the socket to become writable.
         except (OSError, HoldfastError) as error:
-            self._lose(connection, str(error))
+            self._drop_connection(connection, str(error))
 
-    def _break(self, error: BaseException) -> None:
+    def _abort(self, error: BaseException) -> None:
         """Shut down after an interrupted turn, because the state of the core may be inconsistent.
 
         This can happen if a timeout library raises an exception in an arbitrary thread.
@@ -335,7 +341,7 @@ class BlockingLink(Connector):
         if self._connection is not None:
             self._connection.abandon()
         with contextlib.suppress(Exception):
-            rescue_releases(self.core, self._new_link)
+            rescue_releases(self.core, self._new_transport)
         with contextlib.suppress(Exception):
             self.core.close()
         self._end()
@@ -359,15 +365,15 @@ class BlockingLink(Connector):
             with contextlib.suppress(HoldfastError):
                 self.run(self.ready(min((self._clock_ms() - since_ms) / 1000, FIRST_DIAL_S)))
         elif self._keeper is None:
-            self.run(self._look())  # No thread has read the socket since the last call.
+            self.run(self._receive_once())  # No thread has read the socket since the last call.
         return self.core.connected
 
-    async def _look(self) -> None:
+    async def _receive_once(self) -> None:
         self.receive()
 
     def listen(self, callback: Callable[[bool], object]) -> None:
         super().listen(partial(self.call_back, callback))
-        self.surely(self._start_if_unused)
+        self.call_in_background(self._start_if_unused)
 
     def _start_if_unused(self) -> None:
         if self._unused_since_ms is not None and not self.core.closing:
@@ -392,12 +398,12 @@ class BlockingLink(Connector):
     def _end(self) -> None:
         self._closed.set()
         self._cancel_attempts()
-        ring(self._dialer_bell)
+        send_wakeup(self._dialer_wakeup)
         self._release_timer.close()
         self._close_alarm()
-        ring(self._bell)
-        for call in [*self._waiting, *self._served]:
-            call.ring()
+        send_wakeup(self._keeper_wakeup)
+        for call in [*self._waiting, *self._keeper_calls]:
+            call.wake()
 
     def forked(self) -> None:
         """Disable this transport in a forked child, without affecting the parent's connection or locks."""
@@ -417,16 +423,20 @@ class BlockingLink(Connector):
             self._standby.close()
 
     def __del__(self) -> None:
-        for end in (getattr(self, "_alarm", None), getattr(self, "_standby", None), getattr(self, "_connection", None)):
-            if end is not None:
-                end.close()
+        for resource in (
+            getattr(self, "_alarm", None),
+            getattr(self, "_standby", None),
+            getattr(self, "_connection", None),
+        ):
+            if resource is not None:
+                resource.close()
 
     def _wake_dialer(self) -> None:
         self._needs_dialer = True
 
     def _start_dialer(self) -> None:
         if self._is_dialing or self._closed.is_set():
-            ring(self._dialer_bell)
+            send_wakeup(self._dialer_wakeup)
         elif start_thread("holdfast dial", self._run_dialer) is not None:
             self._is_dialing = True
         else:
@@ -444,49 +454,49 @@ class BlockingLink(Connector):
 
         with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
             while seconds != inf:
-                self._dialer_bell.acquire(timeout=seconds)
+                self._dialer_wakeup.acquire(timeout=seconds)
                 if self._closed.is_set():
                     return
-                self._turn(dial)
+                self._run_turn(dial)
 
-    def _launch(self, attempt: Attempt) -> None:
+    def _launch_attempt(self, attempt: Attempt) -> None:
         if start_thread("holdfast dial", partial(self._run_attempt, attempt)) is None:
-            self._attempt_failed(attempt, OSError("cannot start a thread"))
+            self._fail_attempt(attempt, OSError("cannot start a thread"))
 
     def _run_attempt(self, attempt: Attempt) -> None:
         try:
-            self._greet(attempt, self._open(attempt))
+            self._handshake(attempt, self._open(attempt))
         except DIAL_ERRORS as error:
             if not self._closed.is_set():
                 with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
-                    self._turn(partial(self._attempt_failed, attempt, error))
+                    self._run_turn(partial(self._fail_attempt, attempt, error))
 
     def _open(self, attempt: Attempt) -> BlockingConnection:
         self._check_confinement()
         host, port = attempt.host
-        address, found = "", addresses_within(host, port, DIAL_S_MAX)
+        address, resolved = "", addresses_within(host, port, DIAL_S_MAX)
 
         def choose() -> None:
             nonlocal address
-            address = self._plan.choose(attempt.host, found)
+            address = self._plan.choose_address(attempt.host, resolved)
             self._wake_dialer()  # The host may have more addresses than were known.
 
-        self._turn(choose)
+        self._run_turn(choose)
         context = current_context(self._tls) if self._tls is not None else None
         return BlockingConnection(address, port, host, context, DIAL_S_MAX)  # The dialer ends it sooner.
 
-    def _greet(self, attempt: Attempt, connection: BlockingConnection) -> None:
+    def _handshake(self, attempt: Attempt, connection: BlockingConnection) -> None:
         """Read from an attempt's connection until the client adopts it or the attempt ends."""
         is_adopted = False
 
-        def take(messages: list[tuple[int, int, int, bytes | None]]) -> None:
+        def on_messages(messages: list[tuple[int, int, int, bytes | None]]) -> None:
             nonlocal is_adopted
             while messages and not is_adopted:
                 kind, group, request, body = messages.pop(0)
-                is_adopted = self._accepts(attempt, connection.send, kind, group, request, body or b"")
+                is_adopted = self._on_attempt_message(attempt, connection.send, kind, group, request, body or b"")
             if is_adopted:
                 self._install(attempt, connection)
-                self._take(connection, [*attempt.backlog, *messages])
+                self._handle_messages(connection, [*attempt.backlog, *messages])
 
         attempt.cancel = connection.interrupt
         try:
@@ -496,8 +506,8 @@ class BlockingLink(Connector):
                 try:
                     received = list(connection.receive())
                 except ConnectionError as error:
-                    raise self._not_greeted(str(error)) from None
-                self._turn(partial(take, received))
+                    raise self._handshake_error(str(error)) from None
+                self._run_turn(partial(on_messages, received))
         finally:
             if not is_adopted:
                 connection.abandon()
@@ -511,7 +521,7 @@ class BlockingLink(Connector):
             self._standby.attach(connection.fileno())
         self.send = connection.send
         self._adopt(attempt, connection.peer)
-        self._alarm.sound()  # The listener is not polling the new connection yet.
+        self._alarm.trigger()  # The listener is not polling the new connection yet.
 
     def _abandon(self, connection: BlockingConnection) -> None:
         self._connection = None
@@ -519,33 +529,33 @@ class BlockingLink(Connector):
             self._standby.detach()
         connection.abandon()
 
-    def _lose(self, connection: BlockingConnection, why: str) -> None:
+    def _drop_connection(self, connection: BlockingConnection, reason: str) -> None:
         if connection is self._connection:
             self._abandon(connection)
-            self._disconnected(connection.peer, why)
+            self._on_disconnected(connection.peer, reason)
 
     # Listening.
 
     def _listen(self, call: BlockingCall[Any] | None = None) -> None:
         """Wait for data, a wake-up or the next timer, and then handle it in a turn."""
-        self._asleep_until_ms = inf  # First, so that a turn which sets an earlier timer meanwhile sounds the alarm.
-        due_ms = self._asleep_until_ms = self._due_ms
+        self._listener_wake_ms = inf  # First, so that a turn which sets an earlier timer meanwhile sounds the alarm.
+        due_ms = self._listener_wake_ms = self._due_ms
         # Limit the sleep, because with two listeners one can consume the other's wake-up.
         wait_ms = min(max(due_ms - self._clock_ms(), 0.0), DOZE_S * 1000)
         connection = self._connection
         if connection is None:
-            alarmed, has_news = self._alarm.wait(None, wait_ms)
+            alarmed, is_readable = self._alarm.wait(None, wait_ms)
         else:
-            alarmed, has_news = self._alarm.wait(connection.fileno(), wait_ms, bool(connection.unsent))
-        self._asleep_until_ms = 0.0
+            alarmed, is_readable = self._alarm.wait(connection.fileno(), wait_ms, bool(connection.unsent))
+        self._listener_wake_ms = 0.0
         if self._is_forked:
             self.core.check_open()
-        self._turn(partial(self._deal, alarmed, has_news), call)
+        self._run_turn(partial(self._handle_wakeup, alarmed, is_readable), call)
 
-    def _deal(self, alarmed: bool, has_news: bool) -> None:
+    def _handle_wakeup(self, alarmed: bool, is_readable: bool) -> None:
         if alarmed:
             self._alarm.clear()
-        if has_news:
+        if is_readable:
             self.receive()
         if self._due_ms <= self._clock_ms():
             self.advance()
@@ -562,21 +572,23 @@ class BlockingLink(Connector):
         try:
             if connection.unsent:
                 connection.flush()
-            self._take(connection, connection.receive())
+            self._handle_messages(connection, connection.receive())
         except BlockingIOError:
             pass
         except (OSError, HoldfastError) as error:
-            self._lose(connection, str(error))
+            self._drop_connection(connection, str(error))
 
-    def _take(self, connection: BlockingConnection, messages: Iterable[tuple[int, int, int, bytes | None]]) -> None:
+    def _handle_messages(
+        self, connection: BlockingConnection, messages: Iterable[tuple[int, int, int, bytes | None]]
+    ) -> None:
         for kind, group, request, body in messages:
             if self._connection is not connection:
                 return
             try:
                 if body is not None:
                     self.core.message(kind, group, request, body)
-            except (*UNREADABLE, ValueError) as error:
-                self._lose(connection, f"the router sent an invalid message: {error}")
+            except (*DECODE_ERRORS, ValueError) as error:
+                self._drop_connection(connection, f"the router sent an invalid message: {error}")
 
     # The core's driver interface.
 
@@ -586,35 +598,35 @@ class BlockingLink(Connector):
     def wake(self, due_ms: float) -> None:
         self._due_ms = due_ms
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         if self._connection is not None:
-            self._lose(self._connection, why)
+            self._drop_connection(self._connection, reason)
 
     def shielded(self, waiter: Waiter) -> Waiter:
         return waiter
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
-        over = self.waiter()
-        call = BlockingCall(work, partial(settle, over))
+        finished = self.waiter()
+        call = BlockingCall(work, partial(settle, finished))
         self._ready.append(call)
-        self.core.after(seconds * 1000, partial(settle, over))
+        self.core.after(seconds * 1000, partial(settle, finished))
         try:
-            await over
+            await finished
         finally:
             call.cancel()
 
-    def soon(self, callback: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
         self._needs_keeper = True
         if self._standby is None or self._keeper is None:  # A keeper on standby takes a turn beside any listener.
-            self._alarm.sound()
+            self._alarm.trigger()
         self._wake_keeper()
 
-    def surely(self, callback: Callable[[], object]) -> None:
-        """Schedule a callback like :meth:`soon`. Start the keeper too, so that the callback runs even if no call
+    def call_in_background(self, callback: Callable[[], object]) -> None:
+        """Schedule a callback like :meth:`call_soon`. Start the keeper too, so that the callback runs even if no call
         follows."""
         self._start_keeper()
-        self.soon(callback)
+        self.call_soon(callback)
 
     # Threads.
 
@@ -626,99 +638,99 @@ class BlockingLink(Connector):
         """Start the keeper unless it is running, and return whether it is running now."""
         if self._closed.is_set():
             return False
-        if self._keeping.locked():
+        if self._keeper_mutex.locked():
             return True
         if self._keeper is None or not self._keeper.is_alive():
-            self._keeper = start_thread("holdfast", self._keep)
+            self._keeper = start_thread("holdfast", self._run_keeper)
         return self._keeper is not None
 
     def _wake_keeper(self) -> None:
         if self._standby is None:
-            ring(self._bell)
+            send_wakeup(self._keeper_wakeup)
         else:
-            self._standby.alarm.sound()
+            self._standby.alarm.trigger()
 
-    def _keep(self) -> None:
-        if not self._keeping.acquire(blocking=False):
+    def _run_keeper(self) -> None:
+        if not self._keeper_mutex.acquire(blocking=False):
             return  # Several threads have started a keeper at the same time.
         try:
             if self._standby is None:
-                self._keep_by_looking()
+                self._run_polling_keeper()
             else:
-                self._keep_on_standby(self._standby)
+                self._run_standby_keeper(self._standby)
         finally:
-            self._keeping.release()
+            self._keeper_mutex.release()
         if self._is_forked:
             threading.Event().wait()  # gevent prints an error if a thread of the parent ends in the child.
 
-    def _keep_on_standby(self, standby: Standby) -> None:
+    def _run_standby_keeper(self, standby: Standby) -> None:
         """Sleep until a timer is due, a callback is queued, or a message arrives for which no caller listens."""
         while not self._closed.is_set():
-            self._kept_until_ms = inf  # First, so that a turn which sets an earlier timer meanwhile wakes this thread.
+            self._keeper_wake_ms = inf  # First, so that a turn which sets an earlier timer meanwhile wakes this thread.
             now_ms = self._clock_ms()
-            until_ms = self._kept_until_ms = min(self._due_ms, now_ms + DOZE_S * 1000)
+            until_ms = self._keeper_wake_ms = min(self._due_ms, now_ms + DOZE_S * 1000)
             is_ready = standby.wait(max(until_ms - now_ms, 0.0))
-            self._kept_until_ms = 0.0
+            self._keeper_wake_ms = 0.0
             if self._closed.is_set() or not (is_ready or self._needs_keeper or self._due_ms <= self._clock_ms()):
                 continue
             self._needs_keeper = False  # Before the turn, which runs every callback that was queued until now.
             with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
-                self._turn(self._stand_in)
+                self._run_turn(self._take_over_listening)
             if self._listener:
-                self._alarm.sound()  # This turn may have finished the listener's call.
+                self._alarm.trigger()  # This turn may have finished the listener's call.
 
-    def _stand_in(self) -> None:
+    def _take_over_listening(self) -> None:
         """Take over until the listener's next turn. It may have been interrupted, or be stuck in a signal handler."""
-        self._attending = None
-        self._deal(False, True)
+        self._listening_call = None
+        self._handle_wakeup(False, True)
 
-    def _keep_by_looking(self) -> None:
+    def _run_polling_keeper(self) -> None:
         """Listen whenever the program has stopped making calls, or a timer is due between two calls."""
-        me, calls = get_ident(), -1
+        thread_id, calls = get_ident(), -1
         while not self._closed.is_set():
             late_ms = self._clock_ms() - self._due_ms
             is_overdue = late_ms > OVERDUE_MS
             """Whether the listener is stuck, for example in a signal handler."""
-            if late_ms >= 0 or self._served or self._calls == calls:
+            if late_ms >= 0 or self._keeper_calls or self._call_count == calls:
                 if is_overdue or not self._listener:
-                    self._listener = me
+                    self._listener = thread_id
             else:
                 # Calling threads listen for themselves, which avoids waking another thread.
-                self._stop_listening(me)
-            if self._listener == me:
+                self._stop_listening(thread_id)
+            if self._listener == thread_id:
                 with contextlib.suppress(OutcomeUnknown, ClientClosed):  # An interruption or a fork ended the link.
                     self._listen()
                 continue
-            self._dozes, calls = self._calls == calls, self._calls
-            if not self._dozes:
-                self._kept_until_ms = inf
+            self._is_keeper_idle, calls = self._call_count == calls, self._call_count
+            if not self._is_keeper_idle:
+                self._keeper_wake_ms = inf
                 now_ms = self._clock_ms()
-                until_ms = self._kept_until_ms = min(max(self._due_ms, now_ms + 1.0), now_ms + LOOK_S * 1000)
-                self._bell.acquire(timeout=(until_ms - now_ms) / 1000)
-                self._kept_until_ms = 0.0
+                until_ms = self._keeper_wake_ms = min(max(self._due_ms, now_ms + 1.0), now_ms + IDLE_CHECK_S * 1000)
+                self._keeper_wakeup.acquire(timeout=(until_ms - now_ms) / 1000)
+                self._keeper_wake_ms = 0.0
             elif self._listener:  # Check last: the listener may have just left without seeing that we doze.
                 overdue_s = (self._due_ms + OVERDUE_MS - self._clock_ms()) / 1000
-                self._bell.acquire(timeout=min(max(overdue_s, LOOK_S), DOZE_S))
-            self._dozes = False
+                self._keeper_wakeup.acquire(timeout=min(max(overdue_s, IDLE_CHECK_S), DOZE_S))
+            self._is_keeper_idle = False
 
-    def tell(self, callback: Callable[[T], object], what: T) -> None:
+    def notify(self, callback: Callable[[T], object], value: T) -> None:
         """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
-        self._news.tell(partial(callback, what))
+        self._notifications.submit(partial(callback, value))
 
-    def log(self, level: int, text: str, *what: object) -> None:
-        self._logs.tell(partial(log.log, level, text, *what))
+    def log(self, level: int, text: str, *args: object) -> None:
+        self._logs.submit(partial(log.log, level, text, *args))
 
-    def call_back(self, callback: Callable[[T], object], what: T) -> None:
+    def call_back(self, callback: Callable[[T], object], value: T) -> None:
         """Run a callback of the program in the callback thread, where it may block."""
-        self._callbacks.tell(partial(call_program, callback, what))
+        self._callbacks.submit(partial(run_user_callback, callback, value))
 
 
-def call_program(callback: Callable[[T], object], what: T) -> None:
+def run_user_callback(callback: Callable[[T], object], value: T) -> None:
     """Run a callback of the program in one of the SDK's threads, and log any exception that it raises."""
-    with as_any_thread():
+    with signals_unblocked():
         try:
-            called = callback(what)
-            if isinstance(called, Coroutine):
-                asyncio.run(called)
+            result = callback(value)
+            if isinstance(result, Coroutine):
+                asyncio.run(result)
         except BaseException as error:  # noqa: BLE001 - it must not stop the program or other callbacks
             log.error("a callback raised %r", error, exc_info=error)

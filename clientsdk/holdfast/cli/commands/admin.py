@@ -10,24 +10,24 @@ from typing import Annotated, TypeVar
 import typer
 
 import holdfast.admin
-from holdfast._util.throttling import when_admitted
+from holdfast._util.throttling import retry_throttled
 from holdfast.cli import credentials
-from holdfast.cli.durations import moment_ms
+from holdfast.cli.durations import parse_time_option_ms
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.integers import integer
-from holdfast.cli.output import Json, day, note, print_json, print_rows, printable
+from holdfast.cli.output import Json, format_time, note, print_json, print_rows, printable
 from holdfast.errors import Forbidden
 from holdfast.protocol.admin.requests import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
 from holdfast.protocol.text.metadata import metadata_bytes
 
 T = TypeVar("T")
-THROTTLED_S = 10.0
+RATE_LIMIT_WAIT_S = 10.0
 """The longest time that a command waits for the tenant's rate limit."""
 
 Tenant = Annotated[
     str, typer.Option("--tenant", metavar="ID", help="Tenant to act on. Defaults to the tenant of your API key.")
 ]
-Named = Annotated[str, typer.Argument(metavar="TENANT")]
+TenantArgument = Annotated[str, typer.Argument(metavar="TENANT")]
 Reason = Annotated[str, typer.Option(help="Reason to send to the holder and to record in the audit log.")]
 
 sessions = typer.Typer(no_args_is_help=True, help="List or end the sessions of a tenant.")
@@ -39,35 +39,35 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
     The client uses the operator key if one is set, and the tenant's key otherwise. ``as_tenant`` reverses that
     preference.
     """
-    found = credentials.find(rules=True)
-    key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
+    creds = credentials.find(allow_operator=True)
+    key = creds.api_key if as_tenant and creds.api_key else creds.operator_key or creds.api_key
 
     async def call() -> T:
-        async with holdfast.admin.connect(found.url, key) as admin:
+        async with holdfast.admin.connect(creds.url, key) as admin:
             try:
-                return await when_admitted(lambda: operation(admin), THROTTLED_S)
+                return await retry_throttled(lambda: operation(admin), RATE_LIMIT_WAIT_S)
             except Forbidden as error:
-                if found.operator_key:
+                if creds.operator_key:
                     raise
                 raise Stop(
                     Exit.DENIED,
                     f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY to use the operator key",
                 ) from None
 
-    with credentials.naming_variable(found, key):
+    with credentials.explain_key_errors(creds, key):
         return asyncio.run(call())
 
 
-def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_most: int | None = None) -> list[T]:
-    async def all_of(admin: holdfast.admin.Admin) -> list[T]:
-        found: list[T] = []
-        async for each in operation(admin):
-            if at_most is not None and len(found) >= at_most:
+def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None) -> list[T]:
+    async def read_items(admin: holdfast.admin.Admin) -> list[T]:
+        items: list[T] = []
+        async for item in operation(admin):
+            if limit is not None and len(items) >= limit:
                 break
-            found.append(each)
-        return found
+            items.append(item)
+        return items
 
-    return ask(all_of)
+    return ask(read_items)
 
 
 def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
@@ -78,9 +78,9 @@ def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetai
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
     """List the sessions of a tenant, with one row for each group that a session has used."""
-    found = sorted(collect(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
+    details = sorted(collect(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
     if as_json:
-        print_json(found)
+        print_json(details)
     else:
         rows = [
             (
@@ -92,7 +92,7 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
                 each.process or "",
                 owner_of(each),
             )
-            for each in found
+            for each in details
         ]
         print_rows(("session", "group", "remaining", "held", "waiting", "process", "owner"), rows)
     return Exit.OK
@@ -140,35 +140,39 @@ def audit(
     shows only the records about that tenant.
     """
     now_ms = int(time.time() * 1000)
-    since_ms = moment_ms(since, now_ms, "--since") if since else 0
-    until_ms = max(moment_ms(until, now_ms, "--until"), 1) if until else 0  # 0 would mean that there is no bound.
+    since_ms = parse_time_option_ms(since, now_ms, "--since") if since else 0
+    until_ms = (
+        max(parse_time_option_ms(until, now_ms, "--until"), 1) if until else 0
+    )  # 0 would mean that there is no bound.
     if until and since_ms >= until_ms:
-        raise typer.BadParameter(f"--since must be before --until, got {day(since_ms)} and {day(until_ms)}")
-    found = collect(
+        raise typer.BadParameter(
+            f"--since must be before --until, got {format_time(since_ms)} and {format_time(until_ms)}"
+        )
+    records = collect(
         lambda admin: admin.audit(
             tenant=tenant, action=action, target=target, key=key_id, since_ms=since_ms, until_ms=until_ms
         ),
         limit,
     )
-    if tenant and not found and not collect(lambda admin: admin.audit(tenant=tenant), 1):
+    if tenant and not records and not collect(lambda admin: admin.audit(tenant=tenant), 1):
         ask(lambda admin: admin.tenant(tenant))  # Raises NotFound for a mistyped id.
     if as_json:
-        print_json(found)
+        print_json(records)
         return Exit.OK
     rows = [
         (
-            record["seq"], day(record["when_ms"]), record["actor"]["tenant"], record["actor"]["key_name"],
-            record["address"], record["action"], record["target"], _difference(record["before"], record["after"]),
+            record["seq"], format_time(record["when_ms"]), record["actor"]["tenant"], record["actor"]["key_name"],
+            record["address"], record["action"], record["target"], _format_changes(record["before"], record["after"]),
         )
-        for record in found
+        for record in records
     ]  # fmt: skip
     print_rows(("seq", "when", "tenant", "key", "from", "action", "target", "change"), rows)
-    if not found and any((tenant, action, target, key_id, since, until)):
+    if not records and any((tenant, action, target, key_id, since, until)):
         note("no record matches these filters")
     return Exit.OK
 
 
-def _difference(before: dict[str, str | int], after: dict[str, str | int]) -> str:
+def _format_changes(before: dict[str, str | int], after: dict[str, str | int]) -> str:
     names = [*before, *(name for name in after if name not in before)]
     return ", ".join(
         f"{name}: {before[name]} -> {after[name]}" if name in before and name in after

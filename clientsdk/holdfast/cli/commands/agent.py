@@ -20,14 +20,14 @@ import typer
 from holdfast._transport.api_keys import key_of_file
 from holdfast._transport.discovery import clusters_here
 from holdfast._transport.url import Address, parse_url
-from holdfast.cli.exits import Exit, Stop, exit_of
+from holdfast.cli.exits import Exit, Stop, exit_code_for_error
 from holdfast.cli.output import Json, print_json, print_rows
 from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
 from holdfast.protocol.agent import decode_lock_refusal
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.installation import install_command
 from holdfast.protocol.messages import Msg
-from holdfast.protocol.security.tls import TlsUnusable, Trust
+from holdfast.protocol.security.tls import TlsUnusable, TrustStore
 from holdfast.protocol.stream import Splitter, open_socket, pack
 from holdfast.servers.settings import (
     CONFIG_HELP,
@@ -41,13 +41,13 @@ from holdfast.servers.startup import AddressUnavailable
 
 if TYPE_CHECKING:
     from holdfast.agent.key_client import Settings
-    from holdfast.agent.listening import Listening
+    from holdfast.agent.listening import ListeningSockets
     from holdfast.agent.saved import SavedAgent
     from holdfast.agent.server import AgentServer
     from holdfast.agent.telemetry import AgentTelemetry
 
-STATUS_S = 3.0
-SHOWN = {
+STATUS_TIMEOUT_S = 3.0
+STATUS_COLUMNS = {
     "keys": ("key", "connected", "processes", "held", "awaited", "idle", "operations", "merged", "granted", "here"),
     "processes": ("pid", "uid", "connections", "held", "awaited"),
 }
@@ -91,66 +91,66 @@ def run(
     if context.invoked_subcommand is not None:
         return
     # An empty option counts as unset, like an empty variable, because unit files pass variables that may be unset.
-    given = {name: "true" if value is True else value or None for name, value in context.params.items()}
-    configuration = _configured(given)
+    options = {name: "true" if value is True else value or None for name, value in context.params.items()}
+    configuration = _load_config(options)
     if show_config:
         print(configuration.toml())
         return
     _require_linux()
-    from holdfast.servers.logs import configure_logs, log_end, log_start  # noqa: PLC0415 - only the agent logs
+    from holdfast.servers.logs import configure_logs, log_fatal, log_start  # noqa: PLC0415 - only the agent logs
 
     configure_logs(configuration.values["log_level"])
     log_start(log, configuration)
     try:
-        _start(configuration.values, lambda: _configured(given))
+        _start(configuration.values, lambda: _load_config(options))
     except (Stop, HoldfastError) as error:
-        code = error.code if isinstance(error, Stop) else exit_of(error)
-        log_end(log, code, error)
+        code = error.code if isinstance(error, Stop) else exit_code_for_error(error)
+        log_fatal(log, code, error)
         raise typer.Exit(code) from None
     except Exception as error:
         log.exception("the agent failed")
-        log_end(log, 1, error)
+        log_fatal(log, 1, error)
         raise typer.Exit(1) from None
 
 
-def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -> None:
+def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) -> None:
     from holdfast.agent.key_client import Settings  # noqa: PLC0415 - as above
-    from holdfast.agent.listening import Listening  # noqa: PLC0415 - not available on every platform
-    from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
-    from holdfast.servers.process import prepare  # noqa: PLC0415 - as above
+    from holdfast.agent.listening import ListeningSockets  # noqa: PLC0415 - not available on every platform
+    from holdfast.agent.reload import load_inherited_state  # noqa: PLC0415 - as above
+    from holdfast.servers.process import prepare_process  # noqa: PLC0415 - as above
 
-    prepare(log, 1)
-    address, authority = _service(values["url"], values["ca"])
+    prepare_process(log, 1)
+    address, ca_file = _resolve_service(values["url"], values["ca"])
     if not address.hosts:
         raise Stop(Exit.CONFIG, "the agent needs a router address: set HOLDFAST_URL to holdfast://HOST:PORT")
-    key_files = dict(_key_file(each) for each in values["key_file"])
+    key_files = dict(_parse_key_file(each) for each in values["key_file"])
     mode = int(values["mode"], 8)
     try:
-        passed = passed_on(mode)
+        inherited = load_inherited_state(mode)
         # After a reload, keep running with an unusable CA file, because exiting would lose the clients' locks.
-        trust = Trust(authority, required=passed is None) if address.tls else None
-        listening, saved = passed or (Listening.start(values["listen"] or _path(address), mode), None)
+        trust = TrustStore(ca_file, required=inherited is None) if address.tls else None
+        listener, saved = inherited or (ListeningSockets.start(values["listen"] or _socket_path(address), mode), None)
     except InvalidArgument as error:
         raise Stop(Exit.CONFIG, str(error)) from None
-    server = partial(
-        _server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
+    make_server = partial(
+        _create_server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
         Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust,
     )  # fmt: skip
-    _run(_serve(server, listening, saved, values, configured))
+    _run_event_loop(_serve(make_server, listener, saved, values, load_config))
 
 
-def _configured(given: Mapping[str, Any]) -> Configuration:
+def _load_config(options: Mapping[str, Any]) -> Configuration:
     try:
-        configuration = configure("agent", given)
+        configuration = configure("agent", options)
     except SettingError as error:
         raise Stop(Exit.USAGE, str(error)) from None
     if configuration.values["url"]:
         # Validate the URL before it is shown, because a user may have put an API key in it.
-        _address(configuration.values["url"])
+        _parse_address(configuration.values["url"])
     return configuration
 
 
-def _run(main: Coroutine[Any, Any, None]) -> None:
+def _run_event_loop(main: Coroutine[Any, Any, None]) -> None:
     try:
         import uvloop  # noqa: PLC0415 - comes with the extra 'server'
     except ModuleNotFoundError:
@@ -159,7 +159,9 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
         uvloop.run(main)
 
 
-def _server(address: Address, key_files: dict[int, str], settings: Settings, trust: Trust | None) -> AgentServer:
+def _create_server(
+    address: Address, key_files: dict[int, str], settings: Settings, trust: TrustStore | None
+) -> AgentServer:
     from holdfast.agent.server import AgentServer  # noqa: PLC0415 - as above
 
     return AgentServer(address, key_files, settings, trust)
@@ -167,17 +169,17 @@ def _server(address: Address, key_files: dict[int, str], settings: Settings, tru
 
 async def _serve(
     make_server: Callable[[], AgentServer],
-    listening: Listening,
+    listener: ListeningSockets,
     saved: SavedAgent | None,
     values: Mapping[str, Any],
-    configured: Callable[[], Configuration],
+    load_config: Callable[[], Configuration],
 ) -> None:
     from holdfast.agent.reload import SIGNALS, reload  # noqa: PLC0415 - as above
-    from holdfast.servers.process import settle_collector  # noqa: PLC0415 - as above
+    from holdfast.servers.process import tune_collector  # noqa: PLC0415 - as above
 
     signals: asyncio.Queue[int] = asyncio.Queue()
-    for number in SIGNALS:
-        asyncio.get_running_loop().add_signal_handler(number, signals.put_nowait, number)
+    for signum in SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(signum, signals.put_nowait, signum)
     # Block the signals in all other threads, so that during a reload they stay pending for the new program.
     block_signals = partial(signal.pthread_sigmask, signal.SIG_BLOCK, SIGNALS)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(initializer=block_signals))
@@ -185,54 +187,58 @@ async def _serve(
     server = make_server()
     telemetry = None
     try:
-        telemetry = _telemetry(server, values, listening.path)
+        telemetry = _create_telemetry(server, values, listener.path)
         if telemetry is not None:
             await telemetry.listen()
     except (SettingError, AddressUnavailable) as error:
         if saved is None:
-            listening.remove()
+            listener.remove()
             raise Stop(Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)) from None
         # Keep running, because exiting would lose the clients' locks.
         log.error("cannot start telemetry", extra={"why": str(error)})
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     if saved is not None:
         await server.resume(saved)
-    server.serve(listening.sockets)
-    log.info("the agent listens", extra={"path": str(listening.path), "instance": server.agent.instance})
-    settle_collector()
+    server.serve(listener.sockets)
+    log.info("the agent listens", extra={"path": str(listener.path), "instance": server.agent.instance})
+    tune_collector()
     try:
-        while await _next_signal(signals, server, listening) == signal.SIGHUP:
+        while await _next_signal(signals, server, listener) == signal.SIGHUP:
             try:
-                _check_certificates(configured().values, server.trust, telemetry)
+                _check_certificates(load_config().values, server.trust, telemetry)
             except (Stop, InvalidArgument, SettingError, AddressUnavailable, TlsUnusable) as error:
                 log.error("not reloaded: %s", error)
             else:
-                await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
+                await reload(server, listener, signals.empty, telemetry.flush if telemetry is not None else None)
     finally:
-        listening.remove()
+        listener.remove()
         await server.close()
         if telemetry is not None:
             await telemetry.close()
     log.info("the agent has ended")
 
 
-def _check_certificates(values: Mapping[str, Any], trust: Trust | None, telemetry: AgentTelemetry | None) -> None:
+def _check_certificates(values: Mapping[str, Any], trust: TrustStore | None, telemetry: AgentTelemetry | None) -> None:
     """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
-    address, authority = _service(values["url"], values["ca"])
-    wanted = Trust(authority) if address.tls else None
-    if wanted is not None and trust is not None and wanted.in_force().keys() == trust.in_force().keys():
+    address, ca_file = _resolve_service(values["url"], values["ca"])
+    new_trust = TrustStore(ca_file) if address.tls else None
+    if (
+        new_trust is not None
+        and trust is not None
+        and new_trust.active_certificates().keys() == trust.active_certificates().keys()
+    ):
         trust.refresh(force=True)  # Unlike a first load, this refuses expired CAs in place of valid ones.
     if telemetry is not None:
         telemetry.check(values)
 
 
-async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listening: Listening) -> int:
+async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listener: ListeningSockets) -> int:
     """Wait for a signal, recreating the socket file if it disappears. Raise :class:`Stop` if that is impossible."""
     from holdfast.agent.listening import CHECK_S  # noqa: PLC0415 - as above
 
     while True:
         try:
-            listening.restore(server.accept_from)
+            listener.restore(server.accept_from)
         except InvalidArgument as error:
             raise Stop(Exit.CONFIG, str(error)) from None
         with contextlib.suppress(TimeoutError):
@@ -245,11 +251,11 @@ def _require_linux() -> None:
         raise Stop(Exit.CONFIG, "the agent runs only on Linux")
 
 
-def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
+def _create_telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
     """Return the agent's telemetry, or None if none is configured. Raises :class:`SettingError`."""
-    from holdfast.servers.telemetry import exporting  # noqa: PLC0415 - as above
+    from holdfast.servers.telemetry import create_exporter  # noqa: PLC0415 - as above
 
-    otlp = exporting("agent", values["otlp_endpoint"], f"{socket.gethostname()}:{path}")
+    otlp = create_exporter("agent", values["otlp_endpoint"], f"{socket.gethostname()}:{path}")
     if otlp is None and not values["metrics"]:
         return None
     try:
@@ -259,30 +265,30 @@ def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> Ag
     return AgentTelemetry(server, values, otlp)
 
 
-def _path(address: Address) -> Path:
+def _socket_path(address: Address) -> Path:
     """Return the socket path at which programs with the same HOLDFAST_URL expect the agent."""
     from holdfast.agent.listening import default_path  # noqa: PLC0415 - as above
 
     return Path(address.agent) if address.agent else default_path()
 
 
-def _service(url: str | None, authority: Path | None) -> tuple[Address, str | None]:
+def _resolve_service(url: str | None, ca_file: Path | None) -> tuple[Address, str | None]:
     """Return the service's address and the CA file to trust. Without a URL, use the cluster of ``holdfast up``."""
-    running = clusters_here() if not url else []
-    trusted = str(authority) if authority is not None else None
-    if len(running) == 1:
-        return _address(running[0].url), trusted or running[0].authority
-    return _address(url or ""), trusted
+    local_clusters = clusters_here() if not url else []
+    ca_path = str(ca_file) if ca_file is not None else None
+    if len(local_clusters) == 1:
+        return _parse_address(local_clusters[0].url), ca_path or local_clusters[0].authority
+    return _parse_address(url or ""), ca_path
 
 
-def _address(url: str) -> Address:
+def _parse_address(url: str) -> Address:
     try:
         return parse_url(url)
     except InvalidArgument as error:
         raise Stop(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None
 
 
-def _key_file(text: str) -> tuple[int, str]:
+def _parse_key_file(text: str) -> tuple[int, str]:
     uid, _, file = text.partition(":")
     key_of_file(file, "--key-file")
     return int(uid), file
@@ -291,33 +297,33 @@ def _key_file(text: str) -> tuple[int, str]:
 @agent.command()
 def status(listen: Listen = None, as_json: Json = False) -> None:
     """Show the agent's processes, locks and keys."""
-    values = _configured({"listen": listen}).values
-    address = _service(values["url"], None)[0] if values["url"] else Address((), tls=False)
-    found = _request_status(values["listen"] or _path(address))
+    values = _load_config({"listen": listen}).values
+    address = _resolve_service(values["url"], None)[0] if values["url"] else Address((), tls=False)
+    report = _request_status(values["listen"] or _socket_path(address))
     if as_json:
-        print_json(found)
+        print_json(report)
         return
-    print(f"agent {found['instance']} (pid {found['pid']}), up {found['uptime_s']:g} s, {found['tunnels']} SDKs")
-    for key in found["keys"]:
+    print(f"agent {report['instance']} (pid {report['pid']}), up {report['uptime_s']:g} s, {report['tunnels']} SDKs")
+    for key in report["keys"]:
         key["merged"] = f"{key['merged'] / key['operations']:.0%}" if key["operations"] else "-"
         key["here"] = f"{key['granted_here'] / key['granted']:.0%}" if key["granted"] else "-"
         key["connected"] = "yes" if key["connected"] else f"no: {key.pop('trouble')}"
-    for what, columns in SHOWN.items():
-        print_rows(columns, [[row[column] for column in columns] for row in found[what]])
+    for table, columns in STATUS_COLUMNS.items():
+        print_rows(columns, [[row[column] for column in columns] for row in report[table]])
 
 
 def _request_status(path: Path) -> dict[str, Any]:
     try:
-        with open_socket(str(path), 0, STATUS_S) as stream:
+        with open_socket(str(path), 0, STATUS_TIMEOUT_S) as stream:
             stream.sendall(pack(Msg.STATUS, 0, 1, b""))
-            return _status_in(stream)
+            return _read_status(stream)
     except OSError as error:
         raise Unavailable(f"no agent responds at {path}: {error.strerror or error}") from None
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise Unavailable(f"the server at {path} is not an agent: {error}") from None
 
 
-def _status_in(stream: socket.socket) -> dict[str, Any]:
+def _read_status(stream: socket.socket) -> dict[str, Any]:
     splitter = Splitter()
     while data := stream.recv(1 << 16):
         for kind, _, _, body in splitter.feed(data):

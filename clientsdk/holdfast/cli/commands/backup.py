@@ -20,31 +20,31 @@ from holdfast.admin import Admin
 from holdfast.cli import credentials
 from holdfast.cli._streams import STDOUT, input_file, output_file
 from holdfast.cli.exits import Exit, Stop, raising_on_sigterm
-from holdfast.cli.output import Json, day, duration, note, print_json, printable
+from holdfast.cli.output import Json, format_duration, format_time, note, print_json, printable
 from holdfast.errors import Forbidden, HoldfastError
 from holdfast.protocol.admin.backup import BackupRequest, BackupStarted, EndBackup, StartBackup
 from holdfast.protocol.admin.requests import Done
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.text.characters import PYTHONS
-from holdfast.protocol.text.values import variable
+from holdfast.protocol.text.values import read_env
 
-from .servers import need_servers
+from .servers import require_server_packages
 
 if TYPE_CHECKING:
     from holdfast_shard.backup.file import BackupWriter
     from holdfast_shard.backup.summary import Summary
 
-RESPONSE_S = 15.0
+RESPONSE_TIMEOUT_S = 15.0
 """The timeout for each response of the router."""
 
 T = TypeVar("T")
 
 
-class _Router(Admin):
+class _BackupClient(Admin):
     """An admin client that sends the requests of a backup from synchronous code."""
 
-    def __init__(self, runner: asyncio.Runner, found: Credentials, key: str) -> None:
-        super().__init__(credentials.address_of(found), key, RESPONSE_S, None)
+    def __init__(self, runner: asyncio.Runner, creds: Credentials, key: str) -> None:
+        super().__init__(credentials.address_of(creds), key, RESPONSE_TIMEOUT_S, None)
         self._runner = runner
 
     def call(self, request: BackupRequest, kind: type[T]) -> T:
@@ -82,36 +82,38 @@ def backup(
     """
     if fill is not None and not data:
         raise typer.BadParameter("--fill requires --data, because a running cluster has all its groups")
-    need_servers()
+    require_server_packages()
     from holdfast_shard.backup.file import is_replaceable  # noqa: PLC0415 - needs the server extra
 
     with (
-        _unusable_stops(),
+        _stop_if_unusable(),
         output_file(file) as path,
-        contextlib.nullcontext() if fill is None else input_file(fill) as earlier,
+        contextlib.nullcontext() if fill is None else input_file(fill) as earlier_backup,
     ):
         if path.exists() and not path.is_file():
             raise Stop(Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file")
         if not is_replaceable(path):
             _confirm(f"{file} exists and is not a backup", "choose another name, or replace it with --yes", yes=yes)
         with raising_on_sigterm():
-            summary = _from_directories(path, data, earlier, yes=yes) if data else _from_cluster(path, yes=yes)
+            summary = (
+                _back_up_directories(path, data, earlier_backup, yes=yes) if data else _back_up_cluster(path, yes=yes)
+            )
     if file in STDOUT:
         with contextlib.redirect_stdout(sys.stderr):
-            show(msgspec.structs.replace(summary, file=file), as_json)
+            print_summary(msgspec.structs.replace(summary, file=file), as_json)
     else:
-        show(summary, as_json)
+        print_summary(summary, as_json)
     return Exit.OK
 
 
-def _from_cluster(file: Path, *, yes: bool) -> Summary:
+def _back_up_cluster(file: Path, *, yes: bool) -> Summary:
     from holdfast_shard.backup.download import download  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.file import BackupWriter  # noqa: PLC0415 - needs the server extra
 
-    found = credentials.find(rules=True)
-    key = found.operator_key or found.api_key
-    with credentials.naming_variable(found, key), asyncio.Runner() as runner:
-        router = _Router(runner, found, key)
+    creds = credentials.find(allow_operator=True)
+    key = creds.operator_key or creds.api_key
+    with credentials.explain_key_errors(creds, key), asyncio.Runner() as runner:
+        router = _BackupClient(runner, creds, key)
         try:
             try:
                 started = router.call(StartBackup(), BackupStarted)
@@ -119,7 +121,7 @@ def _from_cluster(file: Path, *, yes: bool) -> Summary:
                 raise Stop(Exit.DENIED, f"{error}. Set HOLDFAST_OPERATOR_KEY to a key with the role admin") from None
             with BackupWriter(file, started.cluster) as writer:
                 download(router, writer, note)
-                summary = _finish(writer, file, yes=yes)
+                summary = _verify_and_finish(writer, file, yes=yes)
             try:
                 router.call(EndBackup(summary.bytes), Done)
             except HoldfastError as error:
@@ -129,29 +131,31 @@ def _from_cluster(file: Path, *, yes: bool) -> Summary:
             runner.run(router.close())
 
 
-def _from_directories(file: Path, data: list[Path], fill: Path | None, *, yes: bool) -> Summary:
+def _back_up_directories(file: Path, data: list[Path], fill: Path | None, *, yes: bool) -> Summary:
     from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415 - needs the server extra
 
-    python = variable("HOLDFAST_REPLAY_AS_PYTHON") or None
-    if python is not None and python not in PYTHONS:
-        raise Stop(Exit.CONFIG, f"HOLDFAST_REPLAY_AS_PYTHON must be one of {', '.join(PYTHONS)}, got {python!r}")
+    python_version = read_env("HOLDFAST_REPLAY_AS_PYTHON") or None
+    if python_version is not None and python_version not in PYTHONS:
+        raise Stop(
+            Exit.CONFIG, f"HOLDFAST_REPLAY_AS_PYTHON must be one of {', '.join(PYTHONS)}, got {python_version!r}"
+        )
     with (
-        contextlib.nullcontext() if fill is None else Backup(fill) as earlier,
-        Survivors(data, earlier, note, python) as survivors,
+        contextlib.nullcontext() if fill is None else Backup(fill) as earlier_backup,
+        Survivors(data, earlier_backup, note, python_version) as survivors,
         BackupWriter(file, survivors.cluster) as writer,
     ):
         try:
             survivors.write(writer)
         except GroupsMissing as error:
             raise Stop(Exit.NO, str(error)) from None
-        return _finish(writer, file, yes=yes)
+        return _verify_and_finish(writer, file, yes=yes)
 
 
-def _finish(writer: BackupWriter, file: Path, *, yes: bool) -> Summary:
+def _verify_and_finish(writer: BackupWriter, file: Path, *, yes: bool) -> Summary:
     """Read the new backup as a restore would, and only then let it replace ``file``."""
     note("checking the backup")
-    summary = checked(writer.seal())
+    summary = verify_backup(writer.seal())
     if summary.slots_missing:
         _confirm(
             f"{summary.slots_missing} of {SLOTS} slots are missing, so their marks and Redis keys are lost",
@@ -170,7 +174,7 @@ def _confirm(problem: str, remedy: str, *, yes: bool) -> None:
 
 
 @contextlib.contextmanager
-def _unusable_stops() -> Iterator[None]:
+def _stop_if_unusable() -> Iterator[None]:
     from holdfast_shard.backup.file import BackupUnusable  # noqa: PLC0415 - needs the server extra
 
     try:
@@ -179,17 +183,17 @@ def _unusable_stops() -> Iterator[None]:
         raise Stop(Exit.CONFIG, str(error)) from None
 
 
-def checked(file: Path) -> Summary:
+def verify_backup(file: Path) -> Summary:
     """Check a backup file and return its summary. Raises :class:`Stop` (CONFIG) if the file is unusable."""
-    need_servers()
+    require_server_packages()
     from holdfast_shard.backup.file import Backup  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.summary import summarize  # noqa: PLC0415 - needs the server extra
 
-    with _unusable_stops(), Backup(file) as opened:
-        return summarize(opened)
+    with _stop_if_unusable(), Backup(file) as reader:
+        return summarize(reader)
 
 
-def show(summary: Summary, as_json: bool) -> None:
+def print_summary(summary: Summary, as_json: bool) -> None:
     """Print the summary of a backup."""
     if as_json:
         print_json(summary)
@@ -197,13 +201,13 @@ def show(summary: Summary, as_json: bool) -> None:
     lines = {
         "file": f"{summary.file} ({summary.bytes:,} bytes)",
         "cluster": f"{summary.cluster} (level {summary.level})",
-        "taken": day(summary.taken_ms),
+        "taken": format_time(summary.taken_ms),
         "groups": summary.groups,
         "tenants": summary.tenants,
         "keys": summary.keys,
         "marks": f"{summary.marks:,}",
         "Redis keys": f"{summary.redis_keys:,}",
-        "longest lease": duration(summary.longest_lease_ms),
+        "longest lease": format_duration(summary.longest_lease_ms),
         "slots missing": summary.slots_missing,
     }
     for label, value in lines.items():

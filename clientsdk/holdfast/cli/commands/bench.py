@@ -10,7 +10,7 @@ from rich.table import Table
 
 from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.report import Quantiles
-from holdfast.bench.work import Work
+from holdfast.bench.work import ServerWork
 from holdfast.cli import credentials, durations
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.output import Json, print_json
@@ -30,36 +30,36 @@ def bench(
     A cycle acquires and releases a lock through the SDK. With the operator key, the report also shows the servers'
     work: operations per log entry, disk syncs and messages.
     """
-    spec = Spec(mode, durations.seconds(str(seconds), "--seconds"), concurrency, processes)
+    spec = Spec(mode, durations.parse_seconds(str(seconds), "--seconds"), concurrency, processes)
     try:
         spec.validate()
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    found = credentials.find()
+    creds = credentials.find()
     try:
-        report = measure(found.url, str(found.api_key), spec, operator_key=found.operator_key)
+        report = measure(creds.url, str(creds.api_key), spec, operator_key=creds.operator_key)
     except BenchFailed as error:
         raise Stop(Exit.UNAVAILABLE, str(error)) from None
     if as_json:
         print_json(report)
     else:
-        _print(report)
+        _print_report(report)
     return Exit.OK
 
 
-def _print(report: Report) -> None:
+def _print_report(report: Report) -> None:
     table = Table(box=None, pad_edge=False, show_header=False)
     spec, cpu, machine = report.spec, report.cpu_us_per_cycle, report.machine
     table.add_row("load", f"{spec.mode}, {spec.concurrency} at once from {spec.processes} process(es)")
     table.add_row("cycles", f"{report.cycles_per_s:,.0f}/s ({report.cycles:,} in {spec.seconds:g} s)")
-    table.add_row("acquire", _ms(report.acquire_ms))
+    table.add_row("acquire", _format_quantiles(report.acquire_ms))
     if report.handoff_ms is not None:
-        table.add_row("hand-off", _ms(report.handoff_ms))
+        table.add_row("hand-off", _format_quantiles(report.handoff_ms))
     costs = {"client": cpu.client, "router": cpu.router, "nodes": cpu.nodes, "total": cpu.total}
     parts = ", ".join(f"{name} {'?' if cost is None else f'{cost:.1f}'}" for name, cost in costs.items())
     table.add_row("CPU µs/cycle", parts)
     if report.work is not None:
-        table.add_row("servers' work", _work(report.work))
+        table.add_row("servers' work", _format_work(report.work))
     if report.errors:
         table.add_row("errors", ", ".join(f"{count} {name}" for name, count in sorted(report.errors.items())))
     table.add_row("cluster", f"{report.nodes} nodes, {report.groups} lock groups")
@@ -70,7 +70,7 @@ def _print(report: Report) -> None:
     Console(highlight=False, markup=False, emoji=False).print(table)
 
 
-def _work(work: Work) -> str:
+def _format_work(work: ServerWork) -> str:
     parts = ["?" if work.operations_per_entry is None else f"{work.operations_per_entry:.1f}"]
     parts[0] += " operations per entry"
     parts.append(f"per cycle {work.syncs:.3f} syncs, {work.messages:.2f} messages")
@@ -79,5 +79,7 @@ def _work(work: Work) -> str:
     return ", ".join(parts)
 
 
-def _ms(found: Quantiles | None) -> str:
-    return "none" if found is None else f"p50 {found.p50:.2f} ms, p99 {found.p99:.2f} ms, max {found.max:.2f} ms"
+def _format_quantiles(latency: Quantiles | None) -> str:
+    return (
+        "none" if latency is None else f"p50 {latency.p50:.2f} ms, p99 {latency.p99:.2f} ms, max {latency.max:.2f} ms"
+    )

@@ -11,9 +11,9 @@ import typer
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.integers import integer
 from holdfast.cli.output import note
-from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.installation import install_command
-from holdfast.protocol.text.values import file_text, typed_path
+from holdfast.protocol.text.values import file_text, parse_path
 
 _T = TypeVar("_T")
 
@@ -59,25 +59,27 @@ def certs(
         )
     except ImportError:
         raise Stop(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
-    hosts = [_parsed("--host", certificate_host, each) for each in host or ()]
-    file, directory = _parsed("--formation", typed_path, formation), _parsed("--out", typed_path, out)
+    hosts = [_parse_option("--host", certificate_host, each) for each in host or ()]
+    file, directory = _parse_option("--formation", parse_path, formation), _parse_option("--out", parse_path, out)
     try:
-        found = msgspec.json.decode(file_text(file.read_bytes()), type=_Formation)
+        formation_info = msgspec.json.decode(file_text(file.read_bytes()), type=_Formation)
     except OSError as error:
         raise Stop(Exit.CONFIG, f"cannot create certificates: cannot read {file}: {error.strerror}") from None
-    except (*UNREADABLE, UnicodeError) as error:
+    except (*DECODE_ERRORS, UnicodeError) as error:
         raise Stop(Exit.CONFIG, f"cannot create certificates: {file} is not a formation file: {error}") from None
     try:
-        made = make_certificates(directory, found.cluster, [node.node for node in found.nodes], hosts=hosts, days=days)
+        paths = make_certificates(
+            directory, formation_info.cluster, [node.node for node in formation_info.nodes], hosts=hosts, days=days
+        )
     except (OSError, ValueError, AuthorityUnusable) as error:
         raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
-    for path in made:
+    for path in paths:
         print(path)
     note("give tenants only authority.pem, tenant.pem and tenant-key.pem; client.pem reads the metrics of all tenants")
     return Exit.OK
 
 
-def _parsed(option: str, parse: Callable[[str], _T], value: str) -> _T:
+def _parse_option(option: str, parse: Callable[[str], _T], value: str) -> _T:
     try:
         return parse(value)
     except ValueError as error:

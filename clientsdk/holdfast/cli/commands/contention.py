@@ -15,10 +15,10 @@ from rich.table import Table
 from rich.text import Text
 
 from holdfast.admin import Admin
-from holdfast.cli.durations import seconds
+from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.integers import integer
-from holdfast.cli.output import Json, day, duration, print_json, print_rows, printable
+from holdfast.cli.output import Json, format_duration, format_time, print_json, print_rows, printable
 from holdfast.errors import OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.admin.requests import ContendedList, ContendedLock, HolderDetail, PastHoldDetail, WaiterDetail
 from holdfast.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
@@ -29,8 +29,8 @@ from .inspect import Name, Prefix
 INTERVAL_S_MIN = 1.0
 """The shortest refresh interval. Every tenant is allowed at least one administrative request per second."""
 
-_CALLER = ("key", "key name", "address", "client", "process")
-_TOP = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
+_CALLER_COLUMNS = ("key", "key name", "address", "client", "process")
+_TOP_COLUMNS = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
 
 
 def history(
@@ -43,70 +43,75 @@ def history(
     as_json: Json = False,
 ) -> int:
     """Show the holders, waiters and marks of the lock NAME, and its recent holders with the reason each hold ended."""
-    found = ask(lambda admin: admin.history(name, tenant, limit=limit), as_tenant=not tenant)
+    result = ask(lambda admin: admin.history(name, tenant, limit=limit), as_tenant=not tenant)
     if as_json:
-        print_json(found)
+        print_json(result)
         return Exit.OK
-    lock = found.lock
-    closed = f", closed for {duration(lock.closed_ms)}" if lock.closed_ms else ""
-    print(f"{printable(name)} of tenant {found.tenant}: {lock.holder_count} holding, {lock.waiters} waiting{closed}")
-    _section(
+    lock = result.lock
+    closed = f", closed for {format_duration(lock.closed_ms)}" if lock.closed_ms else ""
+    print(f"{printable(name)} of tenant {result.tenant}: {lock.holder_count} holding, {lock.waiters} waiting{closed}")
+    _print_section(
         "Holders",
-        ("token", "mode", "since", "held for", *_CALLER, "owner"),
+        ("token", "mode", "since", "held for", *_CALLER_COLUMNS, "owner"),
         [
             (
                 each.token,
-                _mode(each),
-                day(found.at_ms - each.held_ms),
-                duration(each.held_ms),
-                *_caller(each),
+                _format_mode(each),
+                format_time(result.at_ms - each.held_ms),
+                format_duration(each.held_ms),
+                *_caller_cells(each),
                 owner_of(each),
             )
             for each in lock.holders
         ],
     )
-    _section(
+    _print_section(
         "Waiters",
-        ("mode", "waited", *_CALLER, "owner"),
-        [(_mode(each), duration(each.waited_ms), *_caller(each), owner_of(each)) for each in found.waiters],
+        ("mode", "waited", *_CALLER_COLUMNS, "owner"),
+        [
+            (_format_mode(each), format_duration(each.waited_ms), *_caller_cells(each), owner_of(each))
+            for each in result.waiters
+        ],
     )
-    _section(
+    _print_section(
         "Marks",
         ("mark", "value", "remaining"),
         [
-            (each.kind, each.value, duration(each.remaining_ms) if each.remaining_ms else "forever")
+            (each.kind, each.value, format_duration(each.remaining_ms) if each.remaining_ms else "forever")
             for each in lock.marks
         ],
     )
-    _section(
+    _print_section(
         "Last holders",
-        ("token", "mode", "ended", "waited", "held for", *_CALLER, "owner", "reason"),
+        ("token", "mode", "ended", "waited", "held for", *_CALLER_COLUMNS, "owner", "reason"),
         [
             (
-                each.token, _mode(each), day(found.at_ms - each.ago_ms), duration(each.waited_ms),
-                duration(each.held_ms), *_caller(each), owner_of(each),
+                each.token, _format_mode(each), format_time(result.at_ms - each.ago_ms), format_duration(each.waited_ms),
+                format_duration(each.held_ms), *_caller_cells(each), owner_of(each),
                 f"{each.reason}: {each.text}" if each.text else each.reason,
             )
-            for each in found.past
+            for each in result.past
         ],
     )  # fmt: skip
-    if not found.past:
+    if not result.past:
         print("\nNo past holders are recorded.")
     return Exit.OK
 
 
-def _section(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+def _print_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     if rows:
         print(f"\n{title}")
         print_rows(columns, rows)
 
 
-def _mode(each: HolderDetail | WaiterDetail | PastHoldDetail) -> str:
-    return ", ".join([each.mode, *(word for word in ("tree", "delegated", "leaving") if getattr(each, word, False))])
+def _format_mode(detail: HolderDetail | WaiterDetail | PastHoldDetail) -> str:
+    return ", ".join(
+        [detail.mode, *(word for word in ("tree", "delegated", "leaving") if getattr(detail, word, False))]
+    )
 
 
-def _caller(each: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object, ...]:
-    return each.key or "-", each.key_name or "-", each.address or "-", each.client, each.process or "-"
+def _caller_cells(detail: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object, ...]:
+    return detail.key or "-", detail.key_name or "-", detail.address or "-", detail.client, detail.process or "-"
 
 
 def top(
@@ -122,62 +127,74 @@ def top(
 
     In a terminal, the view refreshes until you press Ctrl-C. When piped or with --json, it is printed once.
     """
-    interval_s = seconds(interval, "--interval")
+    interval_s = parse_seconds(interval, "--interval")
     if interval_s < INTERVAL_S_MIN:
         raise typer.BadParameter(f"--interval must be at least {INTERVAL_S_MIN:g}s, got {interval}")
     if not as_json and sys.stdout.isatty() and not Console().is_dumb_terminal:
-        return ask(lambda admin: _follow(admin, tenant, prefix, limit, interval_s), as_tenant=not tenant)
-    found = ask(lambda admin: admin.contended(tenant, prefix, limit=limit), as_tenant=not tenant)
+        return ask(lambda admin: _refresh_forever(admin, tenant, prefix, limit, interval_s), as_tenant=not tenant)
+    sample = ask(lambda admin: admin.contended(tenant, prefix, limit=limit), as_tenant=not tenant)
     if as_json:
-        print_json(found)
+        print_json(sample)
     else:
-        print_rows(_TOP, map(_row, found.locks))
-    if found.missing_groups:
-        raise Stop(Exit.UNAVAILABLE, _missing(found))
+        print_rows(_TOP_COLUMNS, map(_top_row, sample.locks))
+    if sample.missing_groups:
+        raise Stop(Exit.UNAVAILABLE, _missing_groups_warning(sample))
     return Exit.OK
 
 
-async def _follow(admin: Admin, tenant: str, prefix: str, limit: int, interval_s: float) -> int:
+async def _refresh_forever(admin: Admin, tenant: str, prefix: str, limit: int, interval_s: float) -> int:
     """Refresh the screen until interrupted. While the router does not respond, keep showing the last sample."""
-    found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
+    sample, sampled_s, warning = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
     with Live(screen=True, auto_refresh=False) as live:
         while True:
-            live.update(_screen(found, at_s, trouble or _missing(found)), refresh=True)
+            live.update(_screen(sample, sampled_s, warning or _missing_groups_warning(sample)), refresh=True)
             await asyncio.sleep(interval_s)
             try:
-                found, at_s, trouble = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
+                sample, sampled_s, warning = await admin.contended(tenant, prefix, limit=limit), time.time(), ""
             except (Unavailable, OutcomeUnknown, Overloaded, Throttled) as error:
-                trouble = f"not up to date: {error}"
+                warning = f"not up to date: {error}"
 
 
-def _screen(found: ContendedList, at_s: float, trouble: str) -> Group:
+def _screen(sample: ContendedList, sampled_s: float, warning: str) -> Group:
     table = Table(box=None, pad_edge=False, header_style="reverse", expand=True)
-    for column in _TOP:
+    for column in _TOP_COLUMNS:
         if column in ("name", "holder"):
             table.add_column(column, no_wrap=True, ratio=2 if column == "name" else 3)
         else:
             table.add_column(column, no_wrap=True, justify="right")
-    for each in found.locks:
-        table.add_row(*(Text(printable(str(cell))) for cell in _row(each)), style="" if each.lock.waiters else "dim")
-    title = Text.assemble((found.tenant, "bold"), f": contention in the last minute, {day(int(1000 * at_s))}")
+    for contended in sample.locks:
+        table.add_row(
+            *(Text(printable(str(cell))) for cell in _top_row(contended)), style="" if contended.lock.waiters else "dim"
+        )
+    title = Text.assemble(
+        (sample.tenant, "bold"), f": contention in the last minute, {format_time(int(1000 * sampled_s))}"
+    )
     title.append("  Ctrl-C quits", "dim")
     return Group(
-        title, Text(printable(trouble), "red"), table, "" if found.locks or trouble else "No client had to wait."
+        title, Text(printable(warning), "red"), table, "" if sample.locks or warning else "No client had to wait."
     )
 
 
-def _row(each: ContendedLock) -> tuple[object, ...]:
-    lock = each.lock
+def _top_row(contended: ContendedLock) -> tuple[object, ...]:
+    lock = contended.lock
     held_for = holder = "-"
     if lock.holders:
         first = lock.holders[0]
         more = f"(+{lock.holder_count - 1})" if lock.holder_count > 1 else ""
-        held_for = duration(first.held_ms)
+        held_for = format_duration(first.held_ms)
         words = (first.key_name or first.key, first.address, str(first.process or ""), more, owner_of(first))
         holder = " ".join(filter(None, words))
-    return lock.name, lock.waiters, each.waits, duration(each.waited_ms), each.busy, held_for, holder
+    return (
+        lock.name,
+        lock.waiters,
+        contended.waits,
+        format_duration(contended.waited_ms),
+        contended.busy,
+        held_for,
+        holder,
+    )
 
 
-def _missing(found: ContendedList) -> str:
-    groups = ", ".join(map(str, found.missing_groups))
+def _missing_groups_warning(sample: ContendedList) -> str:
+    groups = ", ".join(map(str, sample.missing_groups))
     return groups and f"no response from group {groups}, so locks may be missing: see 'holdfast status'"

@@ -12,7 +12,7 @@ import typer
 import holdfast
 from holdfast._client.info import MarkInfo
 from holdfast.cli import credentials
-from holdfast.cli.durations import seconds
+from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.output import Json, note, print_json, print_rows, printable
 from holdfast.errors import NotHeld
@@ -20,7 +20,7 @@ from holdfast.protocol.admin.requests import HolderDetail, LockDetail
 from holdfast.protocol.text.metadata import metadata_bytes, metadata_fields
 
 from .admin import Reason, Tenant, ask, collect
-from .lock import KILL_AFTER, KillAfter, hold
+from .lock import KILL_AFTER, KillAfter, run_under_lock
 
 T = TypeVar("T")
 
@@ -39,22 +39,22 @@ def get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
     The exit code is 0 whether or not the lock is held.
     """
     if tenant:
-        _show([_info(_detail(name, tenant))], as_json=as_json)
+        _print_locks([_to_lock_info(_fetch_lock(name, tenant))], as_json=as_json)
     else:
-        _show([asyncio.run(_with_client(lambda client: client.get(name)))], as_json=as_json)
+        _print_locks([asyncio.run(_with_client(lambda client: client.get(name)))], as_json=as_json)
     return Exit.OK
 
 
 def list_(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> int:
     """Show every lock in use whose name begins with PREFIX."""
 
-    async def found(client: holdfast.Client) -> list[holdfast.LockInfo]:
+    async def list_locks(client: holdfast.Client) -> list[holdfast.LockInfo]:
         return sorted([lock async for lock in client.list(prefix)], key=lambda lock: lock.name)
 
     if tenant:
-        _show([_info(detail) for detail in _details(prefix, tenant)], as_json=as_json)
+        _print_locks([_to_lock_info(detail) for detail in _fetch_locks(prefix, tenant)], as_json=as_json)
     else:
-        _show(asyncio.run(_with_client(found)), as_json=as_json)
+        _print_locks(asyncio.run(_with_client(list_locks)), as_json=as_json)
     return Exit.OK
 
 
@@ -84,16 +84,16 @@ def steal(
 
     CMD gets the lock ahead of all waiters. In every other respect this works like 'holdfast lock'.
     """
-    ttl_s, wait_s = seconds(ttl, "--ttl"), seconds(wait, "--wait")
+    ttl_s, wait_s = parse_seconds(ttl, "--ttl"), parse_seconds(wait, "--wait")
     return asyncio.run(
-        hold(
+        run_under_lock(
             name,
             lambda client, metadata: client.steal(
                 name, reason=reason, now=now, ttl=ttl_s, wait=wait_s, metadata=metadata
             ),
             command,
             ttl_s,
-            seconds(kill_after, "--kill-after"),
+            parse_seconds(kill_after, "--kill-after"),
         )
     )
 
@@ -113,19 +113,19 @@ def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "
 
 
 async def _with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> T:
-    found = credentials.find()
-    async with holdfast.connect(found.url, found.api_key) as client:
+    creds = credentials.find()
+    async with holdfast.connect(creds.url, creds.api_key) as client:
         return await operation(client)
 
 
 # With --tenant, the commands use the admin API.
 
 
-def _detail(name: str, tenant: str) -> LockDetail:
+def _fetch_lock(name: str, tenant: str) -> LockDetail:
     return ask(lambda admin: admin.lock(name, tenant))
 
 
-def _details(prefix: str, tenant: str) -> list[LockDetail]:
+def _fetch_locks(prefix: str, tenant: str) -> list[LockDetail]:
     return sorted(collect(lambda admin: admin.locks(tenant, prefix)), key=lambda lock: lock.name)
 
 
@@ -136,15 +136,15 @@ def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) 
     return Exit.OK
 
 
-def _info(detail: LockDetail) -> holdfast.LockInfo:
-    holders = tuple(map(_holder_info, detail.holders))
+def _to_lock_info(detail: LockDetail) -> holdfast.LockInfo:
+    holders = tuple(map(_to_holder_info, detail.holders))
     marks = tuple(MarkInfo(mark.kind, mark.value, mark.remaining_ms / 1000 or None) for mark in detail.marks)
     return holdfast.LockInfo(
         detail.name, detail.capacity, detail.waiters, holders, detail.closed_ms / 1000, detail.holder_count, marks
     )
 
 
-def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
+def _to_holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
     return holdfast.HolderInfo(
         token=detail.token,
         shared=detail.mode == "shared",
@@ -190,14 +190,14 @@ def unmark(
 @locks.command(name="list", hidden=True)
 def _old_list(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> int:
     """List a tenant's locks that are in use."""
-    _show_details(_details(prefix, tenant), as_json=as_json)
+    _print_details(_fetch_locks(prefix, tenant), as_json=as_json)
     return Exit.OK
 
 
 @locks.command(name="show", hidden=True)
 def _old_get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
     """Show one lock and its holders."""
-    _show_details([_detail(name, tenant)], as_json=as_json)
+    _print_details([_fetch_lock(name, tenant)], as_json=as_json)
     return Exit.OK
 
 
@@ -207,19 +207,19 @@ def _old_break(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason
     return _break_as_admin(name, tenant, token, reason, now)
 
 
-def _show_details(details: list[LockDetail], *, as_json: bool) -> None:
+def _print_details(details: list[LockDetail], *, as_json: bool) -> None:
     if as_json:
         print_json(details)
     else:
-        _show([_info(detail) for detail in details], as_json=False, sessions=True)
+        _print_locks([_to_lock_info(detail) for detail in details], as_json=False, sessions=True)
 
 
 # Output.
 
 
-def _show(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = False) -> None:
+def _print_locks(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = False) -> None:
     if as_json:
-        print_json([_plain(lock) for lock in locks])
+        print_json([_to_json_dict(lock) for lock in locks])
         return
     rows: list[tuple[object, ...]] = []
     has_marks = any(lock.marks for lock in locks)
@@ -229,33 +229,33 @@ def _show(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = Fal
             session = [holder.session or ""] if sessions else []
             metadata = "" if holder.redis_type == "zset" else printable(holder.metadata)
             owner = (*session, holder.process or "", metadata)
-            rows.append((lock.name, *_row(holder, lock.capacity), lock.waiters, *owner, *marks))
+            rows.append((lock.name, *_holder_cells(holder, lock.capacity), lock.waiters, *owner, *marks))
         if not lock.holders:
             state = f"closed for {lock.closed_for:.1f} s" if lock.closed_for else "free"
             rows.append((lock.name, "-", state, "", "", lock.waiters, *([""] if sessions else []), "", "", *marks))
-    shown = [*(["session"] if sessions else []), "process", "owner", *(["marks"] if has_marks else [])]
-    print_rows(("name", "token", "mode", "held for", "remaining", "waiters", *shown), rows)
+    extra_columns = [*(["session"] if sessions else []), "process", "owner", *(["marks"] if has_marks else [])]
+    print_rows(("name", "token", "mode", "held for", "remaining", "waiters", *extra_columns), rows)
 
 
-def _row(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
-    how = "shared" if holder.shared else "exclusive"
+def _holder_cells(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
+    mode = "shared" if holder.shared else "exclusive"
     if capacity:
-        how = f"{holder.permits} of {capacity}"
+        mode = f"{holder.permits} of {capacity}"
     if holder.tree:
-        how += ", tree"
+        mode += ", tree"
     if holder.delegated:
-        how += ", delegated"
+        mode += ", delegated"
     if holder.redis_type:
-        how += f", Redis {holder.redis_type}"
+        mode += f", Redis {holder.redis_type}"
     if holder.leaving is not None:
-        how += f", {holder.leaving.name.lower()}"
+        mode += f", {holder.leaving.name.lower()}"
     remaining = "no TTL" if holder.persistent else f"{holder.remaining:.1f} s"
-    return str(holder.token), how, f"{holder.held_for:.1f} s", remaining
+    return str(holder.token), mode, f"{holder.held_for:.1f} s", remaining
 
 
-def _plain(lock: holdfast.LockInfo) -> dict[str, object]:
-    plain = dataclasses.asdict(lock)
-    for holder in plain["holders"]:
+def _to_json_dict(lock: holdfast.LockInfo) -> dict[str, object]:
+    fields = dataclasses.asdict(lock)
+    for holder in fields["holders"]:
         holder["metadata"], holder["metadata_base64"] = metadata_fields(holder["metadata"])
         holder["leaving"] = holder["leaving"] and holder["leaving"].name.lower()
-    return plain
+    return fields

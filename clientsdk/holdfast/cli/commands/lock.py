@@ -19,9 +19,9 @@ from holdfast._client.recipes.once import Once
 from holdfast._util.arguments import MAX_DURATION_S_MAX, MAX_DURATION_S_MIN
 from holdfast._util.clock import boottime_ms
 from holdfast.cli import credentials
-from holdfast.cli.durations import seconds
+from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit, Signalled, Stop
-from holdfast.cli.job.foreground import FORWARDED, KILL_AFTER_S, Foreground, handle
+from holdfast.cli.job.foreground import FORWARDED_SIGNALS, KILL_AFTER_S, Foreground, handle
 from holdfast.cli.job.lease_watch import LeaseWatch, margin_s, renew_early
 from holdfast.cli.output import note, printable
 from holdfast.cluster import Guardian
@@ -29,7 +29,7 @@ from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeou
 
 T = TypeVar("T")
 RELEASE_TIMEOUT_S = 1.0
-SILENT_S = 1.0
+EXPLAIN_WAIT_AFTER_S = 1.0
 """The time that the command waits for its lock before it prints who holds it."""
 KILL_AFTER = f"{KILL_AFTER_S:g}s"
 KillAfter = Annotated[
@@ -95,10 +95,10 @@ def lock(
         raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --shared and --tree")
     if wait is None:
         wait = "30s" if once_per is None else "0"
-    ttl_s, wait_s = seconds(ttl, "--ttl"), seconds(wait, "--wait")
-    every_s = None if once_per is None else seconds(once_per, "--once-per")
-    offset_s = 0.0 if offset is None else seconds(offset, "--offset")
-    tolerance_s = 0.0 if tolerance is None else seconds(tolerance, "--tolerance")
+    ttl_s, wait_s = parse_seconds(ttl, "--ttl"), parse_seconds(wait, "--wait")
+    every_s = None if once_per is None else parse_seconds(once_per, "--once-per")
+    offset_s = 0.0 if offset is None else parse_seconds(offset, "--offset")
+    tolerance_s = 0.0 if tolerance is None else parse_seconds(tolerance, "--tolerance")
     max_duration_s = None if max_duration is None else _lock_duration_s(max_duration, ttl_s)
 
     def acquire(client: holdfast.Client, metadata: str) -> Awaitable[holdfast.Lock]:
@@ -119,12 +119,12 @@ def lock(
             name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata, max_duration=max_duration_s
         ).acquire()
 
-    return asyncio.run(hold(name, acquire, command, ttl_s, seconds(kill_after, "--kill-after")))
+    return asyncio.run(run_under_lock(name, acquire, command, ttl_s, parse_seconds(kill_after, "--kill-after")))
 
 
 def _lock_duration_s(max_duration: str, ttl_s: float) -> float:
     """Convert ``--max-duration`` to the lock's limit, which includes the margin in which the command is stopped."""
-    duration_s = seconds(max_duration, "--max-duration")
+    duration_s = parse_seconds(max_duration, "--max-duration")
     if not MAX_DURATION_S_MIN <= duration_s <= MAX_DURATION_S_MAX:
         raise InvalidArgument(
             f"--max-duration must be between {MAX_DURATION_S_MIN} and {MAX_DURATION_S_MAX} seconds, got {max_duration}"
@@ -132,7 +132,7 @@ def _lock_duration_s(max_duration: str, ttl_s: float) -> float:
     return min(duration_s + margin_s(ttl_s), MAX_DURATION_S_MAX)
 
 
-async def hold(
+async def run_under_lock(
     name: str,
     acquire: Callable[[holdfast.Client, str], Awaitable[holdfast.Lock]],
     command: list[str],
@@ -143,24 +143,24 @@ async def hold(
 
     Raises :class:`Stop` if the lock was not acquired in time (NOT_HAD), or was lost while the command ran (LOST).
     """
-    found = credentials.find()
+    creds = credentials.find()
     # An agent would release the lock as soon as this process is killed, although the command may still be running.
-    async with holdfast.connect(found.url, found.api_key, held_by="client") as client:
+    async with holdfast.connect(creds.url, creds.api_key, held_by="client") as client:
         signals: list[int] = []
-        explaining = asyncio.create_task(_explain_wait(client, name))
+        explain_task = asyncio.create_task(_explain_wait(client, name))
         try:
-            held = await _unless_signalled(acquire(client, _whoami()), signals)
+            held = await _unless_signalled(acquire(client, _holder_metadata()), signals)
         except NotDue as error:
             if sys.stderr.isatty():  # cron would mail this line from every other host
                 note(f"skipped: {error}")
             return 0
         except LockTimeout as error:
-            raise Stop(Exit.NOT_HAD, str(error)) from None
+            raise Stop(Exit.TIMED_OUT, str(error)) from None
         finally:
-            explaining.cancel()
+            explain_task.cancel()
         try:
             if signals:
-                raise _stopped(signals)
+                raise _signal_error(signals)
             held.in_block = True
             code = await _run(held, command, ttl_s, kill_after_s)
             # From here on Ctrl-C must not interrupt the cleanup, but it still has to stop a calling script.
@@ -185,7 +185,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
     duration = held._hold.duration
     guardian = Guardian()
     lost = asyncio.ensure_future(held.lost)
-    renewing = asyncio.create_task(renew_early(ttl_s, held.remaining, held.renew))
+    renew_task = asyncio.create_task(renew_early(ttl_s, held.remaining, held.renew))
     try:
         watch = LeaseWatch(ttl_s, held.remaining, lost, guardian)
         foreground = Foreground(
@@ -193,13 +193,13 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
         )
         code, stopped = await watch.run(foreground)
         if stopped:
-            why = lost.result().name.lower() if lost.done() else "it could not be renewed in time"
+            reason = lost.result().name.lower() if lost.done() else "it could not be renewed in time"
             if duration is not None and boottime_ms() + margin_s(ttl_s) * 1000 >= duration.until_ms:
-                why = "the command has reached its --max-duration"
-            raise Stop(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {why}")
+                reason = "the command has reached its --max-duration"
+            raise Stop(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {reason}")
         return code
     finally:
-        renewing.cancel()
+        renew_task.cancel()
         lost.cancel()
         guardian.close()
 
@@ -213,31 +213,31 @@ async def _release(held: holdfast.Lock) -> None:
         pass
 
 
-async def _unless_signalled(waiting: Awaitable[T], signals: list[int]) -> T:
-    """Await ``waiting``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise :class:`Stop`.
+async def _unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
+    """Await ``awaitable``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise :class:`Stop`.
 
     The handlers stay installed until the command's handlers replace them in the same loop iteration, so a signal can
     never terminate this process and leave the command running.
     """
-    task = asyncio.ensure_future(waiting)
+    task = asyncio.ensure_future(awaitable)
 
-    def stop(number: int) -> None:
-        signals.append(number)
+    def stop(signum: int) -> None:
+        signals.append(signum)
         task.cancel()
 
-    handle(asyncio.get_running_loop(), FORWARDED, stop)
+    handle(asyncio.get_running_loop(), FORWARDED_SIGNALS, stop)
     try:
         return await task
     except asyncio.CancelledError:
         if signals:
-            raise _stopped(signals) from None
+            raise _signal_error(signals) from None
         raise
 
 
 async def _explain_wait(client: holdfast.Client, name: str) -> None:
     """Print who holds the lock, once, if it is not acquired promptly. The task is cancelled when the wait ends."""
     while True:
-        await asyncio.sleep(SILENT_S)
+        await asyncio.sleep(EXPLAIN_WAIT_AFTER_S)
         # An error here also makes the acquire fail, which then reports it.
         with contextlib.suppress(HoldfastError):
             lock = await client.get(name)
@@ -250,16 +250,16 @@ def _describe_blocker(lock: holdfast.LockInfo) -> str:
     if not lock.holders:
         return f"closed for another {lock.closed_for:.0f} s, because its last holder's lease expired"
     holder = lock.holders[0]
-    who = printable(holder.metadata) or f"{holder.process or 'an unnamed holder'} (token {holder.token})"
+    owner = printable(holder.metadata) or f"{holder.process or 'an unnamed holder'} (token {holder.token})"
     others = f" and {lock.holder_count - 1} more" if lock.holder_count > 1 else ""
-    return f"held by {who}{others} for {holder.held_for:.0f} s"
+    return f"held by {owner}{others} for {holder.held_for:.0f} s"
 
 
-def _stopped(signals: list[int]) -> Stop:
+def _signal_error(signals: list[int]) -> Stop:
     return Stop(Signalled(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
 
 
-def _whoami() -> str:
+def _holder_metadata() -> str:
     """Return the holder metadata that other clients can see. It omits the command line, which may contain secrets."""
     try:
         user = getpass.getuser()

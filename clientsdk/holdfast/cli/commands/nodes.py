@@ -8,16 +8,16 @@ from typing import Annotated
 import typer
 
 from holdfast.cli.confirmation import Yes
-from holdfast.cli.durations import seconds
+from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.integers import integer
-from holdfast.cli.output import Json, day, note, print_json, printable
+from holdfast.cli.output import Json, format_time, note, print_json, printable
 from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
-from holdfast.protocol.text.values import cleaned
+from holdfast.protocol.text.values import clean_input
 
 from .admin import ask
-from .cluster import TIMEOUT, NoWait, Timeout, change
+from .cluster import TIMEOUT, NoWait, Timeout, apply_change
 
 
 def remove(
@@ -35,7 +35,7 @@ def remove(
     The node may be running or down. This requires the operator key. The removal continues if this command is
     interrupted. The exit code is 1 if it is refused, and 75 if the cluster has not settled in time.
     """
-    state = change(
+    state = apply_change(
         lambda admin: admin.remove_node(node, cancel=cancel),
         None if yes else partial(_consequences, node, cancel=cancel),
         no_wait=no_wait,
@@ -84,18 +84,18 @@ def token(
         else:
             note(f"revoked join token {revoked}; nodes that have joined with it stay in the cluster")
         return Exit.OK
-    ttl_s = _ttl_s(ttl)
-    made = ask(lambda admin: admin.create_join_token(ttl=ttl_s))
+    ttl_s = _parse_ttl_s(ttl)
+    created = ask(lambda admin: admin.create_join_token(ttl=ttl_s))
     if as_json:
-        print_json(made)
+        print_json(created)
     else:
-        end = "never expires" if made.expires_ms is None else f"expires at {day(made.expires_ms)}"
-        note(f"created join token {made.id}, which {end}; it cannot be shown again")
-        print(made.token)
+        expiry = "never expires" if created.expires_ms is None else f"expires at {format_time(created.expires_ms)}"
+        note(f"created join token {created.id}, which {expiry}; it cannot be shown again")
+        print(created.token)
     return Exit.OK
 
 
-def _ttl_s(text: str | None) -> float | None:
+def _parse_ttl_s(text: str | None) -> float | None:
     if text is None:
         return JOIN_TTL_MS_DEFAULT / 1000
-    return None if cleaned(text).lower() == "never" else seconds(text, "--ttl")
+    return None if clean_input(text).lower() == "never" else parse_seconds(text, "--ttl")

@@ -19,8 +19,8 @@ from holdfast.protocol.errors import Code, Unavailable
 from holdfast.protocol.security.api_keys import new_key
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole
-from holdfast.protocol.text.addresses import is_loopback, split_address, typed_addresses
-from holdfast.protocol.text.values import typed_path
+from holdfast.protocol.text.addresses import is_loopback, parse_addresses, split_address
+from holdfast.protocol.text.values import parse_path
 
 if TYPE_CHECKING:
     from holdfast.servers.meta_leader import MetaLeader
@@ -52,40 +52,40 @@ def recover(
     from holdfast.servers.formation import FormationError, read_formation  # noqa: PLC0415 - slow to import
     from holdfast.servers.meta_leader import MetaLeader  # noqa: PLC0415 - slow to import
 
-    tls = _certificates(tls_cert, tls_key, tls_ca, plaintext=plaintext)
-    given = None if join is None else _addresses(join)
+    tls = _load_certificates(tls_cert, tls_key, tls_ca, plaintext=plaintext)
+    join_addresses = None if join is None else _parse_addresses(join)
     try:
-        found = read_formation(_path("--formation", formation))
+        cluster = read_formation(_parse_path("--formation", formation))
     except FormationError as error:
         raise Stop(Exit.CONFIG, str(error)) from None
-    addresses = given or [node.address for node in found.nodes]
+    addresses = join_addresses or [node.address for node in cluster.nodes]
     if tls is None and not plaintext:
         _require_loopback(addresses)
-    key, text = new_key(KEY_NAME, KeyRole.ADMIN, "", int(time.time() * 1000))
-    asyncio.run(_recover(MetaLeader(found, addresses, tls, plaintext=plaintext), key))
+    key, operator_key = new_key(KEY_NAME, KeyRole.ADMIN, "", int(time.time() * 1000))
+    asyncio.run(_recover(MetaLeader(cluster, addresses, tls, plaintext=plaintext), key))
     if as_json:
-        print_json({"id": key.id, "operator_key": text})
+        print_json({"id": key.id, "operator_key": operator_key})
     else:
         note(f"created operator key {key.id}; save it now, because it cannot be shown again, and revoke the lost keys")
-        print(text)
+        print(operator_key)
     return Exit.OK
 
 
-def _path(option: str, text: str) -> Path:
+def _parse_path(option: str, text: str) -> Path:
     try:
-        return typed_path(text)
+        return parse_path(text)
     except ValueError as error:
         raise Stop(Exit.USAGE, f"{option} {error}") from None
 
 
-def _addresses(text: str) -> list[str]:
+def _parse_addresses(text: str) -> list[str]:
     try:
-        return typed_addresses(text)
+        return parse_addresses(text)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--join") from None
 
 
-def _certificates(cert: str | None, key: str | None, ca: str | None, *, plaintext: bool) -> Certificates | None:
+def _load_certificates(cert: str | None, key: str | None, ca: str | None, *, plaintext: bool) -> Certificates | None:
     if cert is None and key is None and ca is None:
         return None
     if cert is None or key is None or ca is None:
@@ -93,7 +93,9 @@ def _certificates(cert: str | None, key: str | None, ca: str | None, *, plaintex
     if plaintext:
         raise typer.BadParameter("--plaintext cannot be combined with --tls-cert")
     try:
-        return Certificates(TlsFiles(_path("--tls-cert", cert), _path("--tls-key", key), _path("--tls-ca", ca)))
+        return Certificates(
+            TlsFiles(_parse_path("--tls-cert", cert), _parse_path("--tls-key", key), _parse_path("--tls-ca", ca))
+        )
     except TlsUnusable as error:
         raise Stop(Exit.CONFIG, str(error)) from None
 
@@ -116,26 +118,26 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
     except TimeoutError:
         raise Unavailable(
             f"found no leader of the meta group within {WAIT_S:g} s, and changed nothing: start a majority of its "
-            f"nodes, and try again ({leader.troubles})"
+            f"nodes, and try again ({leader.error_summary})"
         ) from None
     except Unavailable as error:
         raise Unavailable(f"{error}: start the nodes, or pass --join and the TLS options that routers use") from None
     operator = next(tenant for tenant in record.tenants if tenant.number == OPERATOR)
     # The operator's last admin key without an expiry cannot be revoked, so there is always one.
     lasting = (each for each in operator.keys if record.key_expiries.get(each.id, NO_EXPIRY).expires_ms is None)
-    lost = next(each for each in lasting if each.role == KeyRole.ADMIN)
+    lost_key = next(each for each in lasting if each.role == KeyRole.ADMIN)
     try:
         async with asyncio.timeout(WAIT_S):
-            await _store(leader, operator.id, lost, key)
+            await _store_key(leader, operator.id, lost_key, key)
     except TimeoutError:
         raise Unavailable(
-            f"the meta group did not confirm the change ({leader.troubles}): run this command again, and then revoke "
+            f"the meta group did not confirm the change ({leader.error_summary}): run this command again, and then revoke "
             f"key {key.id} if it exists"
         ) from None
 
 
-async def _store(leader: MetaLeader, operator: str, lost: ApiKey, key: ApiKey) -> None:
-    """Create ``key`` on behalf of the key ``lost``.
+async def _store_key(leader: MetaLeader, operator: str, lost_key: ApiKey, key: ApiKey) -> None:
+    """Create ``key`` on behalf of the key ``lost_key``.
 
     A router may make a change on behalf of any key, at every level. An action that needed a new level would not help an
     operator who has lost the key before the upgrade, because ``holdfast upgrade`` requires that key.
@@ -146,12 +148,12 @@ async def _store(leader: MetaLeader, operator: str, lost: ApiKey, key: ApiKey) -
         return Change(secrets.token_bytes(CHANGE_ID_BYTES), actor, origin, key.created_ms, action)
 
     # The meta group accepts a record without an actor only if it has an outcome.
-    record = Note(OPERATOR, "key.recover", f"key {key.id}", {"on_behalf_of": lost.id}, outcome="requested")
-    _, result = await leader.apply(change("", record), change(lost.id, CreateKey(operator, key)))
+    record = Note(OPERATOR, "key.recover", f"key {key.id}", {"on_behalf_of": lost_key.id}, outcome="requested")
+    _, result = await leader.apply(change("", record), change(lost_key.id, CreateKey(operator, key)))
     if result.code == Code.CONFLICT:
         # Without a key, the operator cannot revoke one to make room.
-        (result,) = await leader.apply(change(lost.id, RotateKey(lost.id, key.id, key.salt, key.digest)))
+        (result,) = await leader.apply(change(lost_key.id, RotateKey(lost_key.id, key.id, key.salt, key.digest)))
         if not result.code:
-            note(f"there was no room for another operator key, so the new key replaces key {lost.id}")
+            note(f"there was no room for another operator key, so the new key replaces key {lost_key.id}")
     if result.code:
         raise Stop(Exit.NO, f"the meta group rejected the new key ({result.message}): run this command again")

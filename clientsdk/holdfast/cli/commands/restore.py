@@ -12,14 +12,14 @@ import msgspec
 import typer
 
 from holdfast.cli._streams import STDIN, input_file
-from holdfast.cli.durations import seconds
+from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit, Stop, raising_on_sigterm
-from holdfast.cli.output import Json, day, duration, note, print_json, printable
-from holdfast.protocol.text.values import typed_path
+from holdfast.cli.output import Json, format_duration, format_time, note, print_json, printable
+from holdfast.protocol.text.values import parse_path
 from holdfast.servers.formation import FormationError
 from holdfast.servers.settings import reachable_address
 
-from .backup import checked, show
+from .backup import print_summary, verify_backup
 
 if TYPE_CHECKING:
     from holdfast_shard.backup.restore import Restore
@@ -61,15 +61,15 @@ def restore(
         if nodes is not None or out is not None or closed_for is not None or rerun_windows:
             raise typer.BadParameter("--check writes nothing, so it can be combined only with --json")
         with input_file(file) as path:
-            show(_summary(file, path), as_json)
+            print_summary(_read_summary(file, path), as_json)
         return Exit.OK
     if nodes is None or out is None:
         raise typer.BadParameter("--nodes and --out are required; to only verify the backup, use --check")
-    addresses, directory, closed_ms = _addresses(nodes), _directory(out), _closed_ms(closed_for)
+    addresses, directory, closed_ms = _parse_addresses(nodes), _parse_directory(out), _parse_closed_ms(closed_for)
     if not yes and not sys.stdin.isatty():
         raise typer.BadParameter("standard input is not a terminal: confirm with --yes that the old cluster is stopped")
     with input_file(file) as path:
-        summary = _summary(file, path)
+        summary = _read_summary(file, path)
 
         from holdfast_shard.backup import restore as restoring  # noqa: PLC0415 - needs the servers' dependencies
         from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415 - needs the server extra
@@ -85,7 +85,7 @@ def restore(
             # Read the clock only now, because the old cluster may have run until the question was answered.
             now_ms = int(time.time() * 1000)
             with raising_on_sigterm(), Backup(path) as backup:
-                made = restoring.Restore(
+                restored = restoring.Restore(
                     backup,
                     addresses,
                     replicas=replicas,
@@ -93,76 +93,80 @@ def restore(
                     rerun_windows=rerun_windows,
                     now_ms=now_ms,
                 )
-                count = len(made.formation.groups)
-                formation = made.write(directory, lambda group: note(f"writing group {group} ({group + 1} of {count})"))
+                count = len(restored.formation.groups)
+                formation = restored.write(
+                    directory, lambda group: note(f"writing group {group} ({group + 1} of {count})")
+                )
         except BackupUnusable as error:
             raise Stop(Exit.CONFIG, str(error)) from None
         except FormationError as error:
             raise Stop(Exit.NO, str(error)) from None
     if as_json:
         result = {
-            "cluster": made.formation.cluster,
+            "cluster": restored.formation.cluster,
             "formation": str(formation),
             "closed_ms": closed_ms,
-            "token_floor": made.token_floor,
+            "token_floor": restored.token_floor,
             "backup": summary,
-            "keys_without_ttl": [{"tenant": tenant, "name": name} for tenant, name in made.keys_without_ttl()],
+            "keys_without_ttl": [{"tenant": tenant, "name": name} for tenant, name in restored.keys_without_ttl()],
             "warnings": warnings,
         }
         print_json(result)
     else:
-        _describe(made, summary, formation, closed_ms)
+        _print_result(restored, summary, formation, closed_ms)
     return Exit.OK
 
 
-def _summary(file: str, path: Path) -> Summary:
-    summary = checked(path)
+def _read_summary(file: str, path: Path) -> Summary:
+    summary = verify_backup(path)
     return msgspec.structs.replace(summary, file=file) if file in STDIN else summary
 
 
-def _directory(text: str) -> Path:
+def _parse_directory(text: str) -> Path:
     try:
-        return typed_path(text)
+        return parse_path(text)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--out") from None
 
 
-def _addresses(text: str) -> list[str]:
+def _parse_addresses(text: str) -> list[str]:
     try:
         return [reachable_address(address.strip()) for address in text.split(",")]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--nodes") from None
 
 
-def _closed_ms(text: str | None) -> int:
+def _parse_closed_ms(text: str | None) -> int:
     if text is None:
         raise typer.BadParameter(
             "--closed-for is required: give the longest TTL in use plus its lock delay. Holders of the old cluster can "
             "rely on their locks for that long, and the backup does not know the leases that began after it"
         )
-    closed_s = seconds(text, "--closed-for")
+    closed_s = parse_seconds(text, "--closed-for")
     if not 0 <= closed_s <= CLOSED_FOR_MAX_S:
         raise typer.BadParameter(f"the duration must be between 0 and 30 days, got {text}", param_hint="--closed-for")
     return math.ceil(closed_s * 1000)
 
 
 def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[str]:
-    taken = day(summary.taken_ms)
+    taken_at = format_time(summary.taken_ms)
     warnings = [
-        f"API keys that were revoked after {taken} work again: revoke them, and repeat other changes of tenants",
-        f"offers made after {taken} are lost, and work that was done after that is offered again",
+        f"API keys that were revoked after {taken_at} work again: revoke them, and repeat other changes of tenants",
+        f"offers made after {taken_at} are lost, and work that was done after that is offered again",
     ]
     if rerun_windows:
-        warnings.append(f"a job that ran after {taken} can run again in the same window")
+        warnings.append(f"a job that ran after {taken_at} can run again in the same window")
     else:
         warnings.append("all current windows count as used, so a job that has not run in its window yet misses it")
     if closed_ms < summary.longest_lease_ms:
         warnings.append(
-            f"--closed-for is shorter than a lease in the backup ({duration(summary.longest_lease_ms)}): unless the "
+            f"--closed-for is shorter than a lease in the backup ({format_duration(summary.longest_lease_ms)}): unless the "
             "old cluster has been stopped for the difference, two clients can hold the same lock"
         )
     if summary.redis_keys:
-        warnings.append(f"Redis keys created or extended after {taken} are protected only while the cluster is closed")
+        warnings.append(
+            f"Redis keys created or extended after {taken_at} are protected only while the cluster is closed"
+        )
     if summary.slots_missing:
         warnings.append(f"the backup lacks {summary.slots_missing} slots, whose marks and Redis keys are lost")
     if summary.taken_ms > time.time() * 1000 + 1000:
@@ -170,13 +174,13 @@ def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[
     return warnings
 
 
-def _describe(made: Restore, summary: Summary, formation: Path, closed_ms: int) -> None:
-    print(f"restored the backup of {day(summary.taken_ms)} as cluster {made.formation.cluster}")
-    print(f"new fencing tokens are above {made.token_floor}")
-    print(f"after it has started, the cluster grants nothing for {duration(closed_ms)}")
+def _print_result(restored: Restore, summary: Summary, formation: Path, closed_ms: int) -> None:
+    print(f"restored the backup of {format_time(summary.taken_ms)} as cluster {restored.formation.cluster}")
+    print(f"new fencing tokens are above {restored.token_floor}")
+    print(f"after it has started, the cluster grants nothing for {format_duration(closed_ms)}")
     print(f"start each node with its whole directory in {formation.parent}, and the routers with {formation}")
     print("if the cluster uses TLS, it needs new certificates (holdfast certs)")
-    if keys := made.keys_without_ttl():
+    if keys := restored.keys_without_ttl():
         print("these Redis keys have no TTL, and stay until they are deleted or broken (holdfast break --now):")
         for tenant, name in keys:
             print(f"  {tenant}  {printable(name)}")

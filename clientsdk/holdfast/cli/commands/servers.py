@@ -52,7 +52,7 @@ def router(ctx: typer.Context) -> None:
     _exec("holdfast_router", *ctx.args)
 
 
-def need_servers() -> None:
+def require_server_packages() -> None:
     """Raise :class:`Stop` (CONFIG) if the servers' dependencies are not installed."""
     # The server code is part of every installation. Check for the dependency that is least likely to have been
     # installed for another reason.
@@ -61,6 +61,6 @@ def need_servers() -> None:
 
 
 def _exec(package: str, *arguments: str) -> NoReturn:
-    need_servers()
+    require_server_packages()
     sys.stdout.flush()
     os.execv(sys.executable, [sys.executable, "-m", package, *arguments])  # noqa: S606 - deliberately without a shell

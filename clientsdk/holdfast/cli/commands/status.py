@@ -20,7 +20,15 @@ from holdfast.cli.output import Json, note, print_json
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
 from holdfast.cluster.status import Percentiles, RouterStatus
 from holdfast.protocol.messages import META_GROUP
-from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
+from holdfast.servers.health import (
+    CATCH_UP_S,
+    Finding,
+    find_lagging,
+    find_problems,
+    find_warnings,
+    format_date,
+    replicas_of,
+)
 
 LOOK_AGAIN_S = 0.15
 """The delay between status polls. It must exceed the 100 ms for which routers before 0.5.0 cache the status."""
@@ -49,40 +57,40 @@ def status(
     diverged. A slow disk or event loop, a wrong clock, a certificate that expires soon and a zone with the majority of
     a group are warnings, and the exit code stays 0.
     """
-    found = credentials.find(rules=True)
-    address, key = credentials.address_of(found), found.operator_key or found.api_key
+    creds = credentials.find(allow_operator=True)
+    address, key = credentials.address_of(creds), creds.operator_key or creds.api_key
     confinement.check(address, key)
     fetch = partial(fetch_status, address, key)
-    with credentials.naming_variable(found, key):
+    with credentials.explain_key_errors(creds, key):
         cluster = fetch()
-        if any(each.kind == "leaderless" for each in find_troubles(cluster)):
+        if any(each.kind == "leaderless" for each in find_problems(cluster)):
             # The controller may be moving the leader, which takes a few milliseconds.
             time.sleep(LOOK_AGAIN_S)
             cluster = fetch()
-    troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
+    problems = [each.text for each in (*find_problems(cluster), *_find_lagging_replicas(cluster, fetch))]
     warnings = [each.text for each in find_warnings(cluster)]
     if as_json:
-        print_json({**msgspec.to_builtins(cluster), "troubles": troubles, "warnings": warnings})
+        print_json({**msgspec.to_builtins(cluster), "troubles": problems, "warnings": warnings})
     else:
         # Scripts that read piped output treat every line as a replica.
-        _print(cluster, details=details or sys.stdout.isatty())
+        _print_status(cluster, details=details or sys.stdout.isatty())
         for warning in warnings:
             note(f"warning: {warning}")
-        for trouble in troubles:
-            note(trouble)
-    return Exit.NO if troubles else Exit.OK
+        for problem in problems:
+            note(problem)
+    return Exit.NO if problems else Exit.OK
 
 
-def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[Finding]:
+def _find_lagging_replicas(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[Finding]:
     deadline = time.monotonic() + CATCH_UP_S
-    late = list(find_behind(cluster, cluster))
-    while late and time.monotonic() < deadline:
+    lagging = list(find_lagging(cluster, cluster))
+    while lagging and time.monotonic() < deadline:
         time.sleep(LOOK_AGAIN_S)
-        late = list(find_behind(cluster, fetch()))
-    return late
+        lagging = list(find_lagging(cluster, fetch()))
+    return lagging
 
 
-def _print(cluster: ClusterStatus, *, details: bool) -> None:
+def _print_status(cluster: ClusterStatus, *, details: bool) -> None:
     # Programs read piped output line by line, so never wrap it.
     console = Console(width=None if sys.stdout.isatty() else 200, markup=False, emoji=False)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
@@ -92,7 +100,7 @@ def _print(cluster: ClusterStatus, *, details: bool) -> None:
     console.print(heading, highlight=False, soft_wrap=True)
     rows = [(group, node) for node in cluster.nodes for group in node.groups]
     rows.sort(key=lambda row: (row[0].group, row[1].node))
-    console.print(_table(COLUMNS, (_row(cluster, group, node) for group, node in rows)))
+    console.print(_table(COLUMNS, (_replica_row(cluster, group, node) for group, node in rows)))
     if cluster.whole and details:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
@@ -105,8 +113,8 @@ def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
     leaders = list(cluster.leaders().values())
     for node in cluster.nodes:
         if node.controls:
-            led = ", ".join(f"{leaders.count(each.node)} on node {each.node}" for each in cluster.nodes)
-            yield f"The controller runs on node {node.node}. Leaders: {led}."
+            leader_counts = ", ".join(f"{leaders.count(each.node)} on node {each.node}" for each in cluster.nodes)
+            yield f"The controller runs on node {node.node}. Leaders: {leader_counts}."
             yield from (f"Waiting: {text}." for text in node.waiting)
 
 
@@ -128,28 +136,34 @@ def _timing_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
     replicas, leaders = replicas_of(cluster), cluster.leaders()
     for group in sorted({group for group, _ in replicas}):
         # Each node counts leader changes since its own start.
-        changes = [one.leader_changes for one in replicas.values() if one.group == group]
-        most = max((count for count in changes if count is not None), default="-")
+        changes = [replica.leader_changes for replica in replicas.values() if replica.group == group]
+        max_changes = max((count for count in changes if count is not None), default="-")
         leader = replicas.get((group, leaders.get(group, 0)))
         times = (leader.commit_ms, leader.apply_ms) if leader else (None, None)
-        yield _group_name(group), str(leaders.get(group, "-")), str(most), *map(_times, times)
+        yield _group_name(group), str(leaders.get(group, "-")), str(max_changes), *map(_format_percentiles, times)
 
 
 def _server_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
     for node in cluster.nodes:
         ahead = "-" if node.clock_ahead_s is None else f"{node.clock_ahead_s:+z.2f}"
-        yield f"node {node.node}", _times(node.sync_ms), _times(node.loop_late_ms), ahead, _first_end(node)
+        yield (
+            f"node {node.node}",
+            _format_percentiles(node.sync_ms),
+            _format_percentiles(node.loop_late_ms),
+            ahead,
+            _certificate_expiry(node),
+        )
     for router in cluster.routers or [cluster.router]:
         name = f"router {router.name}" if len(cluster.routers) > 1 else "router"
-        yield name, "-", _times(router.loop_late_ms), "-", _first_end(router)
+        yield name, "-", _format_percentiles(router.loop_late_ms), "-", _certificate_expiry(router)
 
 
-def _times(percentiles: Percentiles) -> str:
+def _format_percentiles(percentiles: Percentiles) -> str:
     return "{:.2f} / {:.2f}".format(*percentiles) if percentiles else "-"
 
 
-def _first_end(server: NodeStatus | RouterStatus) -> str:
-    return day_of(min(server.certificates.values())) if server.certificates else "-"
+def _certificate_expiry(server: NodeStatus | RouterStatus) -> str:
+    return format_date(min(server.certificates.values())) if server.certificates else "-"
 
 
 def _group_name(group: int) -> str:
@@ -162,7 +176,7 @@ def _role(cluster: ClusterStatus, group: GroupStatus, node: int) -> str:
     return group.role if group.role != "leader" or group.ready else "leader, not ready"
 
 
-def _row(cluster: ClusterStatus, group: GroupStatus, node: NodeStatus) -> tuple[str, ...]:
+def _replica_row(cluster: ClusterStatus, group: GroupStatus, node: NodeStatus) -> tuple[str, ...]:
     def cell(value: object) -> str:
         return str(value) if cluster.whole else "-"
 

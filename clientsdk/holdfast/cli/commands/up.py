@@ -25,15 +25,15 @@ from holdfast.cluster import ClusterError, LocalCluster, Shape
 from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast.protocol.installation import uncompiled_advice
 from holdfast.protocol.security.tls import CA_VARIABLE
-from holdfast.protocol.text.values import typed_path
+from holdfast.protocol.text.values import parse_path
 from holdfast.servers.settings import SettingError, configure
 
-from .servers import need_servers
+from .servers import require_server_packages
 
-LOOK_S = 0.5
+POLL_S = 0.5
 GRACE_S = 5.0
 NODES_MAX = 256
-STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 def up(
@@ -68,10 +68,10 @@ def up(
     of CMD. CMD receives HOLDFAST_URL, HOLDFAST_HTTP_URL, HOLDFAST_GRPC, HOLDFAST_RESP_URL, HOLDFAST_API_KEY and
     HOLDFAST_OPERATOR_KEY in its environment, and HOLDFAST_CA with --tls.
     """
-    need_servers()
-    shape = _shape(nodes, groups, replicas)
+    require_server_packages()
+    shape = _shape_from_options(nodes, groups, replicas)
     try:
-        directory = None if data is None else typed_path(data)
+        directory = None if data is None else parse_path(data)
     except ValueError as error:
         raise typer.BadParameter(f"--data {error}") from None
     try:
@@ -80,11 +80,11 @@ def up(
         raise typer.BadParameter(str(error)) from None
     if ratio is None and not command:
         ratio = 1.0  # Trace everything for the console, but not under a command, which may be a benchmark.
-    make = partial(
+    new_cluster = partial(
         LocalCluster, directory, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint
     )
     try:
-        with _interruptible(), _running(make()) as cluster, _announced(cluster):
+        with _interruptible(), _running(new_cluster()) as cluster, _announced(cluster):
             if command:
                 return asyncio.run(_run(cluster, command))
             if advice := uncompiled_advice():
@@ -94,7 +94,7 @@ def up(
         raise Stop(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
 
 
-def _shape(nodes: int | None, groups: int | None, replicas: int | None) -> Shape | None:
+def _shape_from_options(nodes: int | None, groups: int | None, replicas: int | None) -> Shape | None:
     if nodes is None and groups is None and replicas is None:
         return None
     count = 3 if nodes is None else nodes
@@ -111,18 +111,18 @@ def _shape(nodes: int | None, groups: int | None, replicas: int | None) -> Shape
 def _interruptible() -> Iterator[None]:
     """Make TERM and HUP raise an exception during startup, as Ctrl-C does, so that cleanup runs."""
 
-    def unwind(number: int, frame: FrameType | None) -> None:
-        raise Stop(Signalled(number), f"stopped by {signal.Signals(number).name}")
+    def raise_stop(signum: int, frame: FrameType | None) -> None:
+        raise Stop(Signalled(signum), f"stopped by {signal.Signals(signum).name}")
 
-    before = {number: signal.getsignal(number) for number in STOPPING}
-    for number, handler in before.items():
+    previous_handlers = {signum: signal.getsignal(signum) for signum in STOP_SIGNALS}
+    for signum, handler in previous_handlers.items():
         if handler is not signal.SIG_IGN:
-            signal.signal(number, unwind)
+            signal.signal(signum, raise_stop)
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
 
 
 @contextlib.contextmanager
@@ -132,8 +132,8 @@ def _running(cluster: LocalCluster) -> Iterator[LocalCluster]:
         yield cluster
     finally:
         # Stopping takes a few seconds at most. An interruption would leave the temporary directory behind.
-        for number in STOPPING:
-            signal.signal(number, signal.SIG_IGN)
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)
         cluster.stop()
 
 
@@ -141,10 +141,10 @@ def _running(cluster: LocalCluster) -> Iterator[LocalCluster]:
 def _announced(cluster: LocalCluster) -> Iterator[None]:
     path: Path | None = None
     try:
-        found = Credentials(
+        credentials = Credentials(
             cluster.url, cluster.api_key, os.getpid(), cluster.operator_key, str(cluster.authority or "")
         )
-        path = announce(found, cluster.url.partition("://")[2])
+        path = announce(credentials, cluster.url.partition("://")[2])
     except UnicodeEncodeError:
         note(f"other terminals will need HOLDFAST_URL, HOLDFAST_API_KEY and {CA_VARIABLE}: the CA's path is not UTF-8")
     except OSError as error:
@@ -161,29 +161,29 @@ async def _run(cluster: LocalCluster, command: list[str]) -> int:
     return await Foreground(command, cluster.environment, cluster.guardian, grace_s=GRACE_S, kill_after_s=GRACE_S).run()
 
 
-async def _serve(cluster: LocalCluster, kept: Path | None) -> int:
+async def _serve(cluster: LocalCluster, data_dir: Path | None) -> int:
     """Wait for a stop signal, or until the router or all nodes have exited. Report each process that exits."""
     stopping = asyncio.Event()
-    handle(asyncio.get_running_loop(), STOPPING, lambda number: stopping.set())
+    handle(asyncio.get_running_loop(), STOP_SIGNALS, lambda signum: stopping.set())
     # Print the banner only now, when a stop signal already leads to a clean exit.
     async with cluster.admin() as admin:
-        _print_banner(cluster, await admin.cluster(), kept)
+        _print_banner(cluster, await admin.cluster(), data_dir)
     running = cluster.pids
     while not stopping.is_set():
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(POLL_S):
                 await stopping.wait()
-        now = cluster.pids
-        for name in running.keys() - now.keys():
+        still_running = cluster.pids
+        for name in running.keys() - still_running.keys():
             note(f"{name} (pid {running[name]}) has exited; logs are in {cluster.directory / 'logs'}")
-        running = now
+        running = still_running
         if "router" not in running or len(running) == 1:
             raise Stop(Exit.UNAVAILABLE, "the router or every node has exited")
     return Exit.OK
 
 
-def _print_banner(cluster: LocalCluster, state: ClusterInfo, kept: Path | None) -> None:
-    nodes, shape, me = len(state.nodes), state.wanted, _program()
+def _print_banner(cluster: LocalCluster, state: ClusterInfo, data_dir: Path | None) -> None:
+    nodes, shape, program = len(state.nodes), state.wanted, _program_name()
     print(
         f"Holdfast is up: {nodes} nodes, {shape.groups} lock groups of {shape.replicas} replicas, router on "
         f"{cluster.url.partition('://')[2]}.\n\n"
@@ -191,8 +191,8 @@ def _print_banner(cluster: LocalCluster, state: ClusterInfo, kept: Path | None) 
         f"  Sign in with HOLDFAST_OPERATOR_KEY (below) to see everything, including the Cluster and Tenants pages.\n"
         f"  With HOLDFAST_API_KEY, you see what a tenant sees.\n\n"
         f"In another terminal:\n"
-        f"  {me} lock deploy -- sh -c 'echo $HOLDFAST_LOCK_TOKEN'\n"
-        f"  {me} status\n\n"
+        f"  {program} lock deploy -- sh -c 'echo $HOLDFAST_LOCK_TOKEN'\n"
+        f"  {program} status\n\n"
         f"From a program:\n"
         f"  export HOLDFAST_URL={cluster.url}\n"
         f"  export HOLDFAST_HTTP_URL={cluster.http_url}  # HTTP and JSON; documented at /docs\n"
@@ -201,15 +201,15 @@ def _print_banner(cluster: LocalCluster, state: ClusterInfo, kept: Path | None) 
         f"  export HOLDFAST_API_KEY={cluster.api_key}\n"
         + (f"  export {CA_VARIABLE}={shlex.quote(str(cluster.authority))}\n" if cluster.authority else "")
         + f"\nAs the operator:\n  export HOLDFAST_OPERATOR_KEY={cluster.operator_key}\n\n"
-        + (f"Ctrl-C stops it; its data stays in {kept}." if kept else "Ctrl-C stops it and removes its data."),
+        + (f"Ctrl-C stops it; its data stays in {data_dir}." if data_dir else "Ctrl-C stops it and removes its data."),
         flush=True,
     )
 
 
-def _program() -> str:
+def _program_name() -> str:
     """Return the command name that starts this program, so that the printed examples can be pasted."""
-    found = shutil.which("holdfast")
-    mine = Path(sys.argv[0])
-    if found is not None and mine.exists() and Path(found).samefile(mine):
+    on_path = shutil.which("holdfast")
+    own_path = Path(sys.argv[0])
+    if on_path is not None and own_path.exists() and Path(on_path).samefile(own_path):
         return "holdfast"
     return shlex.quote(sys.argv[0])

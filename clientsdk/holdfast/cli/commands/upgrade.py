@@ -23,9 +23,9 @@ def upgrade(yes: Yes = False) -> int:
     if not yes:
         require_terminal()
         confirm(WARNING)
-    reached = ask(lambda admin: admin.upgrade())
-    before = f"it was at {reached.before}" if reached.before < reached.level else "as before"
-    print(f"the cluster is at level {reached.level}, {before}")
-    if reached.level < NEWEST:
+    result = ask(lambda admin: admin.upgrade())
+    previous = f"it was at {result.before}" if result.before < result.level else "as before"
+    print(f"the cluster is at level {result.level}, {previous}")
+    if result.level < NEWEST:
         note(f"this release supports level {NEWEST}: install it on every node and router, then run this again")
     return Exit.OK

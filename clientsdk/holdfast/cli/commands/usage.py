@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from holdfast.cli.exits import Exit
-from holdfast.cli.output import Json, duration, note, print_json, print_rows
+from holdfast.cli.output import Json, format_duration, note, print_json, print_rows
 from holdfast.protocol.admin.requests import Percentiles
 
 from .admin import collect
@@ -23,26 +23,33 @@ def usage(
 
     The totals survive restarts and never decrease, so bill the difference between two readings.
     """
-    found = collect(lambda admin: admin.usage(tenant))
-    if partial := list(dict.fromkeys(name for each in found for name in each.partial)):
-        why = "a router or node has not reported"
+    usages = collect(lambda admin: admin.usage(tenant))
+    if partial := list(dict.fromkeys(name for each in usages for name in each.partial)):
+        reason = "a router or node has not reported"
         if "timeouts" in partial:
-            why = "the cluster is below level 5" + (f" and {why}" if {"reads", "handover"} & set(partial) else "")
-        note(f"warning: {why}, so these figures may be too low: {', '.join(partial)}")
+            reason = "the cluster is below level 5" + (f" and {reason}" if {"reads", "handover"} & set(partial) else "")
+        note(f"warning: {reason}, so these figures may be too low: {', '.join(partial)}")
     if as_json:
-        print_json(found)
+        print_json(usages)
         return Exit.OK
     print_rows(
         ("tenant", "lock-hours", "grants", "writes", "reads", "holds ended"),
         [
-            (each.tenant, f"{each.lock_ms / 3_600_000:.4f}", each.grants, each.writes, each.reads, _counts(each.ended))
-            for each in found
+            (
+                each.tenant,
+                f"{each.lock_ms / 3_600_000:.4f}",
+                each.grants,
+                each.writes,
+                each.reads,
+                _format_counts(each.ended),
+            )
+            for each in usages
         ],
     )
     print()
     print_rows(
         ("tenant", "quota", "used now", "limit"),
-        [(each.tenant, name, quota.used, quota.limit) for each in found for name, quota in each.quotas.items()],
+        [(each.tenant, name, quota.used, quota.limit) for each in usages for name, quota in each.quotas.items()],
     )
     print()
     print_rows(
@@ -50,20 +57,22 @@ def usage(
         [
             (
                 each.tenant,
-                *map(_percentiles, (each.wait, each.hold, each.handover)),
+                *map(_format_percentiles, (each.wait, each.hold, each.handover)),
                 each.timeouts,
-                _counts(each.failed),
-                _counts(each.refusals),
+                _format_counts(each.failed),
+                _format_counts(each.refusals),
             )
-            for each in found
+            for each in usages
         ],
     )
     return Exit.OK
 
 
-def _counts(counts: dict[str, int]) -> str:
+def _format_counts(counts: dict[str, int]) -> str:
     return ", ".join(f"{name} {count}" for name, count in counts.items() if count) or "-"
 
 
-def _percentiles(found: Percentiles) -> str:
-    return f"{duration(found.p50_ms)} / {duration(found.p99_ms)}" if found.count else "-"
+def _format_percentiles(percentiles: Percentiles) -> str:
+    return (
+        f"{format_duration(percentiles.p50_ms)} / {format_duration(percentiles.p99_ms)}" if percentiles.count else "-"
+    )

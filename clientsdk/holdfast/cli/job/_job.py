@@ -27,17 +27,21 @@ _POLL_S = 0.05
 
 def _is_reaper(process: Process) -> bool:
     try:
-        words = Path(f"/proc/{process.pid}/cmdline").read_bytes().split(b"\0")
+        argv = Path(f"/proc/{process.pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
-    return len(words) > 3 and words[3].endswith(b"/holdfast/cli/_reaper.py")
+    return len(argv) > 3 and argv[3].endswith(b"/holdfast/cli/_reaper.py")
 
 
 def _without_nested_jobs(members: list[Process]) -> list[Process]:
     """Leave out the descendants of a nested ``holdfast`` process, which forwards signals to its own command."""
-    nested = {process.parent for process in members if _is_reaper(process)} & {process.pid for process in members}
-    theirs = {process.pid for process in with_descendants(members, lambda process: process.parent in nested)}
-    return [process for process in members if process.pid not in theirs]
+    nested_runners = {process.parent for process in members if _is_reaper(process)} & {
+        process.pid for process in members
+    }
+    nested_pids = {
+        process.pid for process in with_descendants(members, lambda process: process.parent in nested_runners)
+    }
+    return [process for process in members if process.pid not in nested_pids]
 
 
 class Job:
@@ -62,15 +66,15 @@ class Job:
         self._helpers: list[subprocess.Popen[bytes]] = []
         """The child processes that are registered with the guardian. Their ids stay reserved until :meth:`close`."""
         self._group: int | None = None
-        self._reaper: int | None = None
+        self._reaper_pid: int | None = None
         self._reaper_has_ended = self._reaper_was_killed = False
         self._orphans = Orphans()
         self._reports = asyncio.StreamReader()
         self._transport: asyncio.Transport | None = None
         self._pid: int | None = None
         """The process id of the command while it runs."""
-        self._known: set[tuple[int, bytes]] = set()
-        self._asked_to_end: dict[tuple[int, bytes], int] = {}
+        self._known_members: set[tuple[int, bytes]] = set()
+        self._termination_signals: dict[tuple[int, bytes], int] = {}
         """The signal that was sent to each process to terminate it."""
 
     async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
@@ -82,7 +86,7 @@ class Job:
         try:
             channel = self._start_reaper(own_group)
         except OSError as error:
-            raise self._failure(error.errno or errno.EAGAIN) from None
+            raise self._start_error(error.errno or errno.EAGAIN) from None
         self._orphans.start()
         transport, _ = await asyncio.get_running_loop().create_unix_connection(
             lambda: asyncio.StreamReaderProtocol(self._reports), sock=channel
@@ -105,26 +109,26 @@ class Job:
             self._helpers.append(leader)
             self._group = leader.pid
         all_signals = signal.valid_signals()
-        ours, theirs = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
 
         def prepare() -> None:
             signal.pthread_sigmask(signal.SIG_BLOCK, all_signals)
             self._guardian.enlist()
-            theirs.set_inheritable(True)
+            child_end.set_inheritable(True)
             set_subreaper(enabled=True)
 
-        with theirs, contextlib.ExitStack() as on_error:
-            on_error.enter_context(ours)
+        with child_end, contextlib.ExitStack() as on_error:
+            on_error.enter_context(parent_end)
             reaper = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(_REAPER), str(theirs.fileno())],
+                [sys.executable, "-I", "-S", str(_REAPER), str(child_end.fileno())],
                 close_fds=False,  # The command gets inherited descriptors. Those that Python opened close on exec.
                 process_group=self._group,
                 preexec_fn=prepare,  # noqa: PLW1509 - system calls only, no lock is taken
             )
             on_error.pop_all()
         self._helpers.append(reaper)
-        self._reaper = reaper.pid
-        return ours
+        self._reaper_pid = reaper.pid
+        return parent_end
 
     async def _read_report(self) -> int | None:
         """Return the number in the reaper's next report, or None if the reaper has ended."""
@@ -135,21 +139,21 @@ class Job:
                 self._on_signal(int(line.split()[1]))
         except ConnectionError:
             line = b""
-        word, _, value = line.partition(b" ")
-        if word == b"failed":
-            raise self._failure(int(value))
-        if word in (b"started", b"ended"):
+        kind, _, value = line.partition(b" ")
+        if kind == b"failed":
+            raise self._start_error(int(value))
+        if kind in (b"started", b"ended"):
             return int(value)
         self._reaper_has_ended = True
-        if word != b"done":
+        if kind != b"done":
             self._reaper_was_killed = True
             self.kill()  # The guardian cannot find the job without the reaper.
         return None
 
-    def _failure(self, number: int) -> Stop:
-        if number == errno.ENOENT:
+    def _start_error(self, error_number: int) -> Stop:
+        if error_number == errno.ENOENT:
             return Stop(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
-        return Stop(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(number)}")
+        return Stop(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(error_number)}")
 
     async def run_command(self) -> int:
         """Run the command until it has ended. Return its exit code, or minus the signal that killed it.
@@ -158,7 +162,7 @@ class Job:
         """
         assert self._transport is not None, "start() comes first"
         if self._group is None:
-            self._find()  # Record the members now, so that they can be found if the reaper is killed.
+            self._find_members()  # Record the members now, so that they can be found if the reaper is killed.
         self._transport.write(b"\n")
         status = await self._read_report()
         self._pid = None
@@ -169,66 +173,66 @@ class Job:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._read_report()
-                while self.running():
+                while self.running_pids():
                     if self._reaper_was_killed:
                         self.kill()  # This process may have got more children since the first kill.
                     await asyncio.sleep(_POLL_S)
                 return True
         return False
 
-    def running(self) -> list[int]:
+    def running_pids(self) -> list[int]:
         """Return the ids of the processes that have not ended."""
-        return [process.pid for process in self._find() if not process.zombie]
+        return [process.pid for process in self._find_members() if not process.zombie]
 
-    def notify(self, number: int, informed: int | None = None) -> None:
+    def notify(self, signum: int, signalled_group: int | None = None) -> None:
         """Signal the job's processes in the command's process group, unless that group already got the signal
-        (``informed``)."""
+        (``signalled_group``)."""
         table = read_processes()
-        members = _without_nested_jobs(self._find(table))
-        groups = {process.group for process in members if process.pid == self._pid} - {informed}
-        if table or informed is None:
-            self._send(number, [process for process in members if process.group in groups], table)
+        members = _without_nested_jobs(self._find_members(table))
+        groups = {process.group for process in members if process.pid == self._pid} - {signalled_group}
+        if table or signalled_group is None:
+            self._signal_members(signum, [process for process in members if process.group in groups], table)
 
-    def ask_to_end(self, number: int, informed: int | None = None) -> None:
-        """Signal all of the job's processes, except the process group ``informed``, which already received the
+    def terminate(self, signum: int, signalled_group: int | None = None) -> None:
+        """Signal all of the job's processes, except the process group ``signalled_group``, which already received the
         signal."""
         table = read_processes()
-        members = self._find(table)
+        members = self._find_members(table)
         recipients = _without_nested_jobs(members)
         for process in recipients:
-            if self._asked_to_end.get(process.identity) != signal.SIGTERM:
-                self._asked_to_end[process.identity] = number
-        if table or informed is None:
-            self._send(number, [process for process in recipients if process.group != informed], table)
-        self._send(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
+            if self._termination_signals.get(process.identity) != signal.SIGTERM:
+                self._termination_signals[process.identity] = signum
+        if table or signalled_group is None:
+            self._signal_members(signum, [process for process in recipients if process.group != signalled_group], table)
+        self._signal_members(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
 
-    def terminate_rest(self, *, patient: bool) -> None:
+    def terminate_rest(self, *, skip_signalled: bool) -> None:
         """Send TERM to the processes that have not received it yet.
 
-        With ``patient``, skip processes that are still handling another termination signal. The children of a
+        With ``skip_signalled``, skip processes that are still handling another termination signal. The children of a
         terminating process are also skipped, because they may be doing its cleanup.
         """
-        ending: set[int] = set()
-        for process in self._find():
-            number = self._asked_to_end.get(process.identity)
-            reacts = number is not None and not process.ignored >> (number - 1) & 1
-            if (reacts and (patient or number == signal.SIGTERM)) or process.parent in ending:
-                ending.add(process.pid)
-            elif number != signal.SIGTERM:
-                self._asked_to_end[process.identity] = signal.SIGTERM
+        terminating: set[int] = set()
+        for process in self._find_members():
+            signum = self._termination_signals.get(process.identity)
+            is_handling = signum is not None and not process.ignored_signals >> (signum - 1) & 1
+            if (is_handling and (skip_signalled or signum == signal.SIGTERM)) or process.parent in terminating:
+                terminating.add(process.pid)
+            elif signum != signal.SIGTERM:
+                self._termination_signals[process.identity] = signal.SIGTERM
                 send_signal(process.pid, signal.SIGTERM)
                 send_signal(process.pid, signal.SIGCONT)
 
     def kill(self) -> None:
         """Kill all of the job's processes."""
         self._kill_members()
-        if self._reaper is not None:
-            send_signal(self._reaper, signal.SIGCONT)  # A stopped reaper could not report the exit status.
+        if self._reaper_pid is not None:
+            send_signal(self._reaper_pid, signal.SIGCONT)  # A stopped reaper could not report the exit status.
 
     def abort(self) -> None:
         """Kill all of the job's processes, even if the command is still starting. Call :meth:`close` next."""
-        if self._reaper is not None:
-            send_signal(self._reaper, signal.SIGSTOP)
+        if self._reaper_pid is not None:
+            send_signal(self._reaper_pid, signal.SIGSTOP)
         self._kill_members()
 
     def close(self) -> None:
@@ -243,30 +247,34 @@ class Job:
 
     def _kill_members(self) -> None:
         table = read_processes()
-        self._send(signal.SIGKILL, self._find(table), table)
-        kill_all(self._find)
+        self._signal_members(signal.SIGKILL, self._find_members(table), table)
+        kill_all(self._find_members)
 
-    def _find(self, table: list[Process] | None = None) -> list[Process]:
+    def _find_members(self, table: list[Process] | None = None) -> list[Process]:
         def is_root(process: Process) -> bool:
             if self._reaper_was_killed and process in self._orphans:
                 return True
-            return process.parent == self._reaper or process.group == self._group or process.identity in self._known
+            return (
+                process.parent == self._reaper_pid
+                or process.group == self._group
+                or process.identity in self._known_members
+            )
 
         members = with_descendants(read_processes() if table is None else table, is_root)
-        members = [process for process in members if process.pid != self._reaper]
-        self._known = {process.identity for process in members}
+        members = [process for process in members if process.pid != self._reaper_pid]
+        self._known_members = {process.identity for process in members}
         return members
 
-    def _send(self, number: int, members: list[Process], table: list[Process]) -> None:
+    def _signal_members(self, signum: int, members: list[Process], table: list[Process]) -> None:
         """Signal each member once. A process group that contains only members is signalled as a whole, so that a newly
         forked process is not missed."""
         if table:
             pids = {process.pid for process in members}
-            mixed = {os.getpgrp(), *(process.group for process in table if process.pid not in pids)}
-            targets = [process.pid if process.group in mixed else -process.group for process in members]
+            mixed_groups = {os.getpgrp(), *(process.group for process in table if process.pid not in pids)}
+            targets = [process.pid if process.group in mixed_groups else -process.group for process in members]
         elif self._group is not None:  # The system provides no process table.
             targets = [-self._group]
         else:
             targets = [] if self._pid is None else [self._pid]
         for target in dict.fromkeys(targets):
-            send_signal(target, number)
+            send_signal(target, signum)

@@ -37,19 +37,19 @@ class GroupSignals:
     def __init__(self) -> None:
         self._witness: subprocess.Popen[bytes] | None = None
         self._pending = 0
-        """A bit mask of the signals that a witness has received and that :meth:`take` has not yet consumed."""
+        """A bit mask of the signals that a witness has received and that :meth:`consume` has not yet consumed."""
         self._start_witness()
 
-    def take(self, number: int) -> bool:
+    def consume(self, signum: int) -> bool:
         """Return whether the whole group received a signal. Call this once for each signal that this process
         handles."""
         if self._witness is None:
             # The signal probably came from the keyboard.
-            return number in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()
+            return signum in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()
         with contextlib.suppress(OSError, IndexError):
             status = Path(f"/proc/{self._witness.pid}/status").read_bytes()
             self._pending |= int(status.partition(b"ShdPnd:")[2].split()[0], 16)
-        bit = 1 << (number - 1)
+        bit = 1 << (signum - 1)
         if not self._pending & bit:
             return False
         self._pending &= ~bit

@@ -12,22 +12,24 @@ import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
 
-from holdfast.cli.exits import Signalled, exit_of_status
+from holdfast.cli.exits import Signalled, shell_exit_code
 from holdfast.cli.output import note
 from holdfast.cluster import Guardian
 
 from ._job import Job
 from ._terminal import GroupSignals, foreground_group
 
-_ENDING = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "PWR", "IO")
-FORWARDED = tuple(getattr(signal, f"SIG{name}") for name in _ENDING if hasattr(signal, f"SIG{name}"))
+_FATAL_SIGNAL_NAMES = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "PWR", "IO")
+FORWARDED_SIGNALS = tuple(
+    getattr(signal, f"SIG{name}") for name in _FATAL_SIGNAL_NAMES if hasattr(signal, f"SIG{name}")
+)
 """The signals that other processes can send and that would terminate this one. They include an alarm that the caller
 set before exec."""
-_REQUESTS_TO_END = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 LINGER_S = 5.0
 """The time that a process left over from a stopped command gets to handle INT, HUP or QUIT before it receives TERM."""
 KILL_AFTER_S = 10.0
-_SETTLE_S = 0.001
+_SIGNAL_DELIVERY_S = 0.001
 
 
 class Foreground:
@@ -59,14 +61,14 @@ class Foreground:
         self._group_signals: GroupSignals | None = None
         self._loop = asyncio.get_running_loop()
         self._running = False
-        self._doomed = False
+        self._is_stopping = False
         self._interrupted = False
         """Whether the user has pressed Ctrl-C."""
-        self._received: set[int] = set()
-        self._early: list[int] = []
+        self._received_signals: set[int] = set()
+        self._early_signals: list[int] = []
         """The signals that arrived before the command started."""
-        handle(self._loop, FORWARDED, self._on_signal)
-        handle(self._loop, [signal.SIGCONT], self._continued)
+        handle(self._loop, FORWARDED_SIGNALS, self._on_signal)
+        handle(self._loop, [signal.SIGCONT], self._on_sigcont)
 
     async def run(self) -> int:
         """Run the command and return its exit code as a shell reports it. Raises :class:`Stop` if it cannot be run.
@@ -77,13 +79,15 @@ class Foreground:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._group_signals = GroupSignals() if has_terminal else None
         try:
-            await self._job.start(own_group=not has_terminal, mask=mask, relayed=FORWARDED)
+            await self._job.start(own_group=not has_terminal, mask=mask, relayed=FORWARDED_SIGNALS)
             self._running = True
-            for number in self._early:  # Signals are still blocked in the command, so several copies merge into one.
-                self.signal(number)
+            for (
+                signum
+            ) in self._early_signals:  # Signals are still blocked in the command, so several copies merge into one.
+                self.signal(signum)
             status = await self._job.run_command()
             # A signal may have reached both the command and this process. The loop calls its handler before a timer.
-            await asyncio.sleep(_SETTLE_S)
+            await asyncio.sleep(_SIGNAL_DELIVERY_S)
             if self._was_stopped(status):
                 await self._end_descendants()
         except BaseException:
@@ -96,64 +100,68 @@ class Foreground:
                 self._group_signals.close()
         if self._interrupted and status != 0:
             return Signalled(signal.SIGINT)
-        return Signalled(-status) if -status in self._received else exit_of_status(status)
+        return Signalled(-status) if -status in self._received_signals else shell_exit_code(status)
 
-    def signal(self, number: int, informed: int | None = None) -> None:
+    def signal(self, signum: int, signalled_group: int | None = None) -> None:
         """Send KILL or a termination signal to the whole job, and any other signal to the command's process group.
 
-        ``informed`` is a process group that has already received the signal.
+        ``signalled_group`` is a process group that has already received the signal.
         """
         if not self._running:
-            self._early.append(number)
-        elif number == signal.SIGKILL:
+            self._early_signals.append(signum)
+        elif signum == signal.SIGKILL:
             self._job.kill()
-        elif number in _REQUESTS_TO_END:
-            self._job.ask_to_end(number, informed)
+        elif signum in _TERMINATION_SIGNALS:
+            self._job.terminate(signum, signalled_group)
         else:
-            self._job.notify(number, informed)
+            self._job.notify(signum, signalled_group)
 
-    def doomed(self) -> None:
+    def mark_stopping(self) -> None:
         """Make :meth:`run` terminate the command's descendants and wait for them, however the command exits."""
-        self._doomed = True
+        self._is_stopping = True
 
-    def _on_signal(self, number: int) -> None:
-        self._forward(number, to_group=self._group_signals is not None and self._group_signals.take(number))
+    def _on_signal(self, signum: int) -> None:
+        self._forward(signum, to_group=self._group_signals is not None and self._group_signals.consume(signum))
 
-    def _forward(self, number: int, *, to_group: bool = False) -> None:
-        self._received.add(number)
-        self._interrupted |= to_group and number == signal.SIGINT
-        if number in _REQUESTS_TO_END:
-            self.doomed()
-        self.signal(number, os.getpgrp() if to_group else None)
-        if number in (signal.SIGTERM, signal.SIGHUP) and self._grace_s is not None:
+    def _forward(self, signum: int, *, to_group: bool = False) -> None:
+        self._received_signals.add(signum)
+        self._interrupted |= to_group and signum == signal.SIGINT
+        if signum in _TERMINATION_SIGNALS:
+            self.mark_stopping()
+        self.signal(signum, os.getpgrp() if to_group else None)
+        if signum in (signal.SIGTERM, signal.SIGHUP) and self._grace_s is not None:
             self._loop.call_later(self._grace_s, self.signal, signal.SIGKILL)
 
-    def _continued(self, number: int) -> None:
+    def _on_sigcont(self, signum: int) -> None:
         if not self._may_resume():
             self.signal(signal.SIGKILL)
 
     def _was_stopped(self, status: int) -> bool:
         # A signal such as USR1 may only request a report. If the command later succeeds, it was not stopped.
-        return self._doomed or (bool(self._received) and status != 0) or -status in (signal.SIGKILL, *FORWARDED)
+        return (
+            self._is_stopping
+            or (bool(self._received_signals) and status != 0)
+            or -status in (signal.SIGKILL, *FORWARDED_SIGNALS)
+        )
 
     async def _end_descendants(self) -> None:
         self._loop.call_later(self._kill_after_s, self._kill_descendants)
-        self._job.terminate_rest(patient=True)
-        explained = False
+        self._job.terminate_rest(skip_signalled=True)
+        has_reported_wait = False
         while not await self._job.wait_for_all(LINGER_S):
-            if not explained:
-                explained = True
-                note(f"waiting for processes that the command started: {' '.join(map(str, self._job.running()))}")
-            self._job.terminate_rest(patient=False)
+            if not has_reported_wait:
+                has_reported_wait = True
+                note(f"waiting for processes that the command started: {' '.join(map(str, self._job.running_pids()))}")
+            self._job.terminate_rest(skip_signalled=False)
 
     def _kill_descendants(self) -> None:
-        if self._running and (pids := self._job.running()):
+        if self._running and (pids := self._job.running_pids()):
             self._job.kill()
             note(f"killed processes that outlived the command by {self._kill_after_s:g} s: {' '.join(map(str, pids))}")
 
 
-def handle(loop: asyncio.AbstractEventLoop, numbers: Sequence[int], action: Callable[[int], None]) -> None:
-    """Install ``action`` as the handler of the signals, except those that the parent ignored (``nohup``)."""
-    for number in numbers:
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            loop.add_signal_handler(number, action, number)
+def handle(loop: asyncio.AbstractEventLoop, signums: Sequence[int], handler: Callable[[int], None]) -> None:
+    """Install ``handler`` as the handler of the signals, except those that the parent ignored (``nohup``)."""
+    for signum in signums:
+        if signal.getsignal(signum) is not signal.SIG_IGN:
+            loop.add_signal_handler(signum, handler, signum)

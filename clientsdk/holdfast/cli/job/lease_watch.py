@@ -24,11 +24,11 @@ MARGIN_S = 1.0
 MARGIN_OF_TTL = 0.2
 MARGIN_OF_TTL_MAX = 0.5
 """The largest margin as a fraction of the TTL, so that a command gets at least half of a short lease."""
-KILL_AT = 0.5
-GUARDIAN_AT = 0.25
+KILL_MARGIN_FRACTION = 0.5
+GUARDIAN_MARGIN_FRACTION = 0.25
 """The fraction of the margin that remains when the guardian kills the command.
 
-``KILL_AT`` is the fraction that remains when this process kills it.
+``KILL_MARGIN_FRACTION`` is the fraction that remains when this process kills it.
 """
 RECOVERY_S = 6.7
 """The time that a renewal needs to outlast a fault: two thirds of the shortest TTL that guarantee 8 covers."""
@@ -77,39 +77,41 @@ class LeaseWatch:
     async def run(self, command: Foreground) -> tuple[int, bool]:
         """Run the command. Return its exit code and whether it was stopped because of the lease."""
         self._update_deadline()
-        if self._left(1.0) <= 0 or self._lost.done():
+        if self._seconds_until_margin(1.0) <= 0 or self._lost.done():
             # This process may have been suspended since the grant. Never start a command under an expired lease.
             return 0, True
-        running = asyncio.ensure_future(command.run())
+        task = asyncio.ensure_future(command.run())
         try:
-            if await self._ended_in_time(running):
+            if await self._ended_in_time(task):
                 # If this process was stopped beyond the guardian's deadline, the guardian has killed the command.
-                return running.result(), running.result() == 128 + signal.SIGKILL and self._left(GUARDIAN_AT) <= 0
-            command.doomed()
-            if self._left(KILL_AT) > 0:
+                return task.result(), task.result() == 128 + signal.SIGKILL and self._seconds_until_margin(
+                    GUARDIAN_MARGIN_FRACTION
+                ) <= 0
+            command.mark_stopping()
+            if self._seconds_until_margin(KILL_MARGIN_FRACTION) > 0:
                 command.signal(signal.SIGTERM)
-                await asyncio.wait({running}, timeout=self._left(KILL_AT))
+                await asyncio.wait({task}, timeout=self._seconds_until_margin(KILL_MARGIN_FRACTION))
             command.signal(signal.SIGKILL)
-            return await running, True
+            return await task, True
         finally:
-            running.cancel()
-            await asyncio.wait({running})
+            task.cancel()
+            await asyncio.wait({task})
 
-    async def _ended_in_time(self, running: asyncio.Future[int]) -> bool:
-        waiting_for: set[asyncio.Future[Any]] = {self._lost, running}
-        while not running.done():
+    async def _ended_in_time(self, task: asyncio.Future[int]) -> bool:
+        waiting_for: set[asyncio.Future[Any]] = {self._lost, task}
+        while not task.done():
             self._update_deadline()
-            left_s = self._left(1.0)
+            left_s = self._seconds_until_margin(1.0)
             if left_s <= 0 or self._lost.done():
                 return False
             await asyncio.wait(waiting_for, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         return True
 
     def _update_deadline(self) -> None:
-        until = boottime_ms() / 1000 + self._remaining()
-        if until > self._valid_until:
-            self._valid_until = until
-            self._guardian.deadline(until - self._margin_s * GUARDIAN_AT)
+        valid_until = boottime_ms() / 1000 + self._remaining()
+        if valid_until > self._valid_until:
+            self._valid_until = valid_until
+            self._guardian.deadline(valid_until - self._margin_s * GUARDIAN_MARGIN_FRACTION)
 
-    def _left(self, margin: float) -> float:
-        return max(0.0, self._valid_until - self._margin_s * margin - boottime_ms() / 1000)
+    def _seconds_until_margin(self, fraction: float) -> float:
+        return max(0.0, self._valid_until - self._margin_s * fraction - boottime_ms() / 1000)

@@ -20,10 +20,10 @@ PIECE_BYTES: Final = 48 << 10
 
 AUDIT_ACTION: Final = "cluster.backup"
 """The action of a backup's two audit records. Only the second one has an outcome."""
-HOLD_S: Final = 10.0
+HOLD_MOVES_S: Final = 10.0
 """The time for which one :class:`HoldMoves` lasts, so that a backup that is killed does not stop moves for ever."""
 
-_Whole = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
+_NonNegativeInt = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 
 
 class StartBackup(Struct, frozen=True, tag="backup.start", forbid_unknown_fields=True):
@@ -31,27 +31,27 @@ class StartBackup(Struct, frozen=True, tag="backup.start", forbid_unknown_fields
 
 
 class HoldMoves(Struct, frozen=True, tag="backup.hold", forbid_unknown_fields=True):
-    """Keep the controller from starting to move slots for the next ``HOLD_S``. Returns :class:`MovesHeld`."""
+    """Keep the controller from starting to move slots for the next ``HOLD_MOVES_S``. Returns :class:`MovesHeld`."""
 
 
 class OpenSnapshot(Struct, frozen=True, tag="backup.open", forbid_unknown_fields=True):
     """Make the leader of a group take a snapshot after its next commit. Returns :class:`OpenedSnapshot`."""
 
-    group: _Whole
+    group: _NonNegativeInt
 
 
 class ReadSnapshot(Struct, frozen=True, tag="backup.read", forbid_unknown_fields=True):
     """Read a piece of an opened snapshot's file. Returns :class:`SnapshotPiece`."""
 
-    node: _Whole
-    handle: _Whole
-    offset: _Whole
+    node: _NonNegativeInt
+    handle: _NonNegativeInt
+    offset: _NonNegativeInt
 
 
 class EndBackup(Struct, frozen=True, tag="backup.end", forbid_unknown_fields=True):
     """Record in the audit log that a backup of ``size`` bytes has been written. Returns ``Done``."""
 
-    size: _Whole
+    size: _NonNegativeInt
 
 
 BackupRequest = StartBackup | HoldMoves | OpenSnapshot | ReadSnapshot | EndBackup

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from holdfast.protocol.changes import RemoveNode, RevokeJoinToken
 from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 
 
 class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True):
@@ -130,7 +130,7 @@ class JoinTokenMade(Struct, frozen=True):
     """The expiry time in Unix milliseconds, or None if the token never expires."""
 
     def __repr__(self) -> str:
-        return redacted(self, "token")
+        return redacted_repr(self, "token")
 
 
 class ClusterInfo(Struct, frozen=True):

@@ -18,13 +18,13 @@ from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.process_info import ProcessInfo
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.tenants import DEFAULT_PLAN, ApiKey, KeyRole, Tenant
 
 from .backup import BackupRequest
 from .cluster import ClusterInfo, ClusterRequest, JoinTokenMade, ShowCluster
 
-Whole = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
+NonNegativeInt = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 """A non-negative integer that the wire format can carry. Each handler checks its own, narrower range."""
 
 
@@ -34,15 +34,15 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
     id: str
     display: str = ""
     plan: str = DEFAULT_PLAN
-    weight: Whole | None = None
-    quotas: dict[str, Whole] = {}
+    weight: NonNegativeInt | None = None
+    quotas: dict[str, NonNegativeInt] = {}
 
 
 class ListTenants(Struct, frozen=True, tag="tenant.list", forbid_unknown_fields=True):
     """List tenants in order of id. ``cursor`` comes from the previous page. Returns :class:`TenantPage`."""
 
     cursor: str = ""
-    limit: Whole = 100
+    limit: NonNegativeInt = 100
 
 
 class ShowTenant(Struct, frozen=True, tag="tenant.show", forbid_unknown_fields=True):
@@ -61,9 +61,9 @@ class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=Tru
     tenant: str
     display: str | None = None
     plan: str | None = None
-    weight: Whole | None = None
-    quotas: dict[str, Whole] = {}
-    version: Whole = 0
+    weight: NonNegativeInt | None = None
+    quotas: dict[str, NonNegativeInt] = {}
+    version: NonNegativeInt = 0
 
 
 class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=True, omit_defaults=True):
@@ -74,7 +74,8 @@ class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=Tru
     role: KeyRole = KeyRole.LOCKS
     prefix: str = ""
     expires_in_ms: Annotated[
-        Whole | None, Meta(description="The key's lifetime, from 1 second to 3,660 days. By default it never expires.")
+        NonNegativeInt | None,
+        Meta(description="The key's lifetime, from 1 second to 3,660 days. By default it never expires."),
     ] = None
 
 
@@ -83,11 +84,12 @@ class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=Tru
 
     key: str
     overlap_ms: Annotated[
-        Whole,
+        NonNegativeInt,
         Meta(description="How long the old key stays valid, unless it expires sooner. With 0 it is revoked at once."),
     ] = 0
     expires_in_ms: Annotated[
-        Whole | None, Meta(description="The new key's lifetime. The default is the old key's original lifetime.")
+        NonNegativeInt | None,
+        Meta(description="The new key's lifetime. The default is the old key's original lifetime."),
     ] = None
 
 
@@ -97,7 +99,7 @@ class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True
     tenant: str = ""
     prefix: str = ""
     cursor: str = ""
-    limit: Whole = 100
+    limit: NonNegativeInt = 100
     order: Annotated[
         Literal["", "name", "age"],
         Meta(
@@ -119,7 +121,7 @@ class BreakLock(Struct, frozen=True, tag="lock.break", forbid_unknown_fields=Tru
 
     name: str
     tenant: str = ""
-    token: Whole = 0
+    token: NonNegativeInt = 0
     reason: str = ""
     now: bool = False
     """Whether to free the lock without waiting for the holder to stop. Only fencing tokens then protect the
@@ -131,7 +133,7 @@ class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_field
 
     tenant: str = ""
     cursor: str = ""
-    limit: Whole = 100
+    limit: NonNegativeInt = 100
     order: Annotated[
         Literal["", "id"],
         Meta(
@@ -167,8 +169,8 @@ class ListAudit(Struct, frozen=True, tag="audit.list", forbid_unknown_fields=Tru
     Filters that are empty or 0 are ignored. A string filter may have at most 1,024 characters.
     """
 
-    cursor: Whole = 0
-    limit: Whole = 100
+    cursor: NonNegativeInt = 0
+    limit: NonNegativeInt = 100
     tenant: Annotated[
         str,
         Meta(
@@ -193,11 +195,12 @@ class ListAudit(Struct, frozen=True, tag="audit.list", forbid_unknown_fields=Tru
     ] = ""
     key: Annotated[str, Meta(description="Only actions made with this key id.", examples=["abcdefghijkl"])] = ""
     since_ms: Annotated[
-        Whole,
+        NonNegativeInt,
         Meta(description="Only records at or after this Unix time, in milliseconds.", examples=[1_790_000_000_000]),
     ] = 0
     until_ms: Annotated[
-        Whole, Meta(description="Only records before this Unix time, in milliseconds.", examples=[1_790_086_400_000])
+        NonNegativeInt,
+        Meta(description="Only records before this Unix time, in milliseconds.", examples=[1_790_086_400_000]),
     ] = 0
 
 
@@ -206,7 +209,7 @@ class ListUsage(Struct, frozen=True, tag="usage.list", forbid_unknown_fields=Tru
 
     tenant: str = ""
     cursor: str = ""
-    limit: Whole = 100
+    limit: NonNegativeInt = 100
 
 
 class ListKeyUsage(Struct, frozen=True, tag="key.usage", forbid_unknown_fields=True):
@@ -220,7 +223,7 @@ class ShowHistory(Struct, frozen=True, tag="lock.history", forbid_unknown_fields
 
     name: str
     tenant: str = ""
-    limit: Whole = 20
+    limit: NonNegativeInt = 20
 
 
 class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fields=True):
@@ -228,7 +231,7 @@ class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fi
 
     tenant: str = ""
     prefix: str = ""
-    limit: Whole = 20
+    limit: NonNegativeInt = 20
 
 
 class ListDeadlocks(Struct, frozen=True, tag="lock.deadlocks", forbid_unknown_fields=True):
@@ -273,7 +276,7 @@ AdminRequest = (
     | UnmarkLock
 )
 
-LOOKS = (
+READ_REQUESTS = (
     ListTenants,
     ShowTenant,
     ListLocks,
@@ -354,7 +357,7 @@ class TenantMade(Struct, frozen=True):
     """The tenant's first API key, with the admin role. It cannot be retrieved later."""
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key")
+        return redacted_repr(self, "api_key")
 
 
 class KeyMade(Struct, frozen=True):
@@ -366,7 +369,7 @@ class KeyMade(Struct, frozen=True):
     """The complete key, including its secret. It cannot be retrieved later."""
 
     def __repr__(self) -> str:
-        return redacted(self, "api_key")
+        return redacted_repr(self, "api_key")
 
 
 class Done(Struct, frozen=True):
@@ -785,7 +788,7 @@ def decode_result(body: bytes, kind: type[Any]) -> Any:
     return msgspec.msgpack.decode(body, type=kind)
 
 
-def info_of(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY) -> TenantInfo:
+def tenant_info(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY) -> TenantInfo:
     return TenantInfo(
         tenant.id, tenant.number, tenant.display, str(tenant.state), tenant.plan, tenant.weight,
         msgspec.structs.asdict(tenant.quotas), [key_info(key, expiry_of(key.id)) for key in tenant.keys],

@@ -15,10 +15,10 @@ import msgspec
 from holdfast.protocol.changes import RevokeJoinToken
 from holdfast.protocol.errors import InvalidArgument, NotFound
 from holdfast.protocol.limits import TOKEN_MAX
-from holdfast.protocol.redact import has_key, quoted, without_secrets
-from holdfast.protocol.security.api_keys import typed_key_id
-from holdfast.protocol.security.join_tokens import typed_join_token_id
-from holdfast.protocol.text.values import cleaned
+from holdfast.protocol.redact import contains_api_key, quoted, without_secrets
+from holdfast.protocol.security.api_keys import parse_key_id
+from holdfast.protocol.security.join_tokens import parse_join_token_id
+from holdfast.protocol.text.values import clean_input
 
 from .requests import (
     AdminRequest,
@@ -41,7 +41,7 @@ AUDIT_ACTIONS: Final = (
 _TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 
 
-def understood(request: AdminRequest) -> AdminRequest:
+def normalize_request(request: AdminRequest) -> AdminRequest:
     """Return the request with its ids in their normal form.
 
     Raises :class:`NotFound` if the id of the tenant or key to act on is malformed, because callers handle that like any
@@ -59,18 +59,18 @@ def understood(request: AdminRequest) -> AdminRequest:
             if (label := fields.get(name)) and without_secrets(label) != label:
                 raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
     # An empty value selects the default, if the field has one.
-    given = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
+    given_fields = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
     try:
-        normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
+        normalized = {name: normalize(fields[name]) for name, normalize in _NORMALIZERS.items() if name in given_fields}
         if isinstance(request, RevokeJoinToken):
-            normal["id"] = typed_join_token_id(request.id)
+            normalized["id"] = parse_join_token_id(request.id)
     except InvalidArgument as error:
         if isinstance(request, ListAudit):
             raise
         raise NotFound(str(error)) from None
     if isinstance(request, BreakLock | EndSession | UnmarkLock):
-        normal["reason"] = without_secrets(request.reason)
-    return msgspec.structs.replace(request, **normal)
+        normalized["reason"] = without_secrets(request.reason)
+    return msgspec.structs.replace(request, **normalized)
 
 
 def check_action(action: str) -> None:
@@ -97,32 +97,32 @@ def _check_encodable(name: str, value: Any) -> None:
             ) from None
 
 
-def _tenant_id(text: str) -> str:
-    tenant = cleaned(text)
+def _normalize_tenant_id(text: str) -> str:
+    tenant = clean_input(text)
     if _TENANT_ID.fullmatch(tenant):
         return tenant
     hint = f": did you mean {quoted(tenant.lower())}?" if _TENANT_ID.fullmatch(tenant.lower()) else ""
     raise InvalidArgument(f"a tenant id must consist of a-z, 0-9 and hyphens, got {quoted(text)}{hint}")
 
 
-def _target(text: str) -> str:
+def _normalize_target(text: str) -> str:
     """Replace a whole API key with its id. Other text is kept as it is, because it may be a lock name."""
-    is_key = has_key(text) and re.fullmatch(r"hf_[a-z2-7]{12}_[\w-]+", cleaned(text))
-    return typed_key_id(text) if is_key else without_secrets(text)
+    is_key = contains_api_key(text) and re.fullmatch(r"hf_[a-z2-7]{12}_[\w-]+", clean_input(text))
+    return parse_key_id(text) if is_key else without_secrets(text)
 
 
-def _word(text: str) -> str:
+def _normalize_word(text: str) -> str:
     """Return a case-insensitive word in lower case. An invalid one is kept, so that its handler rejects it."""
-    return text if has_key(text) else cleaned(text).lower() or text
+    return text if contains_api_key(text) else clean_input(text).lower() or text
 
 
-_READERS: Final[dict[str, Callable[[str], str]]] = {
-    "id": cleaned,
-    "tenant": _tenant_id,
-    "key": typed_key_id,
-    "target": _target,
-    "session": _word,
-    "action": _word,
-    "plan": _word,
+_NORMALIZERS: Final[dict[str, Callable[[str], str]]] = {
+    "id": clean_input,
+    "tenant": _normalize_tenant_id,
+    "key": parse_key_id,
+    "target": _normalize_target,
+    "session": _normalize_word,
+    "action": _normalize_word,
+    "plan": _normalize_word,
 }
 """The function that normalizes each field, in every request that has it."""

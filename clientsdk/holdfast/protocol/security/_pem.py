@@ -20,13 +20,13 @@ from typing import Final
 from holdfast.protocol.text.values import file_text
 
 FILE_BYTES_MAX: Final = 16 << 20
-TRUSTED: Final = "TRUSTED CERTIFICATE"
+TRUSTED_LABEL: Final = "TRUSTED CERTIFICATE"
 """The label of OpenSSL's certificates with trust settings, which some system bundles contain."""
 
 _BEGIN: Final = "-----BEGIN "
 _BLOCK: Final = re.compile(r"([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
-_CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", TRUSTED)
-_KEYS: Final = ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY")
+_CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", TRUSTED_LABEL)
+_KEY_LABELS: Final = ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY")
 _SEQUENCE: Final = 0x30
 _VERSION: Final = 0xA0
 _UTC_TIME: Final = 0x17
@@ -47,54 +47,56 @@ class Certificate:
     end: datetime.datetime
 
 
-def read_file(what: str, path: Path) -> bytes:
-    """Return the contents of a file, following symbolic links. ``what`` names the file's role in errors."""
+def read_file(file_role: str, path: Path) -> bytes:
+    """Return the contents of a file, following symbolic links. ``file_role`` names the file's role in errors."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         dangling = isinstance(error, FileNotFoundError) and os.path.islink(path)
-        why = "it is a symbolic link to a missing file" if dangling else error.strerror
-        raise TlsUnusable(f"cannot read {what} {path}: {why}") from None
+        reason = "it is a symbolic link to a missing file" if dangling else error.strerror
+        raise TlsUnusable(f"cannot read {file_role} {path}: {reason}") from None
     if len(data) > FILE_BYTES_MAX:
-        raise TlsUnusable(f"the {what} {path} must be a PEM file, got more than {FILE_BYTES_MAX >> 20} MiB")
+        raise TlsUnusable(f"the {file_role} {path} must be a PEM file, got more than {FILE_BYTES_MAX >> 20} MiB")
     return data
 
 
-def certificates_in(what: str, path: Path, data: bytes) -> tuple[Certificate, ...]:
+def parse_certificates(file_role: str, path: Path, data: bytes) -> tuple[Certificate, ...]:
     """Return the certificates in a file's contents, in their order. There is at least one."""
-    name = f"the {what} {path}"
-    blocks = _blocks(name, data, "openssl x509 -inform DER")
-    found = []
+    name = f"the {file_role} {path}"
+    blocks = _split_blocks(name, data, "openssl x509 -inform DER")
+    certificates = []
     for label, body in blocks:
-        if label in _CERTIFICATES:
+        if label in _CERTIFICATE_LABELS:
             try:
-                found.append(_certificate(label, _decoded(body)))
+                certificates.append(_parse_certificate(label, _decode_block(body)))
             except (ValueError, IndexError):
-                raise TlsUnusable(f"{name} is damaged: its certificate {len(found) + 1} cannot be decoded") from None
-    if not found:
-        raise TlsUnusable(f"{name} must contain a PEM certificate, got {_labels(blocks)}")
-    return tuple(found)
+                raise TlsUnusable(
+                    f"{name} is damaged: its certificate {len(certificates) + 1} cannot be decoded"
+                ) from None
+    if not certificates:
+        raise TlsUnusable(f"{name} must contain a PEM certificate, got {_describe_blocks(blocks)}")
+    return tuple(certificates)
 
 
-def key_in(path: Path, data: bytes) -> str:
+def parse_private_key(path: Path, data: bytes) -> str:
     """Return the first private key in a file's contents."""
     name = f"the key {path}"
-    blocks = _blocks(name, data, "openssl pkey -inform DER")
+    blocks = _split_blocks(name, data, "openssl pkey -inform DER")
     for label, body in blocks:
-        if label == "ENCRYPTED PRIVATE KEY" or (label in _KEYS and ",ENCRYPTED" in body):
+        if label == "ENCRYPTED PRIVATE KEY" or (label in _KEY_LABELS and ",ENCRYPTED" in body):
             raise TlsUnusable(f"{name} is encrypted, and a server cannot prompt for a password: decrypt it")
-        if label in _KEYS:
+        if label in _KEY_LABELS:
             try:
-                der = _decoded(body)
-                next(_elements(der))
+                der = _decode_block(body)
+                next(_der_elements(der))
             except (ValueError, IndexError):
                 raise TlsUnusable(f"{name} is damaged: it cannot be decoded") from None
-            return _encoded(label, der)
-    raise TlsUnusable(f"{name} must contain a PEM private key, got {_labels(blocks)}")
+            return _encode_block(label, der)
+    raise TlsUnusable(f"{name} must contain a PEM private key, got {_describe_blocks(blocks)}")
 
 
-def joined(certificates: tuple[Certificate, ...]) -> str:
+def join_pem(certificates: tuple[Certificate, ...]) -> str:
     """Return certificates as the contents of one PEM file."""
     return "".join(each.pem for each in certificates)
 
@@ -108,13 +110,13 @@ def as_file(text: str) -> Iterator[Path]:
             stack.callback(os.close, descriptor)
             path = _DESCRIPTORS / str(descriptor)
         else:
-            memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - the directory is private
-            path = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=memory)), "tls.pem")
+            tmpfs = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - the directory is private
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=tmpfs)), "tls.pem")
         path.write_text(text, "ascii")
         yield path
 
 
-def _blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str]]:
+def _split_blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str]]:
     """Return the label and body of each PEM block. Text between the blocks, such as a byte-order mark, is ignored."""
     # Without the zero bytes, a UTF-16 file that was appended to another file is readable too.
     text = file_text(data, "replace").replace("\0", "")
@@ -134,48 +136,48 @@ def _blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str]]:
     return [(match[1], match[2]) for match in matches]
 
 
-def _labels(blocks: list[tuple[str, str]]) -> str:
+def _describe_blocks(blocks: list[tuple[str, str]]) -> str:
     return f"only a block of the type {blocks[0][0]}" if blocks else "no BEGIN line"
 
 
-def _decoded(body: str) -> bytes:
+def _decode_block(body: str) -> bytes:
     """Decode a block's body. Line breaks may be missing, or escaped as in a JSON string."""
     return base64.b64decode(re.sub(r"\s|\\[rn]", "", body), validate=True)
 
 
-def _encoded(label: str, der: bytes) -> str:
+def _encode_block(label: str, der: bytes) -> str:
     text = base64.b64encode(der).decode()
-    lines = "".join(f"{text[at : at + 64]}\n" for at in range(0, len(text), 64))
+    lines = "".join(f"{text[offset : offset + 64]}\n" for offset in range(0, len(text), 64))
     return f"{_BEGIN}{label}-----\n{lines}-----END {label}-----\n"
 
 
-def _certificate(label: str, der: bytes) -> Certificate:
+def _parse_certificate(label: str, der: bytes) -> Certificate:
     """Decode a certificate (RFC 5280, section 4.1). Raises ``ValueError`` or ``IndexError`` if it is malformed."""
-    (_, signed), _, _ = _elements(next(_elements(der))[1])
-    fields = [content for tag, content in _elements(signed) if tag != _VERSION]
+    (_, signed), _, _ = _der_elements(next(_der_elements(der))[1])
+    fields = [content for tag, content in _der_elements(signed) if tag != _VERSION]
     _, _, _, validity, _, public_key = fields[:6]
-    start, end = (_time(tag, content.decode()) for tag, content in _elements(validity))
-    pem = _encoded(TRUSTED if label == TRUSTED else "CERTIFICATE", der)
-    return Certificate(pem, next(_elements(public_key))[1], start, end)
+    start, end = (_parse_time(tag, content.decode()) for tag, content in _der_elements(validity))
+    pem = _encode_block(TRUSTED_LABEL if label == TRUSTED_LABEL else "CERTIFICATE", der)
+    return Certificate(pem, next(_der_elements(public_key))[1], start, end)
 
 
-def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
+def _der_elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and content of each DER element in ``der``, which must contain at least one."""
-    at = 0
-    while at == 0 or at < len(der):
-        tag, size = der[at], der[at + 1]
-        at += 2
+    offset = 0
+    while offset == 0 or offset < len(der):
+        tag, size = der[offset], der[offset + 1]
+        offset += 2
         if size & 0x80:
-            digits = size & 0x7F
-            size = int.from_bytes(der[at : at + digits])
-            at += digits
-        if at + size > len(der):
+            length_bytes = size & 0x7F
+            size = int.from_bytes(der[offset : offset + length_bytes])
+            offset += length_bytes
+        if offset + size > len(der):
             raise ValueError("an element is longer than its container")
-        yield tag, der[at : at + size]
-        at += size
+        yield tag, der[offset : offset + size]
+        offset += size
 
 
-def _time(tag: int, text: str) -> datetime.datetime:
+def _parse_time(tag: int, text: str) -> datetime.datetime:
     if tag == _UTC_TIME:
         text = ("19" if text >= "50" else "20") + text
     return datetime.datetime.fromisoformat(f"{text[:8]}T{text[8:]}").astimezone(datetime.UTC)

@@ -17,19 +17,19 @@ SECRET_CHARS: Final = 43
 SALT_BYTES: Final = 16
 DIGEST_BYTES: Final = 32
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
-_AROUND: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*"
+_PADDING: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*"
 """The characters that editors, shells and documents leave around a key: whitespace, quotes and a byte-order mark."""
-_BEFORE: Final = rf"{_AROUND}(?:(?i:bearer)\b{_AROUND})?"
-_TYPED: Final = re.compile(rf"{_BEFORE}(hf_[A-Za-z0-9_-]+|){_AROUND}")
+_LEADING: Final = rf"{_PADDING}(?:(?i:bearer)\b{_PADDING})?"
+_KEY_INPUT: Final = re.compile(rf"{_LEADING}(hf_[A-Za-z0-9_-]+|){_PADDING}")
 _ID: Final = rf"([a-zA-Z2-7]{{{ID_CHARS}}})"
-_TYPED_ID: Final = re.compile(rf"{_BEFORE}(?:{_ID}|hf_{_ID}(?:_[A-Za-z0-9_-]*)?){_AROUND}")
-_BEGUN: Final = re.compile(rf"{_BEFORE}hf_")
+_KEY_ID_INPUT: Final = re.compile(rf"{_LEADING}(?:{_ID}|hf_{_ID}(?:_[A-Za-z0-9_-]*)?){_PADDING}")
+_KEY_START: Final = re.compile(rf"{_LEADING}hf_")
 
 
 def new_key(name: str, role: KeyRole, prefix: str, now_ms: int) -> tuple[ApiKey, str]:
     """Generate a key with 256 random bits. Return its stored record and the string that its owner receives."""
-    number = base64.b32encode(secrets.token_bytes(8)).decode().lower()[:ID_CHARS]
-    text = f"hf_{number}_{secrets.token_urlsafe(32)}"
+    key_id = base64.b32encode(secrets.token_bytes(8)).decode().lower()[:ID_CHARS]
+    text = f"hf_{key_id}_{secrets.token_urlsafe(32)}"
     return key_record(text, name, role, prefix, now_ms, secrets.token_bytes(SALT_BYTES)), text
 
 
@@ -44,13 +44,13 @@ def key_record(text: str, name: str, role: KeyRole, prefix: str, now_ms: int, sa
 def split_key(text: str) -> tuple[str, str] | None:
     """Split ``hf_ID_SECRET`` into id and secret, or return None if the string has another form."""
     head, _, rest = text.partition("_")
-    number, _, secret = rest.partition("_")
-    if head != "hf" or len(number) != ID_CHARS or not _ALPHABET.issuperset(number) or len(secret) != SECRET_CHARS:
+    key_id, _, secret = rest.partition("_")
+    if head != "hf" or len(key_id) != ID_CHARS or not _ALPHABET.issuperset(key_id) or len(secret) != SECRET_CHARS:
         return None
-    return number, secret
+    return key_id, secret
 
 
-def typed_key(text: str, source: str) -> str:
+def parse_api_key(text: str, source: str) -> str:
     """Extract an API key from user input, dropping surrounding whitespace and quotes. Blank input gives "".
 
     Raises :class:`InvalidArgument` if the input cannot be a key. The message names ``source`` and never includes the
@@ -58,30 +58,30 @@ def typed_key(text: str, source: str) -> str:
     """
     if not isinstance(text, str):
         raise InvalidArgument(f"{source} must be a string, got {type(text).__name__}")
-    found = _TYPED.fullmatch(text)
-    if found is not None:
-        return found[1]
-    if _BEGUN.match(text) is None:
-        flaw = "it does not begin with hf_"
+    match = _KEY_INPUT.fullmatch(text)
+    if match is not None:
+        return match[1]
+    if _KEY_START.match(text) is None:
+        problem = "it does not begin with hf_"
     elif len(text.split()) > 1:
-        flaw = "it contains a space or a line break"
+        problem = "it contains a space or a line break"
     else:
-        flaw = "it has characters that keys never contain"
-    raise InvalidArgument(f"{source} is not an API key: {flaw}. Copy only the key, which has the form hf_ID_SECRET")
+        problem = "it has characters that keys never contain"
+    raise InvalidArgument(f"{source} is not an API key: {problem}. Copy only the key, which has the form hf_ID_SECRET")
 
 
-def typed_key_id(text: str) -> str:
+def parse_key_id(text: str) -> str:
     """Extract a key's id from user input, which may also be the whole key.
 
     Raises :class:`InvalidArgument` with a message that never includes the input, which may be a secret.
     """
-    found = _TYPED_ID.fullmatch(text)
-    if found is None:
+    match = _KEY_ID_INPUT.fullmatch(text)
+    if match is None:
         raise InvalidArgument(
             f"a key id must be the {ID_CHARS} letters and digits in the middle of hf_ID_SECRET, or the whole key: "
             "'holdfast key list' shows the id for each name"
         )
-    return (found[1] or found[2]).lower()
+    return (match[1] or match[2]).lower()
 
 
 def digest_of(salt: bytes, secret: str) -> bytes:

@@ -12,7 +12,7 @@ from typing import Final
 
 from holdfast.protocol.errors import InvalidArgument
 from holdfast.protocol.redact import quoted
-from holdfast.protocol.text.values import cleaned
+from holdfast.protocol.text.values import clean_input
 
 from .api_keys import SECRET_CHARS, digest_of
 
@@ -46,10 +46,10 @@ def parse_join_token(text: str, source: str = "the join token") -> JoinToken:
 
     Raises :class:`InvalidArgument` with a message that names ``source`` and never includes the input.
     """
-    text = cleaned(text)
-    found = _TOKEN.fullmatch(text)
-    if found is not None:
-        return JoinToken(*found.groups())
+    text = clean_input(text)
+    match = _TOKEN.fullmatch(text)
+    if match is not None:
+        return JoinToken(*match.groups())
     if text.startswith("hfj_"):
         got = "an incomplete or altered one"
     elif text.startswith("hf_"):
@@ -61,9 +61,9 @@ def parse_join_token(text: str, source: str = "the join token") -> JoinToken:
     )
 
 
-def typed_join_token_id(text: str) -> str:
+def parse_join_token_id(text: str) -> str:
     """Return the id of a token, given either that id or the whole token. Raises :class:`InvalidArgument`."""
-    text = cleaned(text)
+    text = clean_input(text)
     if text.startswith("hfj_"):
         return parse_join_token(text).id
     if JOIN_TOKEN_ID.fullmatch(text.lower()) is None:

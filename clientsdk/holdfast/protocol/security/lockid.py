@@ -9,7 +9,7 @@ import msgspec
 from holdfast.protocol.errors import InvalidLockID
 from holdfast.protocol.limits import LOCK_ID_CHARACTERS_MAX, TOKEN_MAX
 from holdfast.protocol.names import check_name
-from holdfast.protocol.security.signing import signed, verified
+from holdfast.protocol.security.signing import sign, verify_signed
 
 PREFIX: Final = "hf1_"
 _PURPOSE: Final = b"lock id"
@@ -24,7 +24,7 @@ class LockID(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
     def text(self, key: bytes) -> str:
         """Return the LockID as a string, signed with the tenant's key so that it cannot be forged or altered."""
-        return PREFIX + signed(key, _PURPOSE, msgspec.msgpack.encode(self))
+        return PREFIX + sign(key, _PURPOSE, msgspec.msgpack.encode(self))
 
 
 def parse_lock_id(text: str, tenant: int, key: bytes) -> LockID:
@@ -37,12 +37,12 @@ def parse_lock_id(text: str, tenant: int, key: bytes) -> LockID:
     if not text.startswith(PREFIX) or len(text) > LOCK_ID_CHARACTERS_MAX:
         raise InvalidLockID("a LockID must start with hf1_: pass the string exactly as the grant returned it")
     try:
-        found = msgspec.msgpack.decode(verified(key, _PURPOSE, text[len(PREFIX) :]), type=LockID)
-        check_name(found.name)
+        lock_id = msgspec.msgpack.decode(verify_signed(key, _PURPOSE, text[len(PREFIX) :]), type=LockID)
+        check_name(lock_id.name)
     except (ValueError, msgspec.DecodeError):
-        found = None
-    if found is None or found.tenant != tenant or not 0 < found.token <= TOKEN_MAX:
+        lock_id = None
+    if lock_id is None or lock_id.tenant != tenant or not 0 < lock_id.token <= TOKEN_MAX:
         raise InvalidLockID(
             "this LockID is damaged or belongs to another tenant: pass the string exactly as the grant returned it"
         )
-    return found
+    return lock_id

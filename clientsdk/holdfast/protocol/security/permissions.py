@@ -14,8 +14,8 @@ from holdfast.protocol.frames import Kind, Options
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 
 _RANKS: Final = {KeyRole.READ: 0, KeyRole.LOCKS: 1, KeyRole.ADMIN: 2}
-_LOOKS: Final = bytes([Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
-_BY_PREFIX: Final = bytes([Kind.LIST, Kind.CLAIM, Kind.CONTENDED])
+_READ_KINDS: Final = bytes([Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
+_PREFIX_KINDS: Final = bytes([Kind.LIST, Kind.CLAIM, Kind.CONTENDED])
 
 
 def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
@@ -34,7 +34,7 @@ def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
 
 def kinds_allowed(key: Principal) -> bytes:
     """Return the kinds of operations that the API key may perform on every lock, provided that they have no options."""
-    return b"" if key.prefix or key.tenant == OPERATOR else _ALLOWED[key.role]
+    return b"" if key.prefix or key.tenant == OPERATOR else _KINDS_BY_ROLE[key.role]
 
 
 def check_operations(key: Principal, kinds: bytes, names: Sequence[str], options: Mapping[int, Options]) -> None:
@@ -43,15 +43,17 @@ def check_operations(key: Principal, kinds: bytes, names: Sequence[str], options
         return
     check_tenant(key.tenant)
     # Batches are long, and usually the kinds alone show that everything is allowed.
-    settled = not kinds.translate(None, kinds_allowed(key))
-    for at in options if settled else range(len(kinds)):
-        if 0 <= at < len(kinds):
-            kind, name, more = kinds[at], names[at], options.get(at)
-            if kind == Kind.SESSIONS or (more is not None and more.session and kind in (Kind.END, Kind.HOLDS)):
+    all_kinds_allowed = not kinds.translate(None, kinds_allowed(key))
+    for index in options if all_kinds_allowed else range(len(kinds)):
+        if 0 <= index < len(kinds):
+            kind, name, op_options = kinds[index], names[index], options.get(index)
+            if kind == Kind.SESSIONS or (
+                op_options is not None and op_options.session and kind in (Kind.END, Kind.HOLDS)
+            ):
                 name = ""  # A session may hold locks with any name.
-            elif not name and kind not in _BY_PREFIX:
+            elif not name and kind not in _PREFIX_KINDS:
                 name = key.prefix  # The operation does not refer to a name.
-            check_permission(key, _needed(kind, more), name)
+            check_permission(key, _required_role(kind, op_options), name)
 
 
 def check_tenant(tenant: int) -> None:
@@ -69,13 +71,13 @@ def takes_from_others(kind: int, options: Options | None) -> bool:
     return (kind == Kind.END and bool(options.session)) or (kind == Kind.ACQUIRE and options.now)
 
 
-def _needed(kind: int, options: Options | None) -> KeyRole:
-    if kind in _LOOKS:
+def _required_role(kind: int, options: Options | None) -> KeyRole:
+    if kind in _READ_KINDS:
         return KeyRole.READ
     return KeyRole.ADMIN if takes_from_others(kind, options) else KeyRole.LOCKS
 
 
-_ALLOWED: Final = {
-    role: bytes(kind for kind in Kind if _RANKS[_needed(kind, None)] <= rank) for role, rank in _RANKS.items()
+_KINDS_BY_ROLE: Final = {
+    role: bytes(kind for kind in Kind if _RANKS[_required_role(kind, None)] <= rank) for role, rank in _RANKS.items()
 }
 """The kinds of operations that each role may perform, provided that they have no options."""

@@ -20,12 +20,12 @@ def signing_key(secret: str, tenant: int) -> bytes:
     ).digest()
 
 
-def signed(key: bytes, purpose: bytes, body: bytes) -> str:
+def sign(key: bytes, purpose: bytes, body: bytes) -> str:
     """Return ``body`` and its signature as URL-safe base64. ``purpose`` (up to 16 bytes) separates kinds of strings."""
     return base64.urlsafe_b64encode(_signature(key, purpose, body) + body).decode().rstrip("=")
 
 
-def verified(key: bytes, purpose: bytes, text: str) -> bytes:
+def verify_signed(key: bytes, purpose: bytes, text: str) -> bytes:
     """Return the body of a signed string. Raises ``ValueError`` unless it was signed with this key and purpose."""
     data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     body = data[SIGNATURE_BYTES:]

@@ -18,14 +18,22 @@ from typing import Final
 
 from holdfast.protocol.errors import InvalidArgument
 from holdfast.protocol.limits import TLS_LOOK_S
-from holdfast.protocol.security._pem import TRUSTED, Certificate, as_file, certificates_in, joined, key_in, read_file
+from holdfast.protocol.security._pem import (
+    TRUSTED_LABEL,
+    Certificate,
+    as_file,
+    join_pem,
+    parse_certificates,
+    parse_private_key,
+    read_file,
+)
 from holdfast.protocol.security._pem import TlsUnusable as TlsUnusable  # noqa: PLC0414 - it is imported from here
-from holdfast.protocol.text.values import cleaned, typed_path, variable
+from holdfast.protocol.text.values import clean_input, parse_path, read_env
 
 ALPN: Final = "holdfast/1"
 CA_VARIABLE: Final = "HOLDFAST_CA"
 _READS_MAX: Final = 4
-_CA: Final = "CA file"
+_CA_FILE: Final = "CA file"
 
 log = logging.getLogger("holdfast")
 
@@ -53,29 +61,29 @@ class TlsFiles:
     """The certificate chain, starting with the server's own certificate."""
     key: Path
     """The private key. It must not be encrypted, because a server cannot prompt for a password."""
-    authority: Path | None = None
+    ca: Path | None = None
     """The CA that must have signed the peer's certificate. A listener without one does not ask for client
     certificates."""
 
     @property
     def certificates(self) -> list[Path]:
         """The files that contain certificates and therefore expire."""
-        return [self.certificate] if self.authority is None else [self.certificate, self.authority]
+        return [self.certificate] if self.ca is None else [self.certificate, self.ca]
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Material:
+class TlsMaterial:
     """The parsed contents of a server's :class:`TlsFiles` at one moment."""
 
     files: TlsFiles
     chain: tuple[Certificate, ...]
     key: str
-    authorities: tuple[Certificate, ...]
+    ca_certs: tuple[Certificate, ...]
 
 
 def listening_context(files: TlsFiles) -> ssl.SSLContext:
     """Return a context for accepted connections. Raises :class:`TlsUnusable`."""
-    return _listening(_read(files))
+    return _build_listening_context(_read_material(files))
 
 
 def dialling_context(files: TlsFiles) -> ssl.SSLContext:
@@ -83,9 +91,9 @@ def dialling_context(files: TlsFiles) -> ssl.SSLContext:
 
     Raises :class:`TlsUnusable`.
     """
-    if files.authority is None:
+    if files.ca is None:
         raise TlsUnusable("--tls-ca is needed to verify the other end")
-    return _dialling(_read(files))
+    return _build_dialling_context(_read_material(files))
 
 
 def client_context(file: str | None = None) -> ssl.SSLContext:
@@ -93,65 +101,65 @@ def client_context(file: str | None = None) -> ssl.SSLContext:
 
     Raises :class:`InvalidArgument` if the file is missing or contains no certificates.
     """
-    return Trust(file).context
+    return TrustStore(file).context
 
 
-def _read(files: TlsFiles) -> Material:
+def _read_material(files: TlsFiles) -> TlsMaterial:
     """Read the files until two passes agree, because a pass may straddle a swap of the directory that holds them."""
-    roles = [("certificate", files.certificate), ("key", files.key), (_CA, files.authority)]
+    roles = [("certificate", files.certificate), ("key", files.key), (_CA_FILE, files.ca)]
     data: list[bytes] = []
     for _ in range(_READS_MAX):
-        before, data = data, [read_file(what, path) for what, path in roles if path is not None]
-        if data == before:
+        previous, data = data, [read_file(role, path) for role, path in roles if path is not None]
+        if data == previous:
             break
-    chain, key = certificates_in("certificate", files.certificate, data[0]), key_in(files.key, data[1])
-    return Material(files, chain, key, certificates_in(_CA, files.authority, data[2]) if files.authority else ())
+    chain, key = parse_certificates("certificate", files.certificate, data[0]), parse_private_key(files.key, data[1])
+    return TlsMaterial(files, chain, key, parse_certificates(_CA_FILE, files.ca, data[2]) if files.ca else ())
 
 
-def _listening(material: Material) -> ssl.SSLContext:
-    context = _server_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material)
+def _build_listening_context(material: TlsMaterial) -> ssl.SSLContext:
+    context = _configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material)
     # Disable session resumption, which would admit clients that the current CA no longer trusts.
     context.num_tickets = 0
-    if material.authorities:
+    if material.ca_certs:
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 
 
-def _dialling(material: Material) -> ssl.SSLContext:
-    return _server_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), material)
+def _build_dialling_context(material: TlsMaterial) -> ssl.SSLContext:
+    return _configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), material)
 
 
-def _server_context(context: ssl.SSLContext, material: Material) -> ssl.SSLContext:
+def _configure_context(context: ssl.SSLContext, material: TlsMaterial) -> ssl.SSLContext:
     files = material.files
     try:
-        _present(context, joined(material.chain), material.key)
+        _load_cert_chain(context, join_pem(material.chain), material.key)
     except OSError as error:
-        raise TlsUnusable(_why_not_presented(material, error)) from None
-    if files.authority is not None:
-        with _loading(files.authority, material.authorities) as (cafile, cadata):
+        raise TlsUnusable(_explain_chain_error(material, error)) from None
+    if files.ca is not None:
+        with _ca_arguments(files.ca, material.ca_certs) as (cafile, cadata):
             context.load_verify_locations(cafile, cadata=cadata)
-    return _restricted(context)
+    return _restrict_protocols(context)
 
 
-def _restricted(context: ssl.SSLContext) -> ssl.SSLContext:
+def _restrict_protocols(context: ssl.SSLContext) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN])
     return context
 
 
-def _present(context: ssl.SSLContext, chain: str, key: str) -> None:
+def _load_cert_chain(context: ssl.SSLContext, chain: str, key: str) -> None:
     with as_file(chain + key) as path:
         context.load_cert_chain(path)
 
 
-def _why_not_presented(material: Material, error: OSError) -> str:
+def _explain_chain_error(material: TlsMaterial, error: OSError) -> str:
     """Explain why OpenSSL rejected a certificate chain and its key."""
     files, reason = material.files, getattr(error, "reason", None)
     if reason not in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
         return f"the certificate {files.certificate} and the key {files.key} cannot be loaded: {error}"
     for number, certificate in enumerate(material.chain[1:], 2):
         with contextlib.suppress(OSError):
-            _present(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate.pem, material.key)
+            _load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate.pem, material.key)
             return (
                 f"the chain in {files.certificate} is in reversed or wrong order: the key {files.key} belongs to its "
                 f"certificate {number}, but the server's own certificate must come first, followed by its issuers"
@@ -160,20 +168,20 @@ def _why_not_presented(material: Material, error: OSError) -> str:
 
 
 @contextlib.contextmanager
-def _loading(path: Path, authorities: tuple[Certificate, ...]) -> Iterator[tuple[Path | None, str | None]]:
+def _ca_arguments(path: Path, ca_certs: tuple[Certificate, ...]) -> Iterator[tuple[Path | None, str | None]]:
     """Provide the ``cafile`` and ``cadata`` arguments of ``ssl``, and turn its errors into :class:`TlsUnusable`."""
-    text = joined(authorities)
+    text = join_pem(ca_certs)
     try:
-        if TRUSTED in text:  # OpenSSL reads trust settings only from a file.
+        if TRUSTED_LABEL in text:  # OpenSSL reads trust settings only from a file.
             with as_file(text) as file:
                 yield file, None
         else:
             yield None, text
     except OSError as error:
-        raise TlsUnusable(f"the {_CA} {path} cannot be loaded: {error}") from None
+        raise TlsUnusable(f"the {_CA_FILE} {path} cannot be loaded: {error}") from None
 
 
-def _check_renewal(old: Material, new: Material) -> None:
+def _check_renewal(old: TlsMaterial, new: TlsMaterial) -> None:
     """Raise :class:`TlsUnusable` if a certificate that is valid now would be replaced by one that is not."""
     now, current, offered = datetime.datetime.now(datetime.UTC), old.chain[0], new.chain[0]
     if current.start <= now <= current.end:
@@ -181,21 +189,23 @@ def _check_renewal(old: Material, new: Material) -> None:
             raise TlsUnusable(f"the certificate {new.files.certificate} expired on {offered.end}")
         if offered.start > now:
             raise TlsUnusable(f"the certificate {new.files.certificate} is not valid until {offered.start}")
-    if new.files.authority is not None:
-        _check_authorities(new.files.authority, old.authorities, new.authorities)
+    if new.files.ca is not None:
+        _check_ca_renewal(new.files.ca, old.ca_certs, new.ca_certs)
 
 
-def _check_authorities(path: Path, old: tuple[Certificate, ...], new: tuple[Certificate, ...]) -> None:
+def _check_ca_renewal(path: Path, old: tuple[Certificate, ...], new: tuple[Certificate, ...]) -> None:
     """Raise :class:`TlsUnusable` if CAs that have all expired would replace one that has not."""
     now, end = datetime.datetime.now(datetime.UTC), max(each.end for each in new)
     if end < now and any(each.end >= now for each in old):
-        raise TlsUnusable(f"the {_CA} {path} contains only expired certificates, of which the last expired on {end}")
+        raise TlsUnusable(
+            f"the {_CA_FILE} {path} contains only expired certificates, of which the last expired on {end}"
+        )
 
 
-class Reloading:
+class ReloadableTls:
     """TLS settings that follow their files, and keep the last usable contents while the files are unusable."""
 
-    trouble = ""
+    reload_error = ""
     """The reason why the latest reload failed, or an empty string if it succeeded."""
 
     def refresh(self, *, force: bool = False) -> bool:
@@ -207,23 +217,23 @@ class Reloading:
         try:
             changed = self._load()
         except TlsUnusable as error:
-            known, self.trouble = self.trouble, str(error)
-            if self.trouble == known and not force:
+            previous_error, self.reload_error = self.reload_error, str(error)
+            if self.reload_error == previous_error and not force:
                 return False
             raise
-        known, self.trouble = self.trouble, ""
-        return changed or bool(known)
+        previous_error, self.reload_error = self.reload_error, ""
+        return changed or bool(previous_error)
 
     def _load(self) -> bool:
         """Put the files' contents in force, and return whether they have changed."""
         raise NotImplementedError
 
-    def in_force(self) -> dict[Path, tuple[Certificate, ...]]:
+    def active_certificates(self) -> dict[Path, tuple[Certificate, ...]]:
         """Return the certificates that new connections use, by the file from which they were loaded."""
         raise NotImplementedError
 
 
-class Certificates(Reloading):
+class Certificates(ReloadableTls):
     """A server's current TLS contexts for one set of files.
 
     The constructor raises :class:`TlsUnusable` if the files are unusable. If they become unusable later, the previous
@@ -232,16 +242,16 @@ class Certificates(Reloading):
 
     def __init__(self, files: TlsFiles) -> None:
         self.files = files
-        self._checks: list[Callable[[Material], None]] = []
-        self._install(_read(files))
+        self._checks: list[Callable[[TlsMaterial], None]] = []
+        self._install(_read_material(files))
 
-    def require(self, check: Callable[[Material], None]) -> None:
+    def add_check(self, check: Callable[[TlsMaterial], None]) -> None:
         """Apply ``check``, which raises :class:`TlsUnusable`, to the current material and before every reload."""
         check(self.material)
         self._checks.append(check)
 
     def _load(self) -> bool:
-        material = _read(self.files)
+        material = _read_material(self.files)
         if material == self.material:
             return False
         _check_renewal(self.material, material)
@@ -250,38 +260,41 @@ class Certificates(Reloading):
         self._install(material)
         return True
 
-    def _install(self, material: Material) -> None:
-        self.listening, self.dialling = _listening(material), _dialling(material) if material.authorities else None
+    def _install(self, material: TlsMaterial) -> None:
+        self.server_context, self.dial_context = (
+            _build_listening_context(material),
+            _build_dialling_context(material) if material.ca_certs else None,
+        )
         self.material = material
 
-    def in_force(self) -> dict[Path, tuple[Certificate, ...]]:
-        found = {self.files.certificate: self.material.chain}
-        if self.files.authority is not None:
-            found[self.files.authority] = found.get(self.files.authority, ()) + self.material.authorities
-        return found
+    def active_certificates(self) -> dict[Path, tuple[Certificate, ...]]:
+        by_file = {self.files.certificate: self.material.chain}
+        if self.files.ca is not None:
+            by_file[self.files.ca] = by_file.get(self.files.ca, ()) + self.material.ca_certs
+        return by_file
 
-    def toward(self, name: str, *others: str) -> LinkTls | None:
+    def for_server(self, name: str, *other_names: str) -> LinkTls | None:
         """Return the TLS settings for connecting to a server with one of these names, or None without a CA."""
-        return LinkTls(self.dialling, name, others) if self.dialling is not None else None
+        return LinkTls(self.dial_context, name, other_names) if self.dial_context is not None else None
 
-    def toward_node(self, node: int, cluster: str, *, joined: bool = False) -> LinkTls | None:
+    def for_node(self, node: int, cluster: str, *, joined: bool = False) -> LinkTls | None:
         """Return the TLS settings for connecting to one node.
 
         ``joined`` says that the node is not in the formation, and so probably has only the shared name.
         """
         if joined:
-            return self.toward_any_node(cluster, [node])
-        return self.toward(node_name(node, cluster), any_node_name(cluster))
+            return self.for_any_node(cluster, [node])
+        return self.for_server(node_name(node, cluster), any_node_name(cluster))
 
-    def toward_any_node(self, cluster: str, nodes: Sequence[int] = ()) -> LinkTls | None:
+    def for_any_node(self, cluster: str, nodes: Sequence[int] = ()) -> LinkTls | None:
         """Return the TLS settings for connecting to an unknown node.
 
         The certificates of earlier releases lack the shared name, so the own names of ``nodes`` are accepted too.
         """
-        return self.toward(any_node_name(cluster), *(node_name(node, cluster) for node in nodes))
+        return self.for_server(any_node_name(cluster), *(node_name(node, cluster) for node in nodes))
 
 
-class Trust(Reloading):
+class TrustStore(ReloadableTls):
     """The CAs by which a client verifies routers: those in ``source``, or else in ``HOLDFAST_CA``, or else the
     system's. A context as the ``source`` belongs to the application and is used unchanged.
 
@@ -292,20 +305,20 @@ class Trust(Reloading):
     def __init__(self, source: ssl.SSLContext | Path | str | None = None, *, required: bool = True) -> None:
         self._file: Path | None = None
         self._data = b""
-        self._authorities: tuple[Certificate, ...] = ()
+        self._ca_certs: tuple[Certificate, ...] = ()
         self._is_system = False
         if isinstance(source, ssl.SSLContext):
             self.context = source
-        elif cleaned(str(source or "")) or (source := variable(CA_VARIABLE)):
-            self._follow(source or "", required=required)
+        elif clean_input(str(source or "")) or (source := read_env(CA_VARIABLE)):
+            self._use_ca_file(source or "", required=required)
         else:
-            self._follow_system()
+            self._use_system_cas()
 
-    def _follow(self, file: Path | str, *, required: bool) -> None:
+    def _use_ca_file(self, file: Path | str, *, required: bool) -> None:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             # The program may change its directory later. Do not resolve links, because they may be swapped.
-            self._file = typed_path(file).absolute()
+            self._file = parse_path(file).absolute()
             self._load()
         except ValueError as error:
             raise InvalidArgument(f"{CA_VARIABLE} {error}") from None
@@ -315,12 +328,12 @@ class Trust(Reloading):
         if self._file is not None and self._file.is_fifo():
             self._file = None  # A pipe can be read only once.
 
-    def _follow_system(self) -> None:
+    def _use_system_cas(self) -> None:
         self._is_system = True
         if bundle := ssl.get_default_verify_paths().cafile:
             with contextlib.suppress(TlsUnusable):
-                self._file, self._data = Path(bundle).absolute(), read_file(_CA, Path(bundle))
-        self.context = _restricted(ssl.create_default_context())
+                self._file, self._data = Path(bundle).absolute(), read_file(_CA_FILE, Path(bundle))
+        self.context = _restrict_protocols(ssl.create_default_context())
 
     def current(self) -> ssl.SSLContext:
         """Return the context for a new connection, after reading the CA file again."""
@@ -333,29 +346,29 @@ class Trust(Reloading):
     def _load(self) -> bool:
         if self._file is None:
             return False
-        data = read_file(_CA, self._file)
+        data = read_file(_CA_FILE, self._file)
         if data and data == self._data:
             return False
-        authorities = certificates_in(_CA, self._file, data)
-        _check_authorities(self._file, self._authorities, authorities)
-        with _loading(self._file, authorities) as (cafile, cadata):
+        ca_certs = parse_certificates(_CA_FILE, self._file, data)
+        _check_ca_renewal(self._file, self._ca_certs, ca_certs)
+        with _ca_arguments(self._file, ca_certs) as (cafile, cadata):
             context = ssl.create_default_context(cafile=cafile, cadata=cadata)
             if self._is_system:
                 context.load_default_certs()
-        self.context, self._authorities, self._data = _restricted(context), authorities, data
+        self.context, self._ca_certs, self._data = _restrict_protocols(context), ca_certs, data
         return True
 
-    def in_force(self) -> dict[Path, tuple[Certificate, ...]]:
-        return {self._file: self._authorities} if self._file and self._authorities and not self._is_system else {}
+    def active_certificates(self) -> dict[Path, tuple[Certificate, ...]]:
+        return {self._file: self._ca_certs} if self._file and self._ca_certs and not self._is_system else {}
 
 
-ClientTls = Trust | ssl.SSLContext | None
+ClientTls = TrustStore | ssl.SSLContext | None
 """The ways to configure a client's TLS. None selects ``HOLDFAST_CA`` or the system's CAs."""
 
 
-def trust_of(tls: ClientTls) -> Trust:
-    """Return ``tls`` as a :class:`Trust`."""
-    return tls if isinstance(tls, Trust) else Trust(tls)
+def as_trust_store(tls: ClientTls) -> TrustStore:
+    """Return ``tls`` as a :class:`TrustStore`."""
+    return tls if isinstance(tls, TrustStore) else TrustStore(tls)
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,15 +378,15 @@ class LinkTls:
 
     context: ssl.SSLContext
     name: str
-    others: tuple[str, ...] = ()
+    other_names: tuple[str, ...] = ()
     """Further acceptable names. Trying each costs another handshake."""
 
 
 async def watch_certificates(
-    certificates: Sequence[Reloading],
+    certificates: Sequence[ReloadableTls],
     *,
     on_loaded: Callable[[], None],
-    on_trouble: Callable[[str], None],
+    on_error: Callable[[str], None],
     now: asyncio.Event,
 ) -> None:
     """Check the files every ``TLS_LOOK_S``, and immediately when ``now`` is set. Runs until cancelled."""
@@ -385,18 +398,18 @@ async def watch_certificates(
             pass
         requested = now.is_set()
         now.clear()
-        for each in certificates:
+        for source in certificates:
             try:
-                if each.refresh(force=requested) or requested:
+                if source.refresh(force=requested) or requested:
                     on_loaded()
             except TlsUnusable as error:
-                on_trouble(f"{error}; the previous certificates stay in use")
+                on_error(f"{error}; the previous certificates stay in use")
 
 
-def names_shown(transport: asyncio.BaseTransport | None) -> frozenset[str]:
+def peer_dns_names(transport: asyncio.BaseTransport | None) -> frozenset[str]:
     """Return the DNS names in the peer's verified certificate, or an empty set without TLS."""
     tls = transport.get_extra_info("ssl_object") if transport is not None else None
-    shown = tls.getpeercert() if tls is not None else None
-    if not shown:
+    certificate = tls.getpeercert() if tls is not None else None
+    if not certificate:
         return frozenset()
-    return frozenset(value for kind, value in shown.get("subjectAltName", ()) if kind == "DNS")
+    return frozenset(value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS")

@@ -11,9 +11,9 @@ import re
 import socket
 from typing import Final
 
-from holdfast.protocol.redact import has_key, quoted
+from holdfast.protocol.redact import contains_api_key, quoted
 
-from .values import cleaned
+from .values import clean_input
 
 SET_BY_KUBERNETES: Final = r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT(_\d+_.+)?)"
 """A pattern for the address variables that Kubernetes sets for a service named ``holdfast`` or ``holdfast-…``. It
@@ -40,44 +40,44 @@ def split_address(text: str, *, port_min: int = 1) -> tuple[str, int]:
     return host, int(port)
 
 
-def typed_host(text: str, *, wildcard: bool = False) -> str:
+def parse_host(text: str, *, wildcard: bool = False) -> str:
     """Parse a host name or IP address. Return it in lower-case ASCII (IDNA), and an IPv6 address without brackets.
 
     With ``wildcard``, the name may begin with ``*.``, as in a certificate.
     """
-    host = cleaned(text)
+    host = clean_input(text)
     star = "*." if wildcard and host.startswith("*.") else ""
     try:
-        return star + _host(host.removeprefix(star))
+        return star + _normalize_host(host.removeprefix(star))
     except ValueError as error:
         raise ValueError(f"must be a host name or an IP address, got {quoted(text)}: {error}") from None
 
 
-def typed_address(text: str, *, port_min: int = 1, port_default: int | None = None) -> tuple[str, int]:
-    """Parse ``HOST:PORT`` into a host, as :func:`typed_host` returns it, and a port.
+def parse_host_port(text: str, *, port_min: int = 1, port_default: int | None = None) -> tuple[str, int]:
+    """Parse ``HOST:PORT`` into a host, as :func:`parse_host` returns it, and a port.
 
     The port may be omitted if there is a ``port_default``. Pass ``port_min=0`` for a listening address.
     """
-    address = cleaned(text)
+    address = clean_input(text)
     if "://" in address:
         raise ValueError(f"{quoted(text)} is not HOST:PORT: leave out the scheme")
     if port_default is not None:
         address = _with_port(address, port_default)
     port = split_address(address, port_min=port_min)[1]
     try:
-        return _host(address.rpartition(":")[0]), port
+        return _normalize_host(address.rpartition(":")[0]), port
     except ValueError as error:
         raise ValueError(f"{quoted(text)} is not HOST:PORT: {error}") from None
 
 
-def typed_addresses(text: str) -> list[str]:
+def parse_addresses(text: str) -> list[str]:
     """Parse ``HOST:PORT,...`` into addresses in their normal form."""
-    return [join_address(*typed_address(each)) for each in text.split(",")]
+    return [join_address(*parse_host_port(each)) for each in text.split(",")]
 
 
-def typed_origin(text: str) -> str:
+def parse_origin(text: str) -> str:
     """Parse a web origin, and return it as a browser sends it in the Origin header. ``*`` and ``null`` are kept."""
-    origin = cleaned(text)
+    origin = clean_input(text)
     if origin in ("*", "null"):
         return origin
     scheme, _, rest = origin.partition("://")
@@ -92,7 +92,7 @@ def typed_origin(text: str) -> str:
         if "*" in rest:
             raise ValueError("patterns are not supported, so list each origin")
         default = _DEFAULT_PORTS.get(scheme, 0)
-        host, port = typed_address(rest, port_min=0, port_default=default)
+        host, port = parse_host_port(rest, port_min=0, port_default=default)
     except ValueError as error:
         raise ValueError(f"must be an origin such as https://admin.example, got {quoted(text)}: {error}") from None
     address = join_address(ipaddress.IPv6Address(host).compressed if ":" in host else host, port)
@@ -111,14 +111,14 @@ def _with_port(address: str, default: int) -> str:
     return f"[{address}]:{default}"
 
 
-def _host(host: str) -> str:
+def _normalize_host(host: str) -> str:
     """Return the normal form of a host, or raise ``ValueError`` with the reason why it is not one."""
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if _is_ipv6(bare):
         return bare
-    flaws = (
+    checks = (
         (not bare, "the host is empty"),
-        (has_key(bare), "it is an API key"),
+        (contains_api_key(bare), "it is an API key"),
         ("://" in bare, "leave out the scheme"),
         ("@" in bare, "leave out the user and password"),
         ("," in bare or len(bare.split()) > 1, "give each host separately, without commas or spaces"),
@@ -127,9 +127,9 @@ def _host(host: str) -> str:
         (":" in bare, "the IPv6 address is invalid"),
         (not _TWO_ENCODINGS.isdisjoint(bare), "the name has two encodings, so write its xn-- form"),
     )
-    for found, flaw in flaws:
-        if found:
-            raise ValueError(flaw)
+    for failed, problem in checks:
+        if failed:
+            raise ValueError(problem)
     try:
         name = (bare if bare.isascii() else bare.encode("idna").decode()).lower()
     except UnicodeError:
@@ -170,10 +170,10 @@ def is_loopback(host: str) -> bool:
     except ValueError:
         pass
     try:
-        found = {str(place[4][0]) for place in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+        addresses = {str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
     except (OSError, UnicodeError):
         return False
-    return bool(found) and all(ipaddress.ip_address(address.partition("%")[0]).is_loopback for address in found)
+    return bool(addresses) and all(ipaddress.ip_address(address.partition("%")[0]).is_loopback for address in addresses)
 
 
 def check_plaintext(address: str, *, allowed: bool) -> None:

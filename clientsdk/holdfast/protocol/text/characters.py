@@ -20,12 +20,12 @@ PYTHONS: Final = tuple(PRINTABLE)
 LATER: Final = "later"
 """A placeholder for all later versions, which may assign any code point that is still unassigned."""
 
-_ALL: Final = (*PYTHONS, LATER)
+_ALL_VERSIONS: Final = (*PYTHONS, LATER)
 
 
 def printable_in(text: str) -> tuple[str, ...]:
     """Return the versions in which ``text.isprintable()`` is or may be true, oldest first."""
-    return _versions(text, (*PRINTABLE.values(), NEVER_PRINTABLE))
+    return _accepting_versions(text, (*PRINTABLE.values(), NEVER_PRINTABLE))
 
 
 def decimal_in(text: str) -> tuple[str, ...]:
@@ -33,36 +33,36 @@ def decimal_in(text: str) -> tuple[str, ...]:
     if not text:
         return ()
     # An assigned character that is not a digit never becomes one.
-    others = "".join(character for character in text if _table_of(character, tuple(DECIMAL.values())) is None)
-    if any(printable_in(character) != (LATER,) for character in others):
+    non_digits = "".join(character for character in text if _find_table(character, tuple(DECIMAL.values())) is None)
+    if any(printable_in(character) != (LATER,) for character in non_digits):
         return ()
-    return (LATER,) if others else _versions(text, tuple(DECIMAL.values()))
+    return (LATER,) if non_digits else _accepting_versions(text, tuple(DECIMAL.values()))
 
 
-def is_disputed(versions: tuple[str, ...]) -> bool:
+def is_version_dependent(versions: tuple[str, ...]) -> bool:
     """Return whether some versions accept a string and others do not, given those that accept it."""
-    return 0 < len(versions) < len(_ALL)
+    return 0 < len(versions) < len(_ALL_VERSIONS)
 
 
-def _versions(text: str, tables: tuple[str, ...]) -> tuple[str, ...]:
+def _accepting_versions(text: str, tables: tuple[str, ...]) -> tuple[str, ...]:
     """Return the Python versions that accept ``text``.
 
     ``tables`` has one table per version, with the characters that it adds. A last table lists those that none accepts.
     """
     oldest = 0
     for character in set(text):
-        table = _table_of(character, tables)
+        table = _find_table(character, tables)
         if table == len(PYTHONS):
             return ()
         oldest = max(oldest, len(PYTHONS) if table is None else table)
-    return _ALL[oldest:]
+    return _ALL_VERSIONS[oldest:]
 
 
-def _table_of(character: str, tables: tuple[str, ...]) -> int | None:
+def _find_table(character: str, tables: tuple[str, ...]) -> int | None:
     """Return the position of the table that lists the character, or None."""
     code, ranges = ord(character), _ranges(tables)
-    at = bisect_right(ranges, code, key=itemgetter(0)) - 1
-    return ranges[at][2] if at >= 0 and code <= ranges[at][1] else None
+    index = bisect_right(ranges, code, key=itemgetter(0)) - 1
+    return ranges[index][2] if index >= 0 and code <= ranges[index][1] else None
 
 
 @cache

@@ -6,17 +6,17 @@ from holdfast.protocol.changes import Action, CreateKey, CreateTenant, SetTenant
 from holdfast.protocol.errors import InvalidArgument
 from holdfast.protocol.levels import HARDENED
 
-from .characters import is_disputed, printable_in
+from .characters import is_version_dependent, printable_in
 
 
-def check_undisputed(action: Action) -> None:
+def check_portable_labels(action: Action) -> None:
     """Raise :class:`InvalidArgument` if versions of Python disagree on whether a label of ``action`` is printable.
 
     Below level 5, such a change must not enter the Raft log, because replicas could apply it differently.
     """
     for label in _labels_of(action):
-        if is_disputed(printable_in(label)):
-            character = next(each for each in dict.fromkeys(label) if is_disputed(printable_in(each)))
+        if is_version_dependent(printable_in(label)):
+            character = next(each for each in dict.fromkeys(label) if is_version_dependent(printable_in(each)))
             raise InvalidArgument(
                 f"below level {HARDENED}, the names of tenants, plans and keys and the prefixes of keys must consist "
                 f"of characters of Unicode 14, got U+{ord(character):04X}: leave it out, or run 'holdfast upgrade'"

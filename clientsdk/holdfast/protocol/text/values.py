@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from holdfast.protocol.redact import has_key, quoted
+from holdfast.protocol.redact import contains_api_key, quoted
 
 _BLANK: Final = re.compile(r"\A[\s\u200b\ufeff]+|(?<![\s\u200b\ufeff])[\s\u200b\ufeff]+\Z")
 _QUOTES: Final = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019", "\u201e\u201c")
@@ -22,7 +22,7 @@ _DIGITS_MAX: Final = 40
 INTEGER_MAX: Final = 2**63 - 1
 
 
-def cleaned(text: str) -> str:
+def clean_input(text: str) -> str:
     """Remove what editors, shells and env files leave around a value: whitespace, a byte-order mark and quotes."""
     text = _BLANK.sub("", text)
     while len(text) > 1 and text[0] + text[-1] in _QUOTES:
@@ -30,18 +30,18 @@ def cleaned(text: str) -> str:
     return text
 
 
-def variable(name: str, environment: Mapping[str, str] = os.environ) -> str:
+def read_env(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return the cleaned value of an environment variable, or "" if it is unset or blank."""
-    return cleaned(environment.get(name, ""))
+    return clean_input(environment.get(name, ""))
 
 
-def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
+def parse_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     """Parse a path, cleaning it and expanding ``~``. A relative path is joined to ``base`` if that is given.
 
     A file that exists under the exact name is used as it is, however odd the name.
     """
     text = os.fspath(text)
-    if not cleaned(text):
+    if not clean_input(text):
         raise ValueError("must be a path, got an empty string")
     try:
         if b"\0" in os.fsencode(text):
@@ -49,13 +49,13 @@ def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     except ValueError:
         raise ValueError(f"must be a path that the file system can represent, got {quoted(text)}") from None
     base = base or Path()
-    home = os.path.expanduser(text)
-    if os.path.lexists(base / text) and (home == text or not os.path.lexists(home)):
+    expanded = os.path.expanduser(text)
+    if os.path.lexists(base / text) and (expanded == text or not os.path.lexists(expanded)):
         return base / text
-    text = cleaned(text)
+    text = clean_input(text)
     if text == "-":
         raise ValueError("must be a path, got '-': standard input and output are not supported here")
-    if has_key(text):
+    if contains_api_key(text):
         raise ValueError("must be a path, got an API key")
     if "-----BEGIN" in text:
         raise ValueError("must be a path, got the contents of a PEM file")
@@ -64,20 +64,20 @@ def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     return base / os.path.expanduser(text)
 
 
-def typed_integer(text: str, least: int = 0, most: int = INTEGER_MAX) -> int:
-    """Parse a decimal integer from ``least`` to ``most``."""
-    digits = cleaned(text)
+def parse_int(text: str, minimum: int = 0, maximum: int = INTEGER_MAX) -> int:
+    """Parse a decimal integer from ``minimum`` to ``maximum``."""
+    digits = clean_input(text)
     try:
-        if len(digits) <= _DIGITS_MAX and least <= int(digits) <= most:
+        if len(digits) <= _DIGITS_MAX and minimum <= int(digits) <= maximum:
             return int(digits)
     except ValueError:
         pass
-    raise ValueError(f"must be an integer from {least} to {most}, got {quoted(text)}")
+    raise ValueError(f"must be an integer from {minimum} to {maximum}, got {quoted(text)}")
 
 
-def typed_flag(text: str) -> bool:
+def parse_bool(text: str) -> bool:
     """Parse true or false, which may also be written as yes or no, on or off, or 1 or 0."""
-    word = cleaned(text).lower()
+    word = clean_input(text).lower()
     if word not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
         raise ValueError(f"must be true or false, got {quoted(text)}")
     return word in ("true", "yes", "on", "1")

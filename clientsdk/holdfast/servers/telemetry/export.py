@@ -21,7 +21,7 @@ _EXPORTERS: Final = frozenset({"otlp", "none", "zipkin", "jaeger", "prometheus",
 log = logging.getLogger("holdfast.telemetry")
 
 
-def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
+def create_exporter(server: str, endpoint: str | None, instance: str) -> Otlp | None:
     """Return the OTLP exporter of this process, or None if neither ``endpoint`` nor the environment names a collector.
 
     Raises :class:`SettingError` if ``endpoint`` is given and the exporter is not installed.
@@ -29,36 +29,41 @@ def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
     if variables.is_disabled():
         return None
     # Routers create the spans for nodes. Even an idle export thread would slow every system call of a node.
-    traces, metrics = "" if server == "node" else _url("traces", endpoint), _url("metrics", endpoint)
+    traces, metrics = (
+        "" if server == "node" else _collector_url("traces", endpoint),
+        _collector_url("metrics", endpoint),
+    )
     if not traces and not metrics:
         return None
     try:
         from .otlp import Otlp  # noqa: PLC0415 - slow to import, and optional for the agent
     except ImportError:
-        why = f"OTLP needs more packages: {install_command('telemetry')}"
+        reason = f"OTLP needs more packages: {install_command('telemetry')}"
         if endpoint:
-            raise SettingError(why) from None
+            raise SettingError(reason) from None
         # Platforms set the standard variables for all programs. That must not keep a server from starting.
-        _warn(why)
+        _warn(reason)
         return None
     return Otlp(server, instance, traces, metrics)
 
 
-def _url(signal: str, endpoint: str | None) -> str:
+def _collector_url(signal: str, endpoint: str | None) -> str:
     """Return the collector URL for a signal ("traces" or "metrics"), or an empty string if it is not exported."""
-    exporters = variables.read(_exporters, f"{signal.upper()}_EXPORTER")
+    exporters = variables.read(_parse_exporters, f"{signal.upper()}_EXPORTER")
     if exporters is not None:
-        if others := sorted(exporters - {"otlp", "none"}):
-            _warn(f"{signal} are exported only by OTLP, not by {', '.join(others)}")
+        if unsupported := sorted(exporters - {"otlp", "none"}):
+            _warn(f"{signal} are exported only by OTLP, not by {', '.join(unsupported)}")
         if "otlp" not in exporters:
             return ""
     if endpoint:
-        return _below(endpoint, signal)
-    own, common = variables.of_exporter(signal, "ENDPOINT")
-    url = variables.url(own) or _below(variables.url(common) or (DEFAULT_ENDPOINT if exporters else ""), signal)
+        return _signal_url(endpoint, signal)
+    specific, common = variables.exporter_names(signal, "ENDPOINT")
+    url = variables.url(specific) or _signal_url(
+        variables.url(common) or (DEFAULT_ENDPOINT if exporters else ""), signal
+    )
     if not url:
         return ""
-    protocol = variables.word(("http/protobuf", "http/json", "grpc"), *variables.of_exporter(signal, "PROTOCOL"))
+    protocol = variables.choice(("http/protobuf", "http/json", "grpc"), *variables.exporter_names(signal, "PROTOCOL"))
     if protocol == "grpc":
         _warn(f"{signal} are exported by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318")
         return ""
@@ -67,17 +72,17 @@ def _url(signal: str, endpoint: str | None) -> str:
     return url
 
 
-def _exporters(text: str) -> frozenset[str]:
+def _parse_exporters(text: str) -> frozenset[str]:
     names = frozenset(name.strip().lower() for name in text.split(",")) - {""}
     if not names & _EXPORTERS:
         raise ValueError(f"must be otlp or none, got {text!r}")
     return names
 
 
-def _below(base: str, signal: str) -> str:
+def _signal_url(base: str, signal: str) -> str:
     parts = urlsplit(base)
     return parts._replace(path=f"{parts.path.rstrip('/')}/v1/{signal}").geturl() if base else ""
 
 
-def _warn(why: str) -> None:
-    log.warning("cannot export telemetry", extra={"why": why})
+def _warn(reason: str) -> None:
+    log.warning("cannot export telemetry", extra={"why": reason})

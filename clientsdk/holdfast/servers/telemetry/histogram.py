@@ -38,7 +38,7 @@ class Durations:
         self.counts[bisect_left(self.bounds_s, seconds)] += 1
         self.sum_s += seconds
 
-    def keep(self, exemplar: Exemplar) -> None:
+    def set_exemplar(self, exemplar: Exemplar) -> None:
         """Store an exemplar for its bucket. The caller must also :meth:`add` the duration."""
         self.exemplars[bisect_left(self.bounds_s, exemplar.seconds)] = exemplar
 

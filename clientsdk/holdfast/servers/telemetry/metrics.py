@@ -42,7 +42,7 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from holdfast.servers.expiry import Source, certificate_ends, encodable, reload_troubles
+from holdfast.servers.expiry import Source, certificate_expiries, escape_non_utf8, reload_errors
 
 from . import variables
 from .histogram import Durations, recent_durations
@@ -54,17 +54,17 @@ _ESCAPED: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 _PROC: Final = Path("/proc/self")
 
-LOOP_LOOK_S: Final = 0.2
+LOOP_CHECK_S: Final = 0.2
 CLOCK_STEP_S: Final = 0.1
 """The smallest change that counts as a clock step. Gradual NTP corrections move the clock less between two checks."""
 
-Observed = Iterator[Observation]
-Observe = Callable[[], Observed]
-Measured = Iterable[tuple[Mapping[str, object], Durations]]
+Observations = Iterator[Observation]
+Observe = Callable[[], Observations]
+HistogramSeries = Iterable[tuple[Mapping[str, object], Durations]]
 """The data of a histogram: pairs of labels and durations. All pairs have the same label names."""
 
 
-def single(value: Callable[[], float]) -> Observe:
+def observe_value(value: Callable[[], float]) -> Observe:
     """Return the callback for an instrument that has one value and no labels."""
     return lambda: iter([Observation(value())])
 
@@ -75,7 +75,7 @@ class Instruments:
     Args:
         points_max: The maximum number of data points per instrument.
         certificates: Returns the certificates in force.
-        look: Runs on the event loop before each collection. The instruments' callbacks run in a thread.
+        refresh: Runs on the event loop before each collection. The instruments' callbacks run in a thread.
     """
 
     def __init__(
@@ -83,9 +83,9 @@ class Instruments:
         scope: str,
         points_max: int,
         certificates: Callable[[], Iterable[Source]],
-        look: Callable[[], None] | None = None,
+        refresh: Callable[[], None] | None = None,
     ) -> None:
-        self.look = look or (lambda: None)
+        self.refresh = refresh or (lambda: None)
         self._scope = InstrumentationScope(scope)
         self._started_ns = time.time_ns()
         self._reader = InMemoryMetricReader(
@@ -97,68 +97,78 @@ class Instruments:
         # OTEL_SDK_DISABLED stops the export. It must not empty the page that Prometheus scrapes.
         self._provider._disabled = False
         filters = ("trace_based", "always_on", "always_off")
-        self._exemplars = variables.word(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
+        self._has_exemplars = variables.choice(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
         self._meter = self._provider.get_meter(scope)
-        self._histograms: list[tuple[str, Callable[[], Measured], str]] = []
+        self._histograms: list[tuple[str, Callable[[], HistogramSeries], str]] = []
         self.loop_watch = LoopWatch()
         self._observe_python()
         if _PROC.exists():
             self._observe_process()
         self.histogram(
             "event_loop.late_seconds",
-            lambda: [({}, self.loop_watch.late)],
+            lambda: [({}, self.loop_watch.lag)],
             "Delay of timers on the event loop, sampled five times per second",
         )
-        self.counter("clock.steps", single(lambda: self.loop_watch.clock_steps), "Wall clock jumps of over 0.1 s")
+        self.counter(
+            "clock.steps", observe_value(lambda: self.loop_watch.clock_steps), "Wall clock jumps of over 0.1 s"
+        )
         self.gauge(
             "certificate.expiry_timestamp_seconds",
             lambda: (
-                Observation(end.timestamp(), {"file": encodable(file)})
-                for file, end in certificate_ends(certificates())
+                Observation(end.timestamp(), {"file": escape_non_utf8(file)})
+                for file, end in certificate_expiries(certificates())
             ),
             "Earliest expiry of the certificates in force from each `file`, in Unix time",
         )
         self.gauge(
             "certificate.reload_errors",
-            single(lambda: len(reload_troubles(certificates()))),
+            observe_value(lambda: len(reload_errors(certificates()))),
             "Reasons why certificate files on disk are not in force",
         )
 
-    def counter(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
-        self._meter.create_observable_counter(f"{of}.{name}", [lambda options: observe()], description=description)
+    def counter(self, name: str, observe: Observe, description: str, namespace: str = "holdfast") -> None:
+        self._meter.create_observable_counter(
+            f"{namespace}.{name}", [lambda options: observe()], description=description
+        )
 
-    def gauge(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
-        self._meter.create_observable_gauge(f"{of}.{name}", [lambda options: observe()], description=description)
+    def gauge(self, name: str, observe: Observe, description: str, namespace: str = "holdfast") -> None:
+        self._meter.create_observable_gauge(f"{namespace}.{name}", [lambda options: observe()], description=description)
 
-    def histogram(self, name: str, measured: Callable[[], Measured], description: str) -> None:
-        self._histograms.append((f"holdfast.{name}", measured, description))
+    def histogram(self, name: str, series: Callable[[], HistogramSeries], description: str) -> None:
+        self._histograms.append((f"holdfast.{name}", series, description))
 
     def _observe_python(self) -> None:
-        def of_generations(what: str) -> Observe:
-            return lambda: (Observation(each[what], {"generation": at}) for at, each in enumerate(gc.get_stats()))
+        def observe_gc(field: str) -> Observe:
+            return lambda: (
+                Observation(each[field], {"generation": index}) for index, each in enumerate(gc.get_stats())
+            )
 
         labels = dict(zip(("major", "minor", "patchlevel"), platform.python_version_tuple(), strict=True))
         labels |= {"implementation": platform.python_implementation(), "version": platform.python_version()}
         self.gauge("info", lambda: iter([Observation(1, labels)]), "Python interpreter version", "python")
-        self.counter("gc.collections", of_generations("collections"), "Runs of the garbage collector", "python")
-        self.counter("gc.objects_collected", of_generations("collected"), "Objects freed by the collector", "python")
-        self.counter("gc.objects_uncollectable", of_generations("uncollectable"), "Uncollectable objects", "python")
+        self.counter("gc.collections", observe_gc("collections"), "Runs of the garbage collector", "python")
+        self.counter("gc.objects_collected", observe_gc("collected"), "Objects freed by the collector", "python")
+        self.counter("gc.objects_uncollectable", observe_gc("uncollectable"), "Uncollectable objects", "python")
 
     def _observe_process(self) -> None:
         """Register the process metrics, under the names that all Prometheus client libraries use."""
         uptime_s = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-        started = time.time() - uptime_s + _stat(22) / os.sysconf("SC_CLK_TCK")
-        gauge = partial(self.gauge, of="process")
-        self.counter("cpu_seconds", single(time.process_time), "User and system CPU time", "process")
-        gauge("start_time_seconds", single(lambda: started), "Start time of the process, in Unix time")
-        gauge("virtual_memory_bytes", single(lambda: _stat(23)), "Virtual memory size")
-        gauge("resident_memory_bytes", single(lambda: _stat(24) * resource.getpagesize()), "Resident memory size")
-        gauge("open_fds", single(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
-        gauge("max_fds", single(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "Limit on open files")
+        started = time.time() - uptime_s + _read_proc_stat(22) / os.sysconf("SC_CLK_TCK")
+        gauge = partial(self.gauge, namespace="process")
+        self.counter("cpu_seconds", observe_value(time.process_time), "User and system CPU time", "process")
+        gauge("start_time_seconds", observe_value(lambda: started), "Start time of the process, in Unix time")
+        gauge("virtual_memory_bytes", observe_value(lambda: _read_proc_stat(23)), "Virtual memory size")
+        gauge(
+            "resident_memory_bytes",
+            observe_value(lambda: _read_proc_stat(24) * resource.getpagesize()),
+            "Resident memory size",
+        )
+        gauge("open_fds", observe_value(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
+        gauge("max_fds", observe_value(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "Limit on open files")
 
-    async def page(self, accept: str) -> tuple[str, bytes]:
+    async def scrape(self, accept: str) -> tuple[str, bytes]:
         """Return the media type and body of the response to a scrape with this ``Accept`` header."""
-        self.look()
+        self.refresh()
         openmetrics = OPENMETRICS in accept
         body = await asyncio.to_thread(self.exposition, openmetrics=openmetrics)
         return f"{OPENMETRICS}; version=1.0.0; charset=utf-8" if openmetrics else MEDIA_TYPE, body
@@ -166,27 +176,27 @@ class Instruments:
     def exposition(self, *, openmetrics: bool = False) -> bytes:
         """Return all metrics in the Prometheus text format. Call this in a thread: it is slow with many tenants."""
         lines: list[str] = []
-        for metric in self._observed():
+        for metric in self._read_metrics():
             lines += _metric_lines(metric, openmetrics)
-        for name, measured, description in self._histograms:
-            lines += histogram_lines(name.replace(".", "_"), measured(), description, openmetrics and self._exemplars)
+        for name, series, description in self._histograms:
+            lines += histogram_lines(name.replace(".", "_"), series(), description, openmetrics and self._has_exemplars)
         if openmetrics:
             lines.append("# EOF\n")
         return "".join(lines).encode(errors="replace")
 
     def collect(self, source: Resource) -> MetricsData:
         """Return all metrics for an OTLP exporter. Call this in a thread."""
-        metrics = list(self._observed())
-        for name, measured, description in self._histograms:
+        metrics = list(self._read_metrics())
+        for name, series, description in self._histograms:
             points = [
-                _histogram_point(labels, durations, self._started_ns, self._exemplars)
-                for labels, durations in measured()
+                _histogram_point(labels, durations, self._started_ns, self._has_exemplars)
+                for labels, durations in series()
             ]
             if points:
                 metrics.append(Metric(name, description, "s", Histogram(points, AggregationTemporality.CUMULATIVE)))
         return MetricsData([ResourceMetrics(source, [ScopeMetrics(self._scope, metrics, "")], "")])
 
-    def _observed(self) -> Iterator[Metric]:
+    def _read_metrics(self) -> Iterator[Metric]:
         data = self._reader.get_metrics_data()
         for source in data.resource_metrics if data is not None else ():
             for scope in source.scope_metrics:
@@ -197,7 +207,7 @@ class Instruments:
         self._provider.shutdown()
 
 
-def _stat(field: int) -> int:
+def _read_proc_stat(field: int) -> int:
     """Return a field of /proc/self/stat by its number in proc_pid_stat(5). Field 2, the name, may contain spaces."""
     return int((_PROC / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
@@ -212,18 +222,18 @@ def _metric_lines(metric: Metric, openmetrics: bool) -> Iterator[str]:
             yield sample_line(name, point.attributes or {}, point.value)
 
 
-def histogram_lines(name: str, measured: Measured, description: str, exemplars: bool) -> Iterator[str]:
+def histogram_lines(name: str, series: HistogramSeries, description: str, exemplars: bool) -> Iterator[str]:
     """Yield a histogram in the Prometheus text format."""
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
-    for labels, durations in measured:
+    for labels, durations in series:
         counts = list(accumulate(durations.counts))
         # Format the labels once for all buckets, because a thousand tenants have 70,000 buckets.
-        bucket = f"{name}_bucket{{{_pairs(labels)}{',' if labels else ''}le="
-        for at, bound in enumerate(_bounds(tuple(durations.bounds_s))):
-            line = f'{bucket}"{bound}"}} {counts[at]}.0\n'
-            if exemplars and (one := durations.exemplars.get(at)):
-                span = f'trace_id="{one.trace_id:032x}",span_id="{one.span_id:016x}"'
-                line = f"{line[:-1]} # {{{span}}} {one.seconds} {one.unix_s:.3f}\n"
+        bucket = f"{name}_bucket{{{_format_labels(labels)}{',' if labels else ''}le="
+        for index, bound in enumerate(_format_bounds(tuple(durations.bounds_s))):
+            line = f'{bucket}"{bound}"}} {counts[index]}.0\n'
+            if exemplars and (exemplar := durations.exemplars.get(index)):
+                span = f'trace_id="{exemplar.trace_id:032x}",span_id="{exemplar.span_id:016x}"'
+                line = f"{line[:-1]} # {{{span}}} {exemplar.seconds} {exemplar.unix_s:.3f}\n"
             yield line
         yield sample_line(f"{name}_count", labels, counts[-1])
         yield sample_line(f"{name}_sum", labels, durations.sum_s)
@@ -244,25 +254,25 @@ def _histogram_point(
         min=None,  # type: ignore[arg-type]  # optional in OTLP, and not kept
         max=None,  # type: ignore[arg-type]
         exemplars=[
-            Exemplar({}, one.seconds, int(one.unix_s * 1e9), one.span_id, one.trace_id)
-            for one in list(durations.exemplars.values())
+            Exemplar({}, exemplar.seconds, int(exemplar.unix_s * 1e9), exemplar.span_id, exemplar.trace_id)
+            for exemplar in list(durations.exemplars.values())
             if exemplars
         ],
     )
 
 
 @cache
-def _bounds(bounds_s: tuple[float, ...]) -> tuple[str, ...]:
+def _format_bounds(bounds_s: tuple[float, ...]) -> tuple[str, ...]:
     return (*map(str, bounds_s), "+Inf")
 
 
-def _pairs(labels: Mapping[str, object]) -> str:
+def _format_labels(labels: Mapping[str, object]) -> str:
     return ",".join(f'{key.replace(".", "_")}="{str(labels[key]).translate(_ESCAPED)}"' for key in sorted(labels))
 
 
 def sample_line(name: str, labels: Mapping[str, object], value: float) -> str:
     """Return one sample in the Prometheus text format."""
-    pairs = _pairs(labels)
+    pairs = _format_labels(labels)
     return f"{name}{{{pairs}}} {float(value)}\n" if pairs else f"{name} {float(value)}\n"
 
 
@@ -270,33 +280,33 @@ class LoopWatch:
     """Measures the lag of the running event loop, and counts jumps of the wall clock."""
 
     def __init__(self) -> None:
-        self.late = Durations()
+        self.lag = Durations()
         self.recent = recent_durations()
         self.clock_steps = 0
-        self._ahead_s = _wall_ahead_s()
+        self._offset_s = _wall_offset_s()
         self._loop = asyncio.get_running_loop()
-        self._arm()
+        self._start_timer()
 
-    def _arm(self) -> None:
+    def _start_timer(self) -> None:
         # Do not use the loop's own clock, which may be cached during an iteration.
-        self._due = time.monotonic() + LOOP_LOOK_S
-        self._timer = self._loop.call_later(LOOP_LOOK_S, self._look)
+        self._due_at = time.monotonic() + LOOP_CHECK_S
+        self._timer = self._loop.call_later(LOOP_CHECK_S, self._measure)
 
-    def _look(self) -> None:
-        late_s = max(time.monotonic() - self._due, 0.0)
-        self.late.add(late_s)
+    def _measure(self) -> None:
+        late_s = max(time.monotonic() - self._due_at, 0.0)
+        self.lag.add(late_s)
         self.recent.append(late_s)
-        ahead_s = _wall_ahead_s()
-        if abs(ahead_s - self._ahead_s) > CLOCK_STEP_S:
+        offset_s = _wall_offset_s()
+        if abs(offset_s - self._offset_s) > CLOCK_STEP_S:
             # Measure again, because the process may have been descheduled between reading the two clocks.
-            ahead_s = _wall_ahead_s()
-            self.clock_steps += abs(ahead_s - self._ahead_s) > CLOCK_STEP_S
-        self._ahead_s = ahead_s
-        self._arm()
+            offset_s = _wall_offset_s()
+            self.clock_steps += abs(offset_s - self._offset_s) > CLOCK_STEP_S
+        self._offset_s = offset_s
+        self._start_timer()
 
     def close(self) -> None:
         self._timer.cancel()
 
 
-def _wall_ahead_s() -> float:
+def _wall_offset_s() -> float:
     return time.time() - time.monotonic()

@@ -42,31 +42,33 @@ class MetricsServer:
         self._instruments = instruments
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
-            self._protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._on_failed
+            self._create_protocol,
+            tls=(lambda: tls.server_context) if tls is not None else None,
+            on_failed=self._on_failed,
         )
-        self._callers: set[asyncio.StreamWriter] = set()
+        self._writers: set[asyncio.StreamWriter] = set()
         self.address = ""
 
     async def listen(self, host: str, port: int) -> None:
         """Start listening. Raises ``OSError`` if the port is in use."""
         self.address = join_address(*await self._acceptor.listen(host, port))
 
-    def _protocol(self) -> asyncio.StreamReaderProtocol:
+    def _create_protocol(self) -> asyncio.StreamReaderProtocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(HEAD_BYTES_MAX), self._serve)
 
-    def _on_failed(self, address: str, why: str) -> None:
-        if self._log_throttle.due(address):
-            log.warning("refused a caller", extra={"address": address, "why": why})
+    def _on_failed(self, address: str, reason: str) -> None:
+        if self._log_throttle.allow(address):
+            log.warning("refused a caller", extra={"address": address, "why": reason})
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._callers) >= CALLERS_MAX:
+        if len(self._writers) >= CALLERS_MAX:
             writer.close()
             return
-        self._callers.add(writer)
+        self._writers.add(writer)
         try:
             async with asyncio.timeout(REQUEST_S):
                 head = await reader.readuntil(b"\r\n\r\n")
-                response = await self._answer(head)
+                response = await self._respond(head)
                 if not writer.is_closing():  # uvloop raises an error for a write to a closed connection.
                     writer.write(response)
                 writer.close()
@@ -75,25 +77,25 @@ class MetricsServer:
             # The client sent no request or is not reading. A graceful close would keep the response buffered.
             writer.transport.abort()
         finally:
-            self._callers.remove(writer)
+            self._writers.remove(writer)
             writer.close()
 
-    async def _answer(self, head: bytes) -> bytes:
-        asked = head.split(b"\r\n", 1)[0].split(b" ")
-        path = asked[1].split(b"?")[0] if len(asked) == 3 and asked[0] == b"GET" else b""
+    async def _respond(self, head: bytes) -> bytes:
+        parts = head.split(b"\r\n", 1)[0].split(b" ")
+        path = parts[1].split(b"?")[0] if len(parts) == 3 and parts[0] == b"GET" else b""
         if path == b"/readyz" and self._why_unready is not None:
-            why = await self._why_unready()
+            reason = await self._why_unready()
             return _response(
-                "503 Service Unavailable" if why else "200 OK", "text/plain", f"{why or 'ready'}\n".encode()
+                "503 Service Unavailable" if reason else "200 OK", "text/plain", f"{reason or 'ready'}\n".encode()
             )
         if path == b"/metrics":
             accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
-            return _response("200 OK", *await self._instruments.page(accept))
+            return _response("200 OK", *await self._instruments.scrape(accept))
         return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")
 
     def close(self) -> None:
         self._acceptor.close()
-        for writer in self._callers:
+        for writer in self._writers:
             writer.close()
 
 

@@ -1,4 +1,4 @@
-"""Exports traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.exporting` imports it on demand.
+"""Exports traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.create_exporter` imports it on demand.
 
 Only daemon threads with bounded queues talk to the collector, so an unreachable collector loses data but does not slow
 the server.
@@ -33,7 +33,7 @@ from opentelemetry.sdk.util import BoundedList
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, Tracer, TraceState
 
-from holdfast.protocol.limits import LINK_COMPLAINT_S
+from holdfast.protocol.limits import LOG_THROTTLE_S
 from holdfast.protocol.version import package_version
 
 from . import variables
@@ -87,39 +87,41 @@ class Otlp:
         self._scope = InstrumentationScope(f"holdfast.{server}", package_version())
         library = logging.getLogger("opentelemetry")
         library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
-        self._resource = _Resource(Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect()))
-        self._others: dict[tuple[str, str], Resource] = {}
-        self._interval_s = variables.integer(METRIC_INTERVAL_MS, "METRIC_EXPORT_INTERVAL", least=1) / 1000
+        self._resource = _Resource(
+            Resource.create(_service_attributes(server, instance)).merge(OTELResourceDetector().detect())
+        )
+        self._other_resources: dict[tuple[str, str], Resource] = {}
+        self._interval_s = variables.integer(METRIC_INTERVAL_MS, "METRIC_EXPORT_INTERVAL", minimum=1) / 1000
         self._limits = _span_limits()
-        self._spans = _span_processor(traces) if traces else None
-        self._metrics = _metric_exporter(metrics) if metrics else None
-        self._deltas = _deltas()
+        self._span_processor = _create_span_processor(traces) if traces else None
+        self._metric_exporter = _create_metric_exporter(metrics) if metrics else None
+        self._deltas = _create_delta_converter()
         self._instruments: Instruments | None = None
-        self._sender: threading.Thread | None = None
+        self._export_thread: threading.Thread | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def tracer(self) -> Tracer | None:
         """Return an OpenTelemetry tracer that follows the caller's sampling decision, or None if traces are not
         exported."""
-        if self._spans is None:
+        if self._span_processor is None:
             return None
         provider = TracerProvider(
             DEFAULT_ON, self._resource, False, span_limits=self._limits, meter_provider=NoOpMeterProvider()
         )
-        provider.add_span_processor(self._spans)
+        provider.add_span_processor(self._span_processor)
         return provider.get_tracer(self._scope.name)
 
     def flush_spans(self) -> None:
         """Export the buffered spans. This blocks, so call it in a thread."""
-        if self._spans is not None:
-            self._spans.force_flush()
+        if self._span_processor is not None:
+            self._span_processor.force_flush()
 
     def send_spans(self, spans: Iterable[Span]) -> None:
-        if self._spans is not None:
+        if self._span_processor is not None:
             for span in spans:
-                self._spans.on_end(self._readable(span))
+                self._span_processor.on_end(self._to_readable_span(span))
 
-    def _readable(self, span: Span) -> ReadableSpan:
+    def _to_readable_span(self, span: Span) -> ReadableSpan:
         state = _trace_state(span.tracestate)
         remote = span.kind == "SERVER"
         count, length, links_max = (
@@ -152,75 +154,84 @@ class Otlp:
         if span.service == self._server:
             return self._resource
         key = span.service, span.instance
-        if key not in self._others:
+        if key not in self._other_resources:
             # The other service shares this deployment's attributes, but not this host's.
-            own = self._resource.attributes
-            shared = {name: own[name] for name in own if name.startswith(("deployment.", "service.namespace"))}
-            self._others[key] = _Resource(Resource({**shared, **_identity(*key)}))
-        return self._others[key]
+            attributes = self._resource.attributes
+            shared = {
+                name: attributes[name] for name in attributes if name.startswith(("deployment.", "service.namespace"))
+            }
+            self._other_resources[key] = _Resource(Resource({**shared, **_service_attributes(*key)}))
+        return self._other_resources[key]
 
     def send_metrics(self, instruments: Instruments) -> None:
         """Start exporting the metrics at every interval. Call this on the event loop."""
         self._instruments = instruments
-        self._timer = asyncio.get_running_loop().call_later(self._interval_s, self._ring, instruments)
+        self._timer = asyncio.get_running_loop().call_later(self._interval_s, self._on_export_timer, instruments)
 
-    def _ring(self, instruments: Instruments) -> None:
+    def _on_export_timer(self, instruments: Instruments) -> None:
         self.send_metrics(instruments)
-        self._collect()
+        self._start_export()
 
-    def _collect(self) -> None:
+    def _start_export(self) -> None:
         """Start an export unless the previous one is still running. The next export includes what was skipped."""
-        exporter, instruments = self._metrics, self._instruments
-        if exporter is not None and instruments is not None and not (self._sender and self._sender.is_alive()):
-            instruments.look()
-            self._sender = _started(partial(self._export, exporter, instruments))
+        exporter, instruments = self._metric_exporter, self._instruments
+        if (
+            exporter is not None
+            and instruments is not None
+            and not (self._export_thread and self._export_thread.is_alive())
+        ):
+            instruments.refresh()
+            self._export_thread = _start_thread(partial(self._export, exporter, instruments))
 
     def _export(self, exporter: OTLPMetricExporter, instruments: Instruments) -> None:
         data = instruments.collect(self._resource)
-        exporter.export(data if self._deltas is None else self._deltas.of(data))
+        exporter.export(data if self._deltas is None else self._deltas.convert(data))
 
     async def close(self) -> None:
         """Export the remaining data, waiting at most ``CLOSE_S``. Close the instruments only afterwards."""
         if self._timer is not None:
             self._timer.cancel()
-        self._collect()
-        ends = time.monotonic() + CLOSE_S
-        for thread in (self._sender, None if self._spans is None else _started(self._spans.shutdown)):
+        self._start_export()
+        deadline = time.monotonic() + CLOSE_S
+        for thread in (
+            self._export_thread,
+            None if self._span_processor is None else _start_thread(self._span_processor.shutdown),
+        ):
             if thread is not None:
-                await asyncio.to_thread(thread.join, max(ends - time.monotonic(), 0.0))
+                await asyncio.to_thread(thread.join, max(deadline - time.monotonic(), 0.0))
 
 
-def _span_processor(url: str) -> BatchSpanProcessor:
-    queued = variables.integer(2048, "BSP_MAX_QUEUE_SIZE", least=1)
-    batch = min(variables.integer(SPANS_PER_EXPORT, "BSP_MAX_EXPORT_BATCH_SIZE", least=1), queued)
+def _create_span_processor(url: str) -> BatchSpanProcessor:
+    queue_size = variables.integer(2048, "BSP_MAX_QUEUE_SIZE", minimum=1)
+    batch_size = min(variables.integer(SPANS_PER_EXPORT, "BSP_MAX_EXPORT_BATCH_SIZE", minimum=1), queue_size)
     delay_ms = max(variables.integer(5000, "BSP_SCHEDULE_DELAY"), SPAN_DELAY_MIN_MS)
     timeout_s = variables.timeout_s(30_000, "BSP_EXPORT_TIMEOUT")
-    exporter = OTLPSpanExporter(url, **_connection("traces", timeout_s))
+    exporter = OTLPSpanExporter(url, **_exporter_options("traces", timeout_s))
     with _signals_blocked():
         return BatchSpanProcessor(
-            exporter, queued, delay_ms, batch, timeout_s * 1000, meter_provider=NoOpMeterProvider()
+            exporter, queue_size, delay_ms, batch_size, timeout_s * 1000, meter_provider=NoOpMeterProvider()
         )
 
 
-def _metric_exporter(url: str) -> OTLPMetricExporter:
+def _create_metric_exporter(url: str) -> OTLPMetricExporter:
     # Histograms have fixed buckets, so this only warns about a request for exponential ones.
-    variables.word(("explicit_bucket_histogram",), "EXPORTER_OTLP_METRICS_DEFAULT_HISTOGRAM_AGGREGATION")
-    return OTLPMetricExporter(url, **_connection("metrics", variables.timeout_s(30_000, "METRIC_EXPORT_TIMEOUT")))
+    variables.choice(("explicit_bucket_histogram",), "EXPORTER_OTLP_METRICS_DEFAULT_HISTOGRAM_AGGREGATION")
+    return OTLPMetricExporter(url, **_exporter_options("metrics", variables.timeout_s(30_000, "METRIC_EXPORT_TIMEOUT")))
 
 
-def _deltas() -> Deltas | None:
-    preferred = variables.word(("cumulative", "delta", "lowmemory"), "EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE")
+def _create_delta_converter() -> Deltas | None:
+    preferred = variables.choice(("cumulative", "delta", "lowmemory"), "EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE")
     return None if preferred == "cumulative" else Deltas(counters=preferred == "delta")
 
 
-def _connection(kind: str, export_timeout_s: float) -> dict[str, Any]:
+def _exporter_options(kind: str, export_timeout_s: float) -> dict[str, Any]:
     """Return the exporter's options for a signal. The library reads the headers and certificates correctly itself."""
     session = requests.Session()
     session.mount("http://", _PlaintextAdapter())
     session.hooks["response"].append(partial(_check_response, kind))
-    compression = variables.word(("none", "gzip", "deflate"), *variables.of_exporter(kind, "COMPRESSION"))
+    compression = variables.choice(("none", "gzip", "deflate"), *variables.exporter_names(kind, "COMPRESSION"))
     return {
-        "timeout": min(variables.timeout_s(10_000, *variables.of_exporter(kind, "TIMEOUT")), export_timeout_s),
+        "timeout": min(variables.timeout_s(10_000, *variables.exporter_names(kind, "TIMEOUT")), export_timeout_s),
         "compression": Compression(compression),
         "session": session,
         "meter_provider": NoOpMeterProvider(),
@@ -229,21 +240,21 @@ def _connection(kind: str, export_timeout_s: float) -> dict[str, Any]:
 
 def _check_response(kind: str, response: requests.Response, **_: object) -> None:
     """Log the losses that the library takes for success: a redirect, and OTLP's partial success."""
-    losses = logging.getLogger(f"opentelemetry.rejected.{kind}")
+    logger = logging.getLogger(f"opentelemetry.rejected.{kind}")
     if response.is_redirect:
-        losses.warning("the collector redirects %s (status %d): use its final URL", kind, response.status_code)
+        logger.warning("the collector redirects %s (status %d): use its final URL", kind, response.status_code)
     elif response.ok:
         try:
             if kind == "traces":
                 spans = ExportTraceServiceResponse.FromString(response.content).partial_success
-                count, what, why = spans.rejected_spans, "spans", spans.error_message
+                count, unit, reason = spans.rejected_spans, "spans", spans.error_message
             else:
                 points = ExportMetricsServiceResponse.FromString(response.content).partial_success
-                count, what, why = points.rejected_data_points, "data points", points.error_message
+                count, unit, reason = points.rejected_data_points, "data points", points.error_message
         except DecodeError:
             return
-        if count or why:
-            losses.warning("the collector rejected %d %s: %.500s", count, what, why or "it gave no reason")
+        if count or reason:
+            logger.warning("the collector rejected %d %s: %.500s", count, unit, reason or "it gave no reason")
 
 
 def _span_limits() -> SpanLimits:
@@ -267,7 +278,7 @@ def _trace_state(text: str) -> TraceState:
     return TraceState.from_header([text])
 
 
-def _identity(server: str, instance: str) -> dict[str, str]:
+def _service_attributes(server: str, instance: str) -> dict[str, str]:
     return {"service.name": f"holdfast-{server}", "service.instance.id": instance}
 
 
@@ -281,10 +292,10 @@ def _signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _started(work: Callable[[], object]) -> threading.Thread:
+def _start_thread(target: Callable[[], object]) -> threading.Thread:
     def run() -> None:
         try:
-            work()
+            target()
         except Exception:
             log.exception("cannot export telemetry")
 
@@ -305,9 +316,9 @@ class _ThrottledLog(logging.Handler):
         now = time.monotonic()
         # Skip warnings about a client's invalid tracestate, which the operator cannot fix.
         if now >= self._quiet_until.get(record.name, 0.0) and not record.name.startswith("opentelemetry.trace"):
-            self._quiet_until[record.name] = now + LINK_COMPLAINT_S
-            why = record.getMessage()
+            self._quiet_until[record.name] = now + LOG_THROTTLE_S
+            reason = record.getMessage()
             # These messages would quote the header, which is a secret.
-            if record.name == "opentelemetry.util.re" or (".exporter." in record.name and "header value" in why):
-                why = "OTEL_EXPORTER_OTLP_HEADERS must be a comma-separated list of NAME=VALUE"
-            log.warning("cannot export telemetry", extra={"why": why})
+            if record.name == "opentelemetry.util.re" or (".exporter." in record.name and "header value" in reason):
+                reason = "OTEL_EXPORTER_OTLP_HEADERS must be a comma-separated list of NAME=VALUE"
+            log.warning("cannot export telemetry", extra={"why": reason})

@@ -50,11 +50,13 @@ class Span(msgspec.Struct, gc=False):
 
 def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
     """Return the fraction of requests without a trace context that ``OTEL_TRACES_SAMPLER`` selects for tracing."""
-    sampler = variables.word(_SAMPLERS, "TRACES_SAMPLER", environment=environment).removeprefix("parentbased_")
+    sampler = variables.choice(_SAMPLERS, "TRACES_SAMPLER", environment=environment).removeprefix("parentbased_")
     if sampler == "always_off" or variables.is_disabled(environment):
         return 0.0
-    given = variables.read(ratio, "TRACES_SAMPLER_ARG", environment=environment) if sampler == "traceidratio" else None
-    return 1.0 if given is None else given
+    configured = (
+        variables.read(ratio, "TRACES_SAMPLER_ARG", environment=environment) if sampler == "traceidratio" else None
+    )
+    return 1.0 if configured is None else configured
 
 
 class TraceBudget:
@@ -73,17 +75,17 @@ class TraceBudget:
     def take(self, tenant: Hashable, now_s: float) -> bool:
         """Take a token and return True if the tenant may trace another operation."""
         burst = self._burst
-        own, at_s = self._buckets.get(tenant, (burst, now_s))
-        own = min(own + (now_s - at_s) * self._per_second, burst)
-        if own < 1:
+        tokens, updated_s = self._buckets.get(tenant, (burst, now_s))
+        tokens = min(tokens + (now_s - updated_s) * self._per_second, burst)
+        if tokens < 1:
             return False
         if len(self._buckets) >= BUCKETS_MAX and tenant not in self._buckets:
             del self._buckets[next(iter(self._buckets))]
         # Charge the tenant even if the common bucket refuses, so that a busy tenant does not appear idle.
-        self._buckets[tenant] = own - 1, now_s
-        common, at_s = self._common
-        common = min(common + (now_s - at_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
-        if common < (1 if own > burst / 2 else burst * BUSY_TENANTS / 2):
+        self._buckets[tenant] = tokens - 1, now_s
+        common, updated_s = self._common
+        common = min(common + (now_s - updated_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
+        if common < (1 if tokens > burst / 2 else burst * BUSY_TENANTS / 2):
             return False
         self._common = common - 1, now_s
         return True

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
-from holdfast.protocol.text.values import variable
+from holdfast.protocol.text.values import read_env
 
 INTEGER_MAX: Final = 2**31 - 1
 
@@ -28,7 +28,7 @@ log = logging.getLogger("holdfast.telemetry")
 def read(parse: Callable[[str], T], *names: str, environment: Mapping[str, str] = os.environ) -> T | None:
     """Return the first value for which ``parse`` does not raise ``ValueError``, or None."""
     for name in names:
-        if text := variable(f"OTEL_{name}", environment):
+        if text := read_env(f"OTEL_{name}", environment):
             try:
                 return parse(text)
             except ValueError as error:
@@ -36,33 +36,33 @@ def read(parse: Callable[[str], T], *names: str, environment: Mapping[str, str] 
     return None
 
 
-def of_exporter(signal: str, option: str) -> tuple[str, str]:
+def exporter_names(signal: str, option: str) -> tuple[str, str]:
     """Return the names of an option of the OTLP exporter: the one for ``signal``, and the one for all signals."""
     return f"EXPORTER_OTLP_{signal.upper()}_{option}", f"EXPORTER_OTLP_{option}"
 
 
-def word(known: tuple[str, ...], *names: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Return one of the ``known`` words. The first is the default."""
+def choice(choices: tuple[str, ...], *names: str, environment: Mapping[str, str] = os.environ) -> str:
+    """Return one of the ``choices`` words. The first is the default."""
 
     def parse(text: str) -> str:
-        if text.lower() not in known:
-            raise ValueError(f"must be one of {', '.join(known)}, got {text!r}")
+        if text.lower() not in choices:
+            raise ValueError(f"must be one of {', '.join(choices)}, got {text!r}")
         return text.lower()
 
-    return read(parse, *names, environment=environment) or known[0]
+    return read(parse, *names, environment=environment) or choices[0]
 
 
-def integer(default: int, *names: str, least: int = 0) -> int:
+def integer(default: int, *names: str, minimum: int = 0) -> int:
     """Return a count or a number of milliseconds."""
 
     def parse(text: str) -> int:
         with suppress(ValueError):
-            if int(text) >= least:
+            if int(text) >= minimum:
                 return min(int(text), INTEGER_MAX)
-        raise ValueError(f"must be an integer of at least {least} without a unit, got {text!r}")
+        raise ValueError(f"must be an integer of at least {minimum} without a unit, got {text!r}")
 
-    found = read(parse, *names)
-    return default if found is None else found
+    value = read(parse, *names)
+    return default if value is None else value
 
 
 def timeout_s(default_ms: int, *names: str) -> float:
@@ -86,4 +86,4 @@ def url(name: str) -> str:
 
 def is_disabled(environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether ``OTEL_SDK_DISABLED`` is true."""
-    return word(("false", "true"), "SDK_DISABLED", environment=environment) == "true"
+    return choice(("false", "true"), "SDK_DISABLED", environment=environment) == "true"

@@ -32,18 +32,18 @@ from holdfast.protocol.limits import (
     WAIT_MS_MAX,
 )
 from holdfast.protocol.names import check_tree_name
-from holdfast_shard.machine.table.account import FOUND_BUSY, TRIED
+from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
     FREE,
-    OF_HELD,
-    OF_WAITERS,
     PERMITS,
+    RESOURCE_HELD,
+    RESOURCE_WAITERS,
+    SEEN_BY_RETRY,
     SHARED,
     STOLEN,
-    TOLD,
     Answer,
     Client,
     Hold,
@@ -56,19 +56,19 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .responses import (
-    ASK_AGAIN,
     BUSY,
     NEVER_ENDS,
     NOT_HELD,
     OK,
     PLAIN_OPTIONS,
     QUEUED,
+    RETRY,
     invalid,
     lease_ended,
+    length_error,
+    name_error,
     refused,
-    wrong_name,
-    wrong_texts,
-    wrong_ttl,
+    ttl_error,
 )
 
 TREE: Final = int(Mode.TREE)
@@ -103,36 +103,36 @@ class Acquire:
         session: Session | None = None
         if lease_number:
             lease = client.leases.get(lease_number)
-            if not isinstance(lease, Session) or lease.dead or lease.revoked:
+            if not isinstance(lease, Session) or lease.end_reason or lease.revoked:
                 return lease_ended(client, lease_number, lease)
             session = lease
         if delegated_tokens > DELEGATED_TOKENS_MAX:
             return invalid(f"a delegated hold has 1 to {DELEGATED_TOKENS_MAX} tokens")
-        wrong = self.check(client, session, seq, ttl, wait, options)
-        if wrong is not None:
-            return wrong
+        refusal = self.check(client, session, seq, ttl, wait, options)
+        if refusal is not None:
+            return refusal
         if options is not PLAIN_OPTIONS and options.session and session is None:
             # The request acts for a session that another client may have opened. The hold is handed over to that
             # session later.
-            part = lock_table.session(client.tenant, options.session)
-            if part is None or part.revoked:
-                return lease_ended(client, 0, part)
+            target_session = lock_table.session(client.tenant, options.session)
+            if target_session is None or target_session.revoked:
+                return lease_ended(client, 0, target_session)
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            wrong = wrong_name(name)
-            if wrong is not None:
-                return wrong
+            refusal = name_error(name)
+            if refusal is not None:
+                return refusal
         else:
-            lock_table.free_dead(lock)
-            again = self._handle_repeated_request(lock, options.request) if lock.requests else None
-            if again is not None:
-                return again
+            lock_table.free_ended_holds(lock)
+            earlier_grant = self._handle_repeated_request(lock, options.request) if lock.requests else None
+            if earlier_grant is not None:
+                return earlier_grant
         if options is not PLAIN_OPTIONS and options.request and lock_table.level >= HARDENED:
-            past = client.tenant.request_ids.find(options.request, name, lock_table.clock)
-            if past is not None and past.token:
+            past_request = client.tenant.request_ids.find(options.request, name, lock_table.clock)
+            if past_request is not None and past_request.token:
                 return NOT_HELD
-            if past is not None and past.has_robbed:
-                lock_table.work.charge_crowd(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
+            if past_request is not None and past_request.has_stolen:
+                lock_table.work.charge_scan(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
                 # A repeated steal may keep its place behind holders that are already revoked, but it must not revoke a
                 # new holder.
                 steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
@@ -141,17 +141,17 @@ class Acquire:
         # empty row behind.
         lock = lock_table.row(client.tenant, slot, name)
         if options is not PLAIN_OPTIONS and options.mode >= TREE:
-            answer = self._in_tree(lock, client, session, seq, ttl, wait, options, sdk_held)
+            answer = self._acquire_tree_lock(lock, client, session, seq, ttl, wait, options, sdk_held)
             lock_table.drop_if_free(lock)
             return answer
-        if (lock.marks is not None or client.tenant.wanted) and lock_table.is_claimable(lock):
+        if (lock.marks is not None or client.tenant.pools_by_name) and lock_table.is_claimable(lock):
             # Do not delegate or cache a claimable name: claims would skip it even though it is unused.
             delegated_tokens = 0
             if options.mode == CACHE:
                 lock_table.drop_if_free(lock)
-                return (BUSY, 0, 0, self._obstacle(lock))
+                return (BUSY, 0, 0, self._busy_detail(lock))
         if lock.held is not None or lock.queue is not None or lock.closed_until > lock_table.clock:
-            return self._contend(lock, client, session, seq, ttl, wait, options, sdk_held)
+            return self._acquire_contended(lock, client, session, seq, ttl, wait, options, sdk_held)
         if delegated_tokens > 0 and session is None and _may_be_delegated(client.tenant, ttl, options):
             answer = self._delegate(lock, client, seq, ttl, delegated_tokens)
         else:
@@ -165,9 +165,9 @@ class Acquire:
     ) -> Answer | None:
         """Return an error response if the arguments of an acquire are invalid, otherwise None."""
         if session is None:
-            wrong = wrong_ttl(ttl, client.tenant)
-            if wrong is not None:
-                return wrong
+            refusal = ttl_error(ttl, client.tenant)
+            if refusal is not None:
+                return refusal
             if seq in client.leases:
                 return invalid("this seq names a lease already")
             if len(client.leases) >= LEASES_PER_CLIENT_MAX:
@@ -178,7 +178,7 @@ class Acquire:
             return None
         return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
 
-    def _in_tree(
+    def _acquire_tree_lock(
         self,
         lock: Lock,
         client: Client,
@@ -198,16 +198,16 @@ class Acquire:
         tenant, exclusive = client.tenant, options.mode == TREE
         options = replace(options, mode=EXCLUSIVE if exclusive else SHARED)
         if tenant.tree.blocks(lock.name, tenant.last_order + 1, exclusive):
-            mine = self._check_session_holds(lock, session, options)
-            if mine is not None:
-                return mine
+            held_answer = self._check_session_holds(lock, session, options)
+            if held_answer is not None:
+                return held_answer
             if not wait:
-                return self._busy(lock)
+                return self._refuse_busy(lock)
             answer = self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
         elif self._lock_table.is_free(lock):
             answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
         else:
-            answer = self._contend(lock, client, session, seq, ttl, wait, options, sdk_held)
+            answer = self._acquire_contended(lock, client, session, seq, ttl, wait, options, sdk_held)
         if answer[0] == OK:
             lock.holders[-1].order = tenant.next_order()
         elif answer[0] == QUEUED:
@@ -218,13 +218,13 @@ class Acquire:
         tenant.tree.add(lock.name, tenant.last_order, exclusive, answer[0] == QUEUED)
         return answer
 
-    def _busy(self, lock: Lock) -> Answer:
-        lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, TRIED)
+    def _refuse_busy(self, lock: Lock) -> Answer:
+        lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, NO_WAIT)
         lock.tenant.account.note_failure(FOUND_BUSY)
-        holder = self._lock_table.holder_of(lock)
-        return (BUSY, 0, 0, [*self._obstacle(lock), holder] if holder else self._obstacle(lock))
+        holder = self._lock_table.describe_holder(lock)
+        return (BUSY, 0, 0, [*self._busy_detail(lock), holder] if holder else self._busy_detail(lock))
 
-    def _contend(
+    def _acquire_contended(
         self,
         lock: Lock,
         client: Client,
@@ -239,13 +239,13 @@ class Acquire:
         lock_table = self._lock_table
         mode = options.mode
         if mode == PERMITS and lock.capacity != options.capacity:
-            lock_table.work.charge_crowd(lock.tenant, len(lock.queue or ()), READ_PER_STEP)
+            lock_table.work.charge_scan(lock.tenant, len(lock.queue or ()), READ_PER_STEP)
             if lock.is_semaphore:
                 return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
-        mine = self._check_session_holds(lock, session, options)
-        if mine is not None:
-            return mine
-        delegated = lock_table.unsettled(lock)
+        held_answer = self._check_session_holds(lock, session, options)
+        if held_answer is not None:
+            return held_answer
+        delegated = lock_table.unsettled_hold(lock)
         if delegated is not None:
             # The group does not know whether the delegated lock is in use, so even a non-blocking acquire queues.
             # Rejecting it could reject a free lock.
@@ -256,7 +256,7 @@ class Acquire:
             lock_table.recall(delegated)
             # A steal, a negative cache entry and a request that could not queue all depend on whether the lock is in
             # use, which is known only after the hold is settled.
-            return ASK_AGAIN if mode != CACHE else (BUSY, 0, 0, self._obstacle(lock))
+            return RETRY if mode != CACHE else (BUSY, 0, 0, self._busy_detail(lock))
         holders = lock.holders
         # A steal that is compatible with the current holders revokes none of them. It only skips the queue.
         if lock.closed_until <= lock_table.clock and (lock.queue is None or options.steal):
@@ -269,34 +269,34 @@ class Acquire:
         if options.steal and not (holders and holders[0].mode == CACHE):
             return self._steal(lock, client, session, seq, ttl, wait, options, sdk_held)
         if mode == CACHE:
-            return (BUSY, 0, 0, self._obstacle(lock))
+            return (BUSY, 0, 0, self._busy_detail(lock))
         if wait == 0:
-            return self._busy(lock)
+            return self._refuse_busy(lock)
         return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
 
-    def _handle_repeated_request(self, lock: Lock, request: bytes) -> Answer | None:
+    def _handle_repeated_request(self, lock: Lock, request_id: bytes) -> Answer | None:
         """Return the existing grant if an earlier attempt of this request holds the lock, otherwise None.
 
         If an earlier attempt is still waiting, remove it from the queue, because the caller now waits for the new
         attempt.
         """
         lock_table = self._lock_table
-        item = lock.requests.get(request) if lock.requests else None
+        item = lock.requests.get(request_id) if lock.requests else None
         if isinstance(item, Hold):
             if item.revocation is not None:
                 return None
-            if lock_table.is_over(item):
-                lock_table.release_dead(item)
+            if lock_table.has_ended(item):
+                lock_table.free_ended_hold(item)
                 return None
             if lock_table.level >= REVOKING:
                 lock_table.touch(lock)
-                item.flags |= TOLD
+                item.flags |= SEEN_BY_RETRY
             if lock_table.level >= HARDENED:
-                item.kept = None  # the caller of this copy relies on the current deadline
+                item.renewer = None  # the caller of this copy relies on the current deadline
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
-        if item is not None and not lock_table.is_void(item):
+        if item is not None and not lock_table.has_wait_ended(item):
             lock_table.end_ticket(item, Reason.CANCELLED)
-            lock_table.pass_on(lock)
+            lock_table.grant_next(lock)
         return None
 
     def _check_session_holds(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
@@ -305,35 +305,35 @@ class Acquire:
         A reentrant acquire succeeds. Any other acquire is rejected with ``ALREADY_HELD``.
         """
         if session is None:
-            part = self._lock_table.session(lock.tenant, options.session) if options.session else None
-            theirs = [] if part is None else self._holds_of(part, lock)
-            return refused(Status.ALREADY_HELD, min(theirs, key=token_of).token) if theirs else None
-        mine = self._holds_of(session, lock)
-        if mine:
+            target = self._lock_table.session(lock.tenant, options.session) if options.session else None
+            target_holds = [] if target is None else self._session_holds(target, lock)
+            return refused(Status.ALREADY_HELD, min(target_holds, key=token_of).token) if target_holds else None
+        holds = self._session_holds(session, lock)
+        if holds:
             # A session can have several holds after a handover. Choose by token, because their order does not survive a
             # snapshot.
-            hold = min(mine, key=token_of)
+            hold = min(holds, key=token_of)
             if not options.reentrant or hold.mode != options.mode or hold.count >= REENTRANCY_MAX:
                 return refused(Status.ALREADY_HELD, hold.token)
             hold.count += 1
-            self._lock_table.show(lock)
+            self._lock_table.notify_changed(lock)
             return (OK, hold.token, session.deadline - self._lock_table.clock, None)
         if lock.queue is None or not session.waiting:
             return None
         waiters: Iterable[Waiter] = session.waiting.values()
         if len(lock.queue) < len(session.waiting):
             waiters = lock.queue.values()
-        self._lock_table.work.charge_crowd(lock.tenant, min(len(lock.queue), len(session.waiting)), READ_PER_STEP)
+        self._lock_table.work.charge_scan(lock.tenant, min(len(lock.queue), len(session.waiting)), READ_PER_STEP)
         if any(waiter.lease is session and waiter.lock is lock for waiter in waiters):
             return refused(Status.ALREADY_HELD, 0)
         return None
 
-    def _holds_of(self, session: Session, lock: Lock) -> list[Hold]:
+    def _session_holds(self, session: Session, lock: Lock) -> list[Hold]:
         """Return the session's holds on this lock, except those that are being revoked."""
         holds: Iterable[Hold] = lock.holders
         if len(session.held) < len(lock.holders):
             holds = session.held.values()
-        self._lock_table.work.charge_crowd(lock.tenant, min(len(session.held), len(lock.holders)), READ_PER_STEP)
+        self._lock_table.work.charge_scan(lock.tenant, min(len(session.held), len(lock.holders)), READ_PER_STEP)
         return [hold for hold in holds if hold.lease is session and hold.lock is lock and hold.revocation is None]
 
     def _grant_free(
@@ -344,7 +344,7 @@ class Acquire:
         seq: int,
         ttl: int,
         options: Options,
-        why: int,
+        grant_kind: int,
         sdk_held: bool,
     ) -> Answer:
         lock_table = self._lock_table
@@ -363,10 +363,10 @@ class Acquire:
             hold = lock_table.grant(lock, lease, seq, EXCLUSIVE, 1)
         else:
             hold = lock_table.grant(lock, lease, seq, mode, options.permits if mode == PERMITS else 1)
-            hold.metadata, hold.lock_delay, hold.why = options.metadata, options.lock_delay_ms, why
+            hold.metadata, hold.lock_delay, hold.grant_kind = options.metadata, options.lock_delay_ms, grant_kind
             hold.request = options.request
             lock.note_request(hold)
-            self._note_steal(lock, options, has_robbed=False)
+            self._record_steal(lock, options, has_stolen=False)
             if mode == PERMITS:
                 lock.as_semaphore().capacity = options.capacity
         if sdk_held:
@@ -388,7 +388,7 @@ class Acquire:
         return (OK, hold.token, ttl, hold.last_token)
 
     def _reject_over_quota(self, tenant: Tenant) -> Answer:
-        self._lock_table.note_refusal(tenant, OF_HELD)
+        self._lock_table.note_refusal(tenant, RESOURCE_HELD)
         return refused(Status.QUOTA_HELD, tenant.held_max)
 
     def queue(
@@ -409,12 +409,12 @@ class Acquire:
         if len(lock.queue or ()) >= tenant.waiters_per_lock:
             return refused(Status.TOO_MANY_WAITERS, tenant.waiters_per_lock)
         if tenant.waiters >= tenant.waiters_max:
-            lock_table.note_refusal(tenant, OF_WAITERS)
+            lock_table.note_refusal(tenant, RESOURCE_WAITERS)
             return refused(Status.QUOTA_WAITERS, tenant.waiters_max)
-        obstacle = self._obstacle(lock)
+        detail = self._busy_detail(lock)
         if options.steal:
             # A steal goes to the front of the queue, so no waiters are ahead of it.
-            obstacle[0] = 0
+            detail[0] = 0
         lease = session if session is not None else lock_table.open_lease(client, seq, ttl)
         waiter = Waiter(lock, lease, seq, lock_table.clock, lock_table.clock + (wait or TRY_WAIT_MS))
         waiter.mode = options.mode
@@ -422,23 +422,27 @@ class Acquire:
             waiter.permits, waiter.capacity = options.permits, options.capacity
             lock.as_semaphore().capacity = options.capacity
         waiter.metadata, waiter.lock_delay = options.metadata, options.lock_delay_ms
-        waiter.steals, waiter.patient, waiter.request = options.steal, wait > 0, options.request
+        waiter.steals, waiter.is_blocking, waiter.request = options.steal, wait > 0, options.request
         waiter.sdk_held = sdk_held
         lock_table.enqueue(lock, waiter)
-        self._note_steal(lock, options, has_robbed=False)
-        return (QUEUED, 0, lease.deadline - lock_table.clock, obstacle)
+        self._record_steal(lock, options, has_stolen=False)
+        return (QUEUED, 0, lease.deadline - lock_table.clock, detail)
 
-    def _obstacle(self, lock: Lock) -> list[int]:
+    def _busy_detail(self, lock: Lock) -> list[int]:
         """Return [number of waiters, ms until the first holder's lease expires, ms of lock delay left]."""
         clock = self._lock_table.clock
-        first = min(
+        first_expiry = min(
             (
                 hold.revocation.until if hold.revocation else hold.lease.deadline
                 for hold in lock.holders[:LOOKED_AT_MAX]
             ),
             default=clock,
         )
-        return [len(lock.queue or ()), min(max(first - clock, 0), KEY_TTL_MS_MAX), max(lock.closed_until - clock, 0)]
+        return [
+            len(lock.queue or ()),
+            min(max(first_expiry - clock, 0), KEY_TTL_MS_MAX),
+            max(lock.closed_until - clock, 0),
+        ]
 
     def _steal(
         self,
@@ -452,13 +456,13 @@ class Acquire:
         sdk_held: bool,
     ) -> Answer:
         lock_table = self._lock_table
-        lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
+        lock_table.work.charge_scan(client.tenant, len(lock.holders), 1)
         if not options.now:
             if lock.is_held_forever:
                 return NEVER_ENDS
             answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, sdk_held)
             if answer[0] == QUEUED:
-                self._note_steal(lock, options, has_robbed=_has_unrevoked_holder(lock))
+                self._record_steal(lock, options, has_stolen=_has_unrevoked_holder(lock))
                 for hold in lock.holders:
                     lock_table.revoke(hold, Reason.STOLEN, options.reason)
             return answer
@@ -466,20 +470,20 @@ class Acquire:
             return self._reject_over_quota(client.tenant)
         if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
-        self._note_steal(lock, options, has_robbed=lock.held is not None)
+        self._record_steal(lock, options, has_stolen=lock.held is not None)
         for hold in list(lock.holders):
             lock_table.break_now(hold, Reason.STOLEN, options.reason)
-        lock_table.reopen(lock)
+        lock_table.cancel_lock_delay(lock)
         answer = self._grant_free(lock, client, session, seq, ttl, options, STOLEN, sdk_held)
-        lock_table.pass_on(lock)
+        lock_table.grant_next(lock)
         return answer
 
-    def _note_steal(self, lock: Lock, options: Options, *, has_robbed: bool) -> None:
+    def _record_steal(self, lock: Lock, options: Options, *, has_stolen: bool) -> None:
         """Record that a request with a request id has stolen the lock, so that a retry does not take the lock from
         another holder."""
         if options.steal and options.request and self._lock_table.level >= HARDENED:
             lock.tenant.request_ids.note_steal(
-                options.request, lock.slot, lock.name, self._lock_table.clock, has_robbed
+                options.request, lock.slot, lock.name, self._lock_table.clock, has_stolen
             )
 
 
@@ -509,9 +513,9 @@ def _check_options(options: Options, session: Session | None, ttl: int, tenant: 
     if len(options.request) not in (0, REQUEST_ID_BYTES):
         return invalid(f"a request id has {REQUEST_ID_BYTES} bytes")
     if mode == CACHE:
-        takes = options.steal or options.reentrant or options.lock_delay_ms or options.request
-        if session is not None or ttl > CACHE_TTL_MS_MAX or takes:
+        has_hold_options = options.steal or options.reentrant or options.lock_delay_ms or options.request
+        if session is not None or ttl > CACHE_TTL_MS_MAX or has_hold_options:
             return invalid(f"a cached 'not held' has its own lease of at most {CACHE_TTL_MS_MAX} ms, and takes nothing")
     if not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
         return invalid(f"lock delay is 0 to {LOCK_DELAY_MS_MAX} ms")
-    return wrong_texts(options, tenant)
+    return length_error(options, tenant)

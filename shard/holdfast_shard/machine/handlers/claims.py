@@ -15,13 +15,13 @@ from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
 from holdfast_shard.machine.table.lease_table import REFUSED, TIMED_OUT
 from holdfast_shard.machine.table.lock_table import LockTable
-from holdfast_shard.machine.table.name_index import NONE
+from holdfast_shard.machine.table.name_index import NOT_FOUND
 from holdfast_shard.machine.table.row_table import NAMES_PER_STEP
 from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
-    OF_HELD,
     OFFER,
+    RESOURCE_HELD,
     Answer,
     Client,
     Hold,
@@ -34,7 +34,7 @@ from holdfast_shard.machine.table.work import SERVE
 from .acquire import Acquire
 from .backlog import Backlog
 from .expiry import Expiry
-from .responses import ASK_AGAIN, BUSY, OK, QUEUED, invalid, refused, wrong_name
+from .responses import BUSY, OK, QUEUED, RETRY, invalid, name_error, refused
 
 
 class Claims:
@@ -42,7 +42,7 @@ class Claims:
         self._lock_table = lock_table
         self._acquire = Acquire(lock_table)
         self._expiry = Expiry(lock_table)
-        self.backlog = Backlog(lock_table, self._serve_name)
+        self.backlog = Backlog(lock_table, self._grant_to_claim)
         self.names_left = 0
         """The number of names that the claims of the current batch may still examine."""
 
@@ -62,47 +62,47 @@ class Claims:
         if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
         if options.cursor and self.names_left <= 0:
-            return ASK_AGAIN
+            return RETRY
         names = options.cursor.split("\n", CLAIM_NAMES_MAX) if options.cursor else []
         self.names_left -= len(names)
-        wrong = self._acquire.check(client, None, seq, ttl, wait, options) or _wrong_choice(prefix, names, options)
-        if wrong is not None:
-            return wrong
+        refusal = self._acquire.check(client, None, seq, ttl, wait, options) or _claim_names_error(
+            prefix, names, options
+        )
+        if refusal is not None:
+            return refusal
         slots = [slot_of(tenant.number, name) for name in names]
-        if not self._owns(tenant, slots, prefix):
+        if not self._owns_slots(tenant, slots, prefix):
             # An old client would repeat the claim in this group for ever.
-            return (
-                ASK_AGAIN if follows_table else invalid("the names of a claim belong to the group that it is sent to")
-            )
+            return RETRY if follows_table else invalid("the names of a claim belong to the group that it is sent to")
         for slot, name in zip(slots, names, strict=True):
             self._expiry.expire_name(tenant, slot, name)
         # Serve the waiting claims first, so that this one cannot overtake them.
         self.backlog.serve()
-        taken: dict[int, Lock] = {}
-        for at, (slot, name) in enumerate(zip(slots, names, strict=True)):
+        busy: dict[int, Lock] = {}
+        for index, (slot, name) in enumerate(zip(slots, names, strict=True)):
             lock = lock_table.find(tenant, slot, name)
             if lock is not None and not lock_table.is_free(lock):
-                taken[at] = lock
+                busy[index] = lock
             elif not lock_table.work.is_deferred(tenant.number, (SERVE, slot, name)):
                 return self._grant(client, seq, slot, name, ttl, options, sdk_held)
-        while not names and (order := tenant.offered.earliest_under(prefix)) != NONE:
+        while not names and (order := tenant.offer_index.earliest_under(prefix)) != NOT_FOUND:
             offer = tenant.offers[order]
             if not 0 < offer.until <= lock_table.clock:
                 return self._grant(client, seq, offer.lock.slot, offer.lock.name, ttl, options, sdk_held)
             lock_table.remove_mark(offer)
             lock_table.work.steps_left -= 1
             if lock_table.work.steps_left < 0:
-                return ASK_AGAIN
+                return RETRY
         if not wait:
-            return (BUSY, 0, 0, [0, 0, 0, [at for at, lock in taken.items() if self._may_be_unused(lock)]])
-        key = "\n".join(["", *sorted(set(names))]) if names else prefix
-        unasked = {lock: None for lock in taken.values() if lock.queue is None and not lock_table.is_claimable(lock)}
-        answer = self._queue(client, seq, key, ttl, wait, options, sdk_held)
-        for lock in unasked if answer[0] == QUEUED else {}:
+            return (BUSY, 0, 0, [0, 0, 0, [index for index, lock in busy.items() if self._may_be_unused(lock)]])
+        pool_key = "\n".join(["", *sorted(set(names))]) if names else prefix
+        to_recall = {lock: None for lock in busy.values() if lock.queue is None and not lock_table.is_claimable(lock)}
+        answer = self._queue(client, seq, pool_key, ttl, wait, options, sdk_held)
+        for lock in to_recall if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
         return answer
 
-    def _owns(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
+    def _owns_slots(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
         """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
         owned = self._lock_table.owned
         if not slots and self._lock_table.level >= HARDENED and tag_of(prefix) != prefix:
@@ -114,36 +114,36 @@ class Claims:
         clients' negative cache entries."""
         if lock.queue is not None or lock.held is None:
             return False
-        return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
+        return lock.holders[0].mode == CACHE or self._lock_table.unsettled_hold(lock) is not None
 
     def _grant(
         self, client: Client, seq: int, slot: int, name: str, ttl: int, options: Options, sdk_held: bool
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
-        if not _has_room(tenant, lock_table.find(tenant, slot, name)):
-            lock_table.note_refusal(tenant, OF_HELD)
+        if not _has_quota(tenant, lock_table.find(tenant, slot, name)):
+            lock_table.note_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
         hold.flags = SDK_HELD if sdk_held else 0
-        self._take_offer(hold)
+        self._share_offer_quota(hold)
         return (OK, hold.token, ttl, name)
 
-    def _take_offer(self, hold: Hold) -> None:
+    def _share_offer_quota(self, hold: Hold) -> None:
         """Make the new hold use the same unit of quota as the offer that it claimed. Offers can then be claimed even
         when they use up the whole quota."""
         if hold.lock.mark(OFFER) is not None:
-            hold.counted = False
+            hold.needs_quota = False
             hold.lock.tenant.held -= 1
 
     def _queue(
-        self, client: Client, seq: int, key: str, ttl: int, wait: int, options: Options, sdk_held: bool
+        self, client: Client, seq: int, pool_key: str, ttl: int, wait: int, options: Options, sdk_held: bool
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
-        if key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
+        if pool_key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
             return refused(Status.TOO_MANY_WAITERS, POOLS_MAX)
-        pool = lock_table.pool(tenant, key)
+        pool = lock_table.pool(tenant, pool_key)
         answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, sdk_held)
         if answer[0] == QUEUED:
             assert pool.queue is not None
@@ -151,7 +151,7 @@ class Claims:
         lock_table.drop_if_free(pool)
         return answer
 
-    def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
+    def _grant_to_claim(self, tenant: Tenant, slot: int, name: str) -> None:
         """Grant a free lock to the oldest waiting claim that can take it. Older claims that cannot take it are
         ended."""
         lock_table, budget = self._lock_table, self._lock_table.work
@@ -160,67 +160,67 @@ class Claims:
         if lock is not None and not lock_table.is_free(lock):
             return
         offer = None if lock is None else lock.mark(OFFER)
-        pools = tenant.pools_wanting(name)
+        pools = tenant.pools_waiting_for(name)
         if offer is not None and tenant.pools:
             pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
-        has_room = _has_room(tenant, lock)
+        has_quota = _has_quota(tenant, lock)
         is_too_costly = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
         # Deadlines that have passed but are not processed yet may be about to free quota.
-        if is_too_costly or (pools and not has_room and tenant.timers.has_due(lock_table.clock)):
+        if is_too_costly or (pools and not has_quota and tenant.timers.has_due(lock_table.clock)):
             budget.defer(tenant.number, (SERVE, slot, name))
             return
-        waiter = self._oldest(pools, has_room)
+        waiter = self._oldest_claim(pools, has_quota)
         budget.steps_left -= len(pools) // work.CROWD_MAX
         if waiter is None:
             if offer is not None and not offer.order:
-                lock_table.enlist(offer, tenant.next_order())
-        elif has_room and not lock_table.is_void(waiter):
-            self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
+                lock_table.index_offer(offer, tenant.next_order())
+        elif has_quota and not lock_table.has_wait_ended(waiter):
+            self._share_offer_quota(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
             lock_table.drop_if_free(waiter.lock)
         else:
             budget.defer(tenant.number, (SERVE, slot, name))
 
-    def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
+    def _oldest_claim(self, pools: list[Lock], has_quota: bool) -> Waiter | None:
         """Return the oldest waiting claim in these pools. Expired and over-quota claims are ended first, as far as the
         work budget allows."""
         lock_table = self._lock_table
-        heads = [(_first(pool).order, pool) for pool in pools]
+        heads = [(_first_waiter(pool).order, pool) for pool in pools]
         heapify(heads)
         while heads:
             _, pool = heappop(heads)
-            waiter = _first(pool)
-            is_void = lock_table.is_void(waiter)
-            if (has_room and not is_void) or lock_table.work.steps_left <= 0:
+            waiter = _first_waiter(pool)
+            is_void = lock_table.has_wait_ended(waiter)
+            if (has_quota and not is_void) or lock_table.work.steps_left <= 0:
                 return waiter
             lock_table.work.steps_left -= 1 + pool.name.count("\n") // NAMES_PER_STEP
             if not is_void:
-                lock_table.note_refusal(pool.tenant, OF_HELD)
+                lock_table.note_refusal(pool.tenant, RESOURCE_HELD)
             lock_table.end_ticket(waiter, TIMED_OUT if is_void else REFUSED)
             if pool.queue is not None:
-                heappush(heads, (_first(pool).order, pool))
+                heappush(heads, (_first_waiter(pool).order, pool))
             lock_table.drop_if_free(pool)
         return None
 
 
-def _first(pool: Lock) -> Waiter:
+def _first_waiter(pool: Lock) -> Waiter:
     assert pool.queue is not None, "an empty pool must have been removed"
     return next(iter(pool.queue.values()))
 
 
-def _has_room(tenant: Tenant, lock: Lock | None) -> bool:
+def _has_quota(tenant: Tenant, lock: Lock | None) -> bool:
     if lock is not None and lock.mark(OFFER) is not None:
-        return not tenant.is_gone
+        return not tenant.is_deleted
     return tenant.held < tenant.held_max
 
 
-def _wrong_choice(prefix: str, names: list[str], options: Options) -> Answer | None:
+def _claim_names_error(prefix: str, names: list[str], options: Options) -> Answer | None:
     if not names:
-        return wrong_name(prefix) if prefix.endswith(SEPARATORS) else invalid("a prefix of offers ends with '/' or ':'")
+        return name_error(prefix) if prefix.endswith(SEPARATORS) else invalid("a prefix of offers ends with '/' or ':'")
     if len(names) > CLAIM_NAMES_MAX or len(options.cursor.encode()) > CLAIM_BYTES_MAX:
         return invalid(f"a claim has at most {CLAIM_NAMES_MAX} names, of {CLAIM_BYTES_MAX} bytes together")
     for name in names:
         # Routers check only the prefix against the API key.
-        wrong = wrong_name(name) if name.startswith(prefix) else invalid("the names of a claim begin with its prefix")
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) if name.startswith(prefix) else invalid("the names of a claim begin with its prefix")
+        if refusal is not None:
+            return refusal
     return None

@@ -27,7 +27,7 @@ from holdfast.protocol.limits import (
     SLOTS,
 )
 from holdfast_shard.machine.table import work
-from holdfast_shard.machine.table.callers import Callers, describe, note_sender, relayed_caller
+from holdfast_shard.machine.table.callers import Callers, note_sender, relayed_caller, set_process
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     Answer,
@@ -43,10 +43,10 @@ from .marks import Marks
 from .redis_keys import Keys
 from .release import Release
 from .responses import (
-    ASK_AGAIN,
     NOT_HELD,
     OK,
     PLAIN_OPTIONS,
+    RETRY,
     invalid,
     refused,
 )
@@ -81,16 +81,16 @@ NAMED: Final = frozenset(
     (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE)
 )
 """The operation kinds that act on a lock name. This group must own the slot of that name."""
-_READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
+_SCANNING_KINDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
 """The operation kinds that may iterate over all holders or waiters of their lock."""
-_OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
+_ORDERED_KINDS: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
 """The operation kinds whose order matters. If a batch has several of them for one lock name, they must take effect in
 batch order."""
-_CHANGES: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
+_DEDUPLICATED_KINDS: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
 """The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
-_WHEN_OPEN: Final = frozenset((_ACQUIRE, _CLAIM, _MARK, _CREATE))
+_POSTPONED_WHILE_CLOSED: Final = frozenset((_ACQUIRE, _CLAIM, _MARK, _CREATE))
 """The operation kinds that a restored group postpones while holders of the old cluster may still be at work."""
-_NUMBERED: Final = 1 << PROCESS_SHIFT
+_PROCESS_UNIT: Final = 1 << PROCESS_SHIFT
 """The lowest value in the token column of an ACQUIRE that includes a process number."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
@@ -122,7 +122,7 @@ class Dispatcher:
         self.claims = Claims(lock_table)
         self._expiry = Expiry(lock_table)
         self._postponed: set[str] = set()
-        """The lock names for which an ``_OVERWRITING`` operation of the current batch was postponed. The client must
+        """The lock names for which an ``_ORDERED_KINDS`` operation of the current batch was postponed. The client must
         resend that operation."""
 
     def apply(self, client: Client, stamped: Stamped) -> Answers:
@@ -130,48 +130,56 @@ class Dispatcher:
         lock_table, batch, slots = self._lock_table, stamped.batch, stamped.slots
         if lock_table.snapshot_observer is not None:
             lock_table.touch_client(client)
-        client.seen = lock_table.clock
+        client.last_active = lock_table.clock
         if batch.watermark > client.watermark:
             _raise_watermark(client, batch.watermark)
         caller = stamped.caller if isinstance(stamped, Attributed) else ""
         if caller != client.sender:
             note_sender(client, caller)
         lock_table.caller = client.caller
-        relays, applied = client.sender == EACH_CALLER, 0
+        is_relayed, applied = client.sender == EACH_CALLER, 0
         owned = lock_table.owned
         is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
-        answered, watermark = client.answers, client.watermark
-        ceiling = watermark + ANSWERS_PER_CLIENT_MAX
+        stored_answers, watermark = client.answers, client.watermark
+        seq_limit = watermark + ANSWERS_PER_CLIENT_MAX
         kinds, all_options, level = batch.kinds, batch.options, lock_table.level
         names, leases, token_column, ttls, waits = batch.names, batch.leases, batch.tokens, batch.ttls, batch.waits
         statuses: list[int] = []
         tokens: list[int] = []
         deadlines: list[int] = []
         details: dict[int, Any] = {}
-        for at, seq in enumerate(batch.seqs):
+        for index, seq in enumerate(batch.seqs):
             answer: Answer
-            if seq in answered:
-                answer = answered[seq]
-            elif not watermark <= seq < ceiling:
+            if seq in stored_answers:
+                answer = stored_answers[seq]
+            elif not watermark <= seq < seq_limit:
                 answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
             else:
-                kind, slot = kinds[at], slots[2 * at] | slots[2 * at + 1] << 8
+                kind, slot = kinds[index], slots[2 * index] | slots[2 * index + 1] << 8
                 if kind not in _FIRST_LEVEL or level < _FIRST_LEVEL[kind]:
                     answer = invalid(f"kind {kind} is no operation of a client")
                 elif (slot >= SLOTS or not owned[slot]) and kind in NAMED:
-                    answer = self._refuse_foreign(client, seq)
+                    answer = self._refuse_unowned_slot(client, seq)
                 else:
-                    options = all_options.get(at, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
-                    if relays:
+                    options = all_options.get(index, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
+                    if is_relayed:
                         lock_table.caller = relayed_caller(lock_table, client, options)
-                    name, lease, token, ttl, wait = names[at], leases[at], token_column[at], ttls[at], waits[at]
+                    name, lease, token, ttl, wait = (
+                        names[index],
+                        leases[index],
+                        token_column[index],
+                        ttls[index],
+                        waits[index],
+                    )
                     if is_restricted and self._must_wait(kind, slot):
                         answer = refused(Status.MOVED, lock_table.closed_ms() or None)
-                    elif client.tenant.is_strained:
-                        answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, options)
+                    elif client.tenant.needs_slow_path:
+                        answer = self._apply_on_slow_path(
+                            kind, client, seq, slot, name, lease, token, ttl, wait, options
+                        )
                     else:
                         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
-                    answered[seq] = answer
+                    stored_answers[seq] = answer
                     applied += 1
                     if answer[0] != OK:
                         client.tenant.account.note_status(answer[0])
@@ -179,13 +187,13 @@ class Dispatcher:
             tokens.append(answer[1])
             deadlines.append(answer[2])
             if answer[3] is not None:
-                details[at] = answer[3]
+                details[index] = answer[3]
         client.tenant.account.writes += applied
         if self._postponed:
             self._postponed.clear()
         return Answers(bytes(statuses), tokens, deadlines, details)
 
-    def _refuse_foreign(self, client: Client, seq: int) -> Answer:
+    def _refuse_unowned_slot(self, client: Client, seq: int) -> Answer:
         """Reject an operation in a slot of another group. The response is remembered, because the slot may arrive
         before a late copy of the operation does."""
         answer = refused(Status.MOVED)
@@ -196,7 +204,7 @@ class Dispatcher:
     def _must_wait(self, kind: int, slot: int) -> bool:
         """Return whether the operation is postponed, in a group that is either closed or has paused some slots."""
         if self._lock_table.closed_ms() > 0:
-            return kind in _WHEN_OPEN
+            return kind in _POSTPONED_WHILE_CLOSED
         return kind == _ACQUIRE and slot in self._lock_table.moves.pause.slots
 
     def _dispatch(
@@ -209,9 +217,11 @@ class Dispatcher:
         depends on the kind, and only this method knows it. The most frequent kinds come first."""
         if kind == _ACQUIRE:
             level = self._lock_table.level
-            if token >= _NUMBERED and level >= HARDENED:
-                self._lock_table.caller = self._callers.numbered(client, token >> PROCESS_SHIFT, options.change)
-                answer = self._dispatch(kind, client, seq, slot, name, lease, token % _NUMBERED, ttl, wait, options)
+            if token >= _PROCESS_UNIT and level >= HARDENED:
+                self._lock_table.caller = self._callers.for_process_number(
+                    client, token >> PROCESS_SHIFT, options.change
+                )
+                answer = self._dispatch(kind, client, seq, slot, name, lease, token % _PROCESS_UNIT, ttl, wait, options)
                 self._lock_table.caller = client.caller
                 return answer
             delegated_tokens = token - SDK_HELD if token > SDK_HELD and level >= DELEGATING else 0
@@ -223,11 +233,11 @@ class Dispatcher:
         if kind == _KEEPALIVE:
             if not lease and not options.session and self._lock_table.level >= HARDENED:
                 if options.change:
-                    describe(client, options.change)
+                    set_process(client, options.change)
                     self._lock_table.caller = client.caller
                 return self._leases.confirm(client)
             answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
-            return self._leases.with_notes(client, options, answer) if options.session else answer
+            return self._leases.merge_notes(client, options, answer) if options.session else answer
         if kind == _RENEW:
             return self._leases.renew(client, slot, name, token, ttl, options.session)
         if kind == _CANCEL:
@@ -240,7 +250,7 @@ class Dispatcher:
             return self._release.force(client, slot, name, token, options)
         if kind == _SETTLE:
             process = options.change if self._lock_table.level >= HARDENED else b""
-            caller = self._callers.given(client, process) if process else ""
+            caller = self._callers.for_process(client, process) if process else ""
             return self._release.settle(
                 client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
             )
@@ -248,7 +258,7 @@ class Dispatcher:
             return self._keys.create(client, slot, name, replaced_token=token, ttl=ttl, options=options)
         if kind == _UPDATE:
             return self._keys.update(client, slot, name, token=lease, deadline=token, ttl=ttl, options=options)
-        if options.request and kind in _CHANGES and self._lock_table.level >= HARDENED:
+        if options.request and kind in _DEDUPLICATED_KINDS and self._lock_table.level >= HARDENED:
             return self._change_once(kind, client, seq, slot, name, lease, token, ttl, wait, options)
         if kind == _PROCLAIM:
             return self._leases.proclaim(client, slot, name, token, options)
@@ -272,41 +282,41 @@ class Dispatcher:
         """Apply a change that has a request id, or return the response that an earlier copy of it got."""
         request_ids, clock = client.tenant.request_ids, self._lock_table.clock
         subject = f"\n{kind} {token} {name}"
-        past = request_ids.find(options.request, subject, clock)
-        if past is not None and past.status is not None:
-            return (past.status, past.token, 0, None)
+        past_request = request_ids.find(options.request, subject, clock)
+        if past_request is not None and past_request.status is not None:
+            return (past_request.status, past_request.token, 0, None)
         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, replace(options, request=b""))
         if answer[0] == OK or answer[0] == NOT_HELD[0]:
             request_ids.note_change(options.request, slot, subject, clock, answer[0], answer[1])
         return answer
 
-    def _apply_strained(
+    def _apply_on_slow_path(
         self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
         options: Options,
     ) -> Answer:  # fmt: skip
         """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this log
         entry."""
-        if kind in _OVERWRITING and name in self._postponed:
-            return ASK_AGAIN
+        if kind in _ORDERED_KINDS and name in self._postponed:
+            return RETRY
         lock_table, tenant = self._lock_table, client.tenant
         self._expiry.expire_operands(client, slot, name, lease, options.session)
         if self._exceeds_budget(kind, tenant, slot, name, options):
-            answer = ASK_AGAIN
+            answer = RETRY
         else:
             answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
             # Expired rows count against the quota until their deadlines are processed, so a retry may succeed.
             if answer[0] in _QUOTA_FULL and tenant.timers.has_due(lock_table.clock):
-                answer = ASK_AGAIN
-        if kind in _OVERWRITING and answer[0] == ASK_AGAIN[0]:
+                answer = RETRY
+        if kind in _ORDERED_KINDS and answer[0] == RETRY[0]:
             self._postponed.add(name)
         return answer
 
     def _exceeds_budget(self, kind: int, tenant: Tenant, slot: int, name: str, options: Options) -> bool:
         """Return whether the operation is expensive and the tenant has used up its work budget for this log entry."""
-        if tenant.crowd_steps < self._lock_table.work.steps_max:
+        if tenant.scan_steps < self._lock_table.work.steps_max:
             return False
-        lock = self._lock_table.find(tenant, slot, name) if kind in _READS_CROWDS else None
-        return (lock is not None and lock.crowd > work.CROWD_MAX) or (kind == _CLAIM and bool(options.cursor))
+        lock = self._lock_table.find(tenant, slot, name) if kind in _SCANNING_KINDS else None
+        return (lock is not None and lock.request_count > work.CROWD_MAX) or (kind == _CLAIM and bool(options.cursor))
 
 
 def _raise_watermark(client: Client, watermark: int) -> None:

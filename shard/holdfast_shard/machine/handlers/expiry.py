@@ -24,15 +24,15 @@ class Expiry:
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
 
-    def expire(self, due: list[Timed]) -> None:
+    def expire(self, expired: list[Timed]) -> None:
         """Process the deadlines that have passed. No lock is granted until every item that is past its deadline has
         been flagged as expired."""
         lock_table = self._lock_table
-        opened: list[Lock] = []
+        delayed_locks: list[Lock] = []
         leases: list[Lease] = []
-        gone: list[Tenant] = []
+        deleted_tenants: list[Tenant] = []
         marks: list[Mark] = []
-        for item in due:
+        for item in expired:
             if isinstance(item, Lease):
                 leases.append(item)
             elif isinstance(item, Hold):
@@ -40,34 +40,34 @@ class Expiry:
             elif isinstance(item, Waiter):
                 self._expire_waiter(item)
             elif isinstance(item, Lock):
-                opened.append(item)
+                delayed_locks.append(item)
             elif isinstance(item, Mark):
                 marks.append(item)
             elif isinstance(item, Tenant):
-                gone.append(item)
+                deleted_tenants.append(item)
             else:
                 assert isinstance(item, Client)
-                self._forget(item)
+                self._expire_client(item)
         # End leases after individual holds and waiters, so that those are not subtracted from the counts twice.
         for lease in leases:
             lock_table.end_lease(lease, lease.revoked or EXPIRED)
-        for lock in opened:
-            self._open(lock)
+        for lock in delayed_locks:
+            self._end_lock_delay(lock)
         for mark in marks:
             lock_table.remove_mark(mark)
         # Remove a deleted tenant only after its clients and locks.
-        for tenant in gone:
+        for tenant in deleted_tenants:
             if tenant.clients:
-                lock_table.watch_gone(tenant, lock_table.clock)
+                lock_table.schedule_removal(tenant, lock_table.clock)
             else:
                 self._remove_tenant(tenant)
 
-    def expire_operands(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
+    def expire_operands(self, client: Client, slot: int, name: str, lease_number: int, session: bytes) -> None:
         """Process any passed deadlines of the lease, session and lock that an operation uses, ahead of all other
         deadlines."""
         lock_table = self._lock_table
         # Ignore the incarnation, because a SEAL carries one that the session does not have yet.
-        for lease in (client.leases.get(number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
+        for lease in (client.leases.get(lease_number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
             if lease is not None:
                 lock_table.end_if_due(lease)
         self.expire_name(client.tenant, slot, name)
@@ -76,23 +76,23 @@ class Expiry:
         """End the lock delay and remove the marks of a lock name, if they have expired. This may remove the lock's
         row."""
         lock_table = self._lock_table
-        lock = lock_table.find(tenant, slot, name) if tenant.is_strained else None
+        lock = lock_table.find(tenant, slot, name) if tenant.needs_slow_path else None
         if lock is None:
             return
         if lock.is_closed and lock.closed_until <= lock_table.clock:
             tenant.timers.discard(lock)
-            self._open(lock)
+            self._end_lock_delay(lock)
         for _, mark in sorted((lock.marks or {}).items()):
             if 0 < mark.until <= lock_table.clock:
                 lock_table.remove_mark(mark)
 
-    def _open(self, lock: Lock) -> None:
+    def _end_lock_delay(self, lock: Lock) -> None:
         lock_table = self._lock_table
         lock_table.touch(lock)
         lock.delay = LockDelay(lock.closed_until, is_pending=False)
         lock.tenant.work += 1
-        lock_table.show(lock)
-        lock_table.pass_on(lock)
+        lock_table.notify_changed(lock)
+        lock_table.grant_next(lock)
 
     def _remove_tenant(self, tenant: Tenant) -> None:
         """Remove a deleted tenant's marks and keys, which are its only remaining rows. After the last one, remove
@@ -105,93 +105,94 @@ class Expiry:
             if isinstance(item, Mark):
                 lock_table.remove_mark(item)
             elif isinstance(item, Lock):
-                self._open(item)
+                self._end_lock_delay(item)
             elif isinstance(item, Lease):
                 lock_table.end_lease(item, EXPIRED)
         if len(rows) < limit and not tenant.key_owner().leases:
             lock_table.forget_tenant(tenant)
         else:
-            lock_table.watch_gone(tenant, tenant.seen)
+            lock_table.schedule_removal(tenant, tenant.last_active)
 
     def _expire_hold(self, hold: Hold) -> None:
         lease, tenant = hold.lease, hold.lock.tenant
         tenant.work += 1
-        if hold.counted and not lease.dead:
+        if hold.needs_quota and not lease.end_reason:
             tenant.held -= 1
             if isinstance(lease, Session):
                 lease.uncounted_holds += 1
-        self._lock_table.over(hold)
+        self._lock_table.schedule_free(hold)
 
     def _expire_waiter(self, waiter: Waiter) -> None:
         lease, tenant = waiter.lease, waiter.lock.tenant
         tenant.work += 1
-        if not lease.dead and not lease.revoked:
+        if not lease.end_reason and not lease.revoked:
             tenant.waiters -= 1
             if isinstance(lease, Session):
                 lease.uncounted_waiters += 1
-        self._lock_table.over(waiter)
+        self._lock_table.schedule_free(waiter)
 
-    def _forget(self, client: Client) -> None:
+    def _expire_client(self, client: Client) -> None:
         lock_table = self._lock_table
         if client.leases:
             lock_table.touch_client(client)
-            client.seen = lock_table.clock
+            client.last_active = lock_table.clock
             client.tenant.timers.add(client, client.due_key()[0])
         else:
             lock_table.forget_client(client)
 
-    def settle(self) -> None:
+    def free_ended(self) -> None:
         """Free expired holds and waiters, at most ``FREED_PER_ENTRY_MAX`` per log entry.
 
         Tenants take turns, so that a tenant with a large backlog does not delay the others.
         """
         lock_table = self._lock_table
-        while lock_table.unfreed and lock_table.budget > 0:
-            numbers = sorted(lock_table.unfreed)
-            first = bisect_right(numbers, lock_table.served)
-            for number in numbers[first:] + numbers[:first]:
-                before = lock_table.budget
+        while lock_table.unfreed and lock_table.frees_left > 0:
+            tenants = sorted(lock_table.unfreed)
+            first = bisect_right(tenants, lock_table.last_freed_tenant)
+            for tenant in tenants[first:] + tenants[:first]:
+                budget_before = lock_table.frees_left
                 # Level 1 has a single queue, whose turn lasts for the whole budget.
-                self._free(
-                    lock_table.unfreed[number], max(before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING else 0
+                self._free_queued(
+                    lock_table.unfreed[tenant],
+                    max(budget_before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING else 0,
                 )
-                if not lock_table.unfreed[number]:
-                    del lock_table.unfreed[number]
-                if lock_table.budget < before:
-                    lock_table.served = number
-                if lock_table.budget <= 0:
+                if not lock_table.unfreed[tenant]:
+                    del lock_table.unfreed[tenant]
+                if lock_table.frees_left < budget_before:
+                    lock_table.last_freed_tenant = tenant
+                if lock_table.frees_left <= 0:
                     return
 
-    def _free(self, queue: deque[Lease | Hold | Waiter], left: int) -> None:
-        """Free the items in ``queue`` until the remaining work budget has dropped to ``left``."""
-        while queue and self._lock_table.budget > left:
+    def _free_queued(self, queue: deque[Lease | Hold | Waiter], budget_floor: int) -> None:
+        """Free the items in ``queue`` until the remaining work budget has dropped to ``budget_floor``."""
+        while queue and self._lock_table.frees_left > budget_floor:
             item = queue[0]
             if isinstance(item, Lease):
-                if not self._drain(item, left):
+                if not self._drain_lease(item, budget_floor):
                     return
             elif isinstance(item, Hold):
-                if item.lock.hold_of(item.token) is item:
+                if item.lock.find_hold(item.token) is item:
                     self._free_hold(item)
             elif item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item:
-                self._end_ticket(item, TIMED_OUT)
+                self._free_waiter(item, TIMED_OUT)
             queue.popleft()
 
-    def _drain(self, lease: Lease, left: int) -> bool:
+    def _drain_lease(self, lease: Lease, budget_floor: int) -> bool:
         """Free the holds and waiters of an ended lease, or only the waiters of a revoked session.
 
         Return False if the tenant's turn ended before all of them were freed.
         """
         if isinstance(lease, Session):
             self._lock_table.end_if_due(lease)
-            item = lease.next_over()
+            item = lease.next_to_free()
             while item is not None:
-                if self._lock_table.budget <= left:
+                if self._lock_table.frees_left <= budget_floor:
                     return False
                 self._free_one(item)
-                item = lease.next_over()
-        elif lease.only is not None:
-            self._free_one(lease.only)
-        if lease.dead and lease.client.leases.get(lease.number) is lease:
+                item = lease.next_to_free()
+        elif lease.sole_item is not None:
+            self._free_one(lease.sole_item)
+        if lease.end_reason and lease.client.leases.get(lease.number) is lease:
             self._lock_table.remove_lease(lease)
         return True
 
@@ -199,14 +200,14 @@ class Expiry:
         if isinstance(item, Hold):
             self._free_hold(item)
         else:
-            self._end_ticket(item, item.lease.dead or item.lease.revoked)
+            self._free_waiter(item, item.lease.end_reason or item.lease.revoked)
 
     def _free_hold(self, hold: Hold) -> None:
-        self._lock_table.budget -= 1
-        self._lock_table.release_dead(hold)
+        self._lock_table.frees_left -= 1
+        self._lock_table.free_ended_hold(hold)
 
-    def _end_ticket(self, waiter: Waiter, reason: int) -> None:
-        self._lock_table.budget -= 1
+    def _free_waiter(self, waiter: Waiter, reason: int) -> None:
+        self._lock_table.frees_left -= 1
         lock = waiter.lock
         self._lock_table.end_ticket(waiter, reason)
-        self._lock_table.pass_on(lock)
+        self._lock_table.grant_next(lock)

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from holdfast.protocol.frames import (
-    PROCESS_MARK,
+    PROCESS_SEPARATOR,
     WITHOUT_ROWS,
     Contention,
     HeldRow,
@@ -43,12 +43,12 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.session_notes import AS_PART, PartView
 from holdfast_shard.machine.base import ReadBudget
-from holdfast_shard.machine.table.account import TRIED
+from holdfast_shard.machine.table.account import NO_WAIT
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
     PERMITS,
-    POOLS,
+    POOL_SLOT,
     Answer,
     Client,
     DelegatedHold,
@@ -61,27 +61,27 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .ranking import ranked_page
-from .redis_keys import shown_deadline
-from .responses import ASK_AGAIN
+from .redis_keys import visible_deadline
+from .responses import RETRY
 
-WHY = ("free", "queued", "stolen")
+GRANT_KIND_NAMES = ("free", "queued", "stolen")
 SLOTS_PER_ROW = 16
 """The number of empty slots that can be skipped for the cost of reading one row."""
 ROW_BYTES = 96
 """An upper bound on the encoded size of a row, excluding its variable-length fields."""
 
 
-Place = tuple[int, int, str]
+LockKey = tuple[int, int, str]
 """The (tenant, slot, name) that identifies a lock."""
 
 
 class Inspection:
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
-        self.wanted: dict[Place, None] = {}
+        self.pending_recalls: dict[LockKey, None] = {}
         """The locks whose delegated holds still have to be recalled because a read has encountered them."""
 
-    def answer(
+    def read(
         self,
         tenant: Tenant,
         client: Client | None,
@@ -97,71 +97,81 @@ class Inspection:
 
         A read that can scan many rows returns their count in the token field, so that its tenant can be charged.
         """
-        before = budget.rows_used
+        rows_before = budget.rows_used
         budget.rows_left -= 1
         match kind:
             case Kind.GET:
                 if self._is_unsettled(tenant, slot, name):
-                    return ASK_AGAIN
-                return (int(Status.OK), 0, 0, self.look(tenant, slot, name, budget))
+                    return RETRY
+                return (int(Status.OK), 0, 0, self.read_lock(tenant, slot, name, budget))
             case Kind.CHECK:
-                return self._check(tenant, slot, name, token)
+                return self._check_token(tenant, slot, name, token)
             case Kind.LIST:
-                return _counted(self._list(tenant, name, options, budget), before, budget)
+                return _with_cost(self._list_locks(tenant, name, options, budget), rows_before, budget)
             case Kind.WAITERS:
-                return _counted((int(Status.OK), 0, 0, self._waiters(tenant, slot, name, budget)), before, budget)
+                return _with_cost(
+                    (int(Status.OK), 0, 0, self._list_waiters(tenant, slot, name, budget)), rows_before, budget
+                )
             case Kind.HISTORY:
-                return _counted((int(Status.OK), 0, 0, self._history(tenant, name, options, budget)), before, budget)
+                return _with_cost(
+                    (int(Status.OK), 0, 0, self._read_history(tenant, name, options, budget)), rows_before, budget
+                )
             case Kind.CONTENDED:
-                return _counted((int(Status.OK), 0, 0, self._contended(tenant, name, options, budget)), before, budget)
+                return _with_cost(
+                    (int(Status.OK), 0, 0, self._list_contended(tenant, name, options, budget)), rows_before, budget
+                )
             case Kind.SESSIONS:
-                return _counted(self._sessions(tenant, options, budget), before, budget)
+                return _with_cost(self._list_sessions(tenant, options, budget), rows_before, budget)
             case Kind.HOLDS if options.session:
-                part = self._lock_table.session(tenant, options.session)
-                if part is not None and part.deadline <= self._lock_table.clock:
-                    part = None
+                session = self._lock_table.session(tenant, options.session)
+                if session is not None and session.deadline <= self._lock_table.clock:
+                    session = None
                 if token == AS_PART and self._lock_table.level >= HARDENED:
-                    return _counted(_part(part, budget), before, budget)
+                    return _with_cost(_read_session_part(session, budget), rows_before, budget)
                 is_brief = token == WITHOUT_ROWS
-                held = _head(part) if part is not None and is_brief else self._holds(part, _ENDED, budget)
-                return _counted((int(Status.OK), 0, 0, held), before, budget)
+                held = (
+                    _lease_summary(session)
+                    if session is not None and is_brief
+                    else self._read_holds(session, _UNKNOWN_END, budget)
+                )
+                return _with_cost((int(Status.OK), 0, 0, held), rows_before, budget)
             case Kind.HOLDS | Kind.TICKETS if client is None:
                 return (int(Status.UNREGISTERED), 0, 0, None)
             case Kind.HOLDS if client is not None:
-                ended = client.ended.get(lease, _ENDED)
-                held = self._holds(client.leases.get(lease), ended, budget)
-                return _counted((int(Status.OK), 0, 0, held), before, budget)
+                ended = client.ended.get(lease, _UNKNOWN_END)
+                held = self._read_holds(client.leases.get(lease), ended, budget)
+                return _with_cost((int(Status.OK), 0, 0, held), rows_before, budget)
             case Kind.TICKETS if client is not None:
-                return (int(Status.OK), 0, 0, self._ticket(client, lease, token, name))
+                return (int(Status.OK), 0, 0, self._read_ticket(client, lease, token, name))
         return (int(Status.INVALID), 0, 0, "unknown kind of read operation")
 
     # Locks.
 
-    def look(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> LockView:
+    def read_lock(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> LockView:
         """Return the view of a lock. A delegated hold is reported as delegated, and a recall is scheduled so that a
         later read can show who is using the lock."""
         lock = self._lock_table.find(tenant, slot, name)
         if lock is None:
             return LockView(name, 0, 0, [])
-        self._want(lock)
-        return self._view(lock, budget)
+        self._schedule_recall(lock)
+        return self._lock_view(lock, budget)
 
     def _is_unsettled(self, tenant: Tenant, slot: int, name: str) -> bool:
         lock = self._lock_table.find(tenant, slot, name)
-        if lock is None or self._lock_table.unsettled(lock) is None:
+        if lock is None or self._lock_table.unsettled_hold(lock) is None:
             return False
-        self._want(lock)
+        self._schedule_recall(lock)
         return True
 
-    def _want(self, lock: Lock) -> None:
-        hold = self._lock_table.unsettled(lock)
-        if hold is not None and not hold.answer_until:
-            self.wanted[lock.tenant.number, lock.slot, lock.name] = None
+    def _schedule_recall(self, lock: Lock) -> None:
+        hold = self._lock_table.unsettled_hold(lock)
+        if hold is not None and not hold.recall_deadline:
+            self.pending_recalls[lock.tenant.number, lock.slot, lock.name] = None
 
-    def _view(self, lock: Lock, budget: ReadBudget, shown: int = HOLDERS_SHOWN_MAX) -> LockView:
+    def _lock_view(self, lock: Lock, budget: ReadBudget, holders_max: int = HOLDERS_SHOWN_MAX) -> LockView:
         clock = self._lock_table.clock
-        living = [hold for hold in lock.holders if hold.mode != CACHE and not self._lock_table.is_over(hold)]
-        holders = [self._holder(hold) for hold in living[:shown]]
+        live_holds = [hold for hold in lock.holders if hold.mode != CACHE and not self._lock_table.has_ended(hold)]
+        holders = [self._holder_view(hold) for hold in live_holds[:holders_max]]
         budget.rows_left -= len(lock.holders)
         capacity = lock.capacity
         if capacity and not (lock.holders and lock.holders[0].mode == PERMITS):
@@ -174,149 +184,157 @@ class Inspection:
             if not 0 < mark.until <= clock
         )
         budget.bytes_left -= ROW_BYTES + len(lock.name)
-        budget.bytes_left -= sum(map(_size_of, holders))
+        budget.bytes_left -= sum(map(_estimate_size, holders))
         closed_ms = max(lock.closed_until - clock, 0)
-        return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(living), marks)
+        return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(live_holds), marks)
 
-    def _holder(self, hold: Hold) -> HolderView:
+    def _holder_view(self, hold: Hold) -> HolderView:
         lease, clock = hold.lease, self._lock_table.clock
-        leaving, ends = _end_of(hold)
-        caller, _, process = hold.caller.partition(PROCESS_MARK)
+        revoke_reason, deadline = _revocation_and_deadline(hold)
+        caller, _, process = hold.caller.partition(PROCESS_SEPARATOR)
         view = HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
-            hold.metadata or lease.metadata, clock - hold.since, ends - clock, WHY[hold.why], leaving, hold.count,
+            hold.metadata or lease.metadata, clock - hold.since, deadline - clock, GRANT_KIND_NAMES[hold.grant_kind], revoke_reason, hold.count,
             isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
         )  # fmt: skip
         if hold.key_type:
-            view.lease, view.key_type, view.deadline = 0, hold.key_type, shown_deadline(hold)
+            view.lease, view.key_type, view.deadline = 0, hold.key_type, visible_deadline(hold)
             view.remaining_ms = min(view.remaining_ms, KEY_TTL_MS_MAX)
         return view
 
-    def _waiters(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> list[WaiterView]:
+    def _list_waiters(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> list[WaiterView]:
         lock = self._lock_table.find(tenant, slot, name)
         queue = lock.queue.values() if lock is not None and lock.queue is not None else ()
-        views = [self._waiter(each) for each in islice(queue, WAITERS_SHOWN_MAX) if not self._lock_table.is_void(each)]
+        views = [
+            self._waiter_view(each)
+            for each in islice(queue, WAITERS_SHOWN_MAX)
+            if not self._lock_table.has_wait_ended(each)
+        ]
         budget.rows_left -= len(views)
-        budget.bytes_left -= sum(map(_size_of, views))
+        budget.bytes_left -= sum(map(_estimate_size, views))
         return views
 
-    def _waiter(self, waiter: Waiter) -> WaiterView:
+    def _waiter_view(self, waiter: Waiter) -> WaiterView:
         lease = waiter.lease
-        caller, _, process = waiter.caller.partition(PROCESS_MARK)
+        caller, _, process = waiter.caller.partition(PROCESS_SEPARATOR)
         return WaiterView(
             waiter.mode, waiter.permits, lease.client.number, lease.session, waiter.metadata or lease.metadata,
-            self._lock_table.clock - waiter.asked, caller, bool(waiter.order), process,
+            self._lock_table.clock - waiter.requested_at, caller, bool(waiter.order), process,
         )  # fmt: skip
 
-    def _history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
+    def _read_history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
         ended, now = tenant.account.ended_holds(), self._lock_table.wall_ms()
-        last = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_of(options)]
-        holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in last]
+        latest = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_size(options)]
+        holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in latest]
         for hold in holds:
-            hold.caller, _, hold.process = hold.caller.partition(PROCESS_MARK)
+            hold.caller, _, hold.process = hold.caller.partition(PROCESS_SEPARATOR)
         budget.rows_left -= len(holds) + len(ended) // SLOTS_PER_ROW
-        budget.bytes_left -= sum(_size_of(hold) + len(hold.text) for hold in holds)
+        budget.bytes_left -= sum(_estimate_size(hold) + len(hold.text) for hold in holds)
         return holds
 
-    def _contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
+    def _list_contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
         """Return the most contended locks, longest total wait first. This read does not recall delegated holds."""
         clock = self._lock_table.clock
         sample = [row[1:] for row in tenant.account.contention or () if row[0] > clock - CONTENTION_MS]
         waiting = (
-            (lock.slot, lock.name, clock - waiter.asked)
+            (lock.slot, lock.name, clock - waiter.requested_at)
             for lock in tenant.awaited
-            if lock.queue is not None and lock.slot != POOLS
+            if lock.queue is not None and lock.slot != POOL_SLOT
             for waiter in lock.queue.values()
         )
         # Leave half of the budget for the lock views.
         sample += islice(waiting, max(budget.rows_left // 2, 0))
         budget.rows_left -= len(sample)
-        found: dict[tuple[int, str], Contention] = {}
+        by_lock: dict[tuple[int, str], Contention] = {}
         for slot, name, waited_ms in sample:
             if name.startswith(prefix):
-                row = found.get((slot, name)) or Contention(LockView(name, 0, 0, []), 0, 0, 0)
-                found[slot, name] = row
-                if waited_ms == TRIED:
+                row = by_lock.get((slot, name)) or Contention(LockView(name, 0, 0, []), 0, 0, 0)
+                by_lock[slot, name] = row
+                if waited_ms == NO_WAIT:
                     row.busy += 1
                 else:
                     row.waits += 1
                     row.waited_ms += waited_ms
-        shown: list[Contention] = []
-        for (slot, name), row in nsmallest(min(_page_of(options), CONTENDED_SHOWN_MAX), found.items(), key=_rank):
+        results: list[Contention] = []
+        for (slot, name), row in nsmallest(
+            min(_page_size(options), CONTENDED_SHOWN_MAX), by_lock.items(), key=_contention_sort_key
+        ):
             lock = self._lock_table.find(tenant, slot, name)
             if lock is not None:
-                row.lock = self._view(lock, budget)
-            shown.append(row)
+                row.lock = self._lock_view(lock, budget)
+            results.append(row)
             budget.bytes_left -= ROW_BYTES + len(name)
             if budget.spent:
                 break
-        return shown
+        return results
 
-    def _check(self, tenant: Tenant, slot: int, name: str, token: int) -> Answer:
+    def _check_token(self, tenant: Tenant, slot: int, name: str, token: int) -> Answer:
         lock = self._lock_table.find(tenant, slot, name)
-        hold = None if lock is None else lock.hold_of(token)
-        if lock is None or hold is None or self._lock_table.is_over(hold):
+        hold = None if lock is None else lock.find_hold(token)
+        if lock is None or hold is None or self._lock_table.has_ended(hold):
             return (int(Status.NOT_HELD), 0, 0, None)
         if isinstance(hold, DelegatedHold):
             # Even if the client has long been silent, the group cannot tell which token of the range is in use.
-            self._want(lock)
-            return ASK_AGAIN
+            self._schedule_recall(lock)
+            return RETRY
         return (int(Status.OK), token, 0, None)
 
-    def _list(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> Answer:
+    def _list_locks(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> Answer:
         """Return a page of locks, ordered by slot and name. The cursor is the last position read. A page may be short
         or empty."""
-        limit = _page_of(options)
+        limit = _page_size(options)
         start, after = 0, ""
         if options.cursor:
-            place, _, after = options.cursor.partition(":")
-            if not (place.isascii() and place.isdecimal() and len(place) <= 4) or int(place) >= SLOTS:
-                return _NO_CURSOR
-            start = int(place)
+            digits, _, after = options.cursor.partition(":")
+            if not (digits.isascii() and digits.isdecimal() and len(digits) <= 4) or int(digits) >= SLOTS:
+                return _INVALID_CURSOR
+            start = int(digits)
         if options.change:
-            page = ranked_page(self._lock_table, tenant, prefix, (start, after), options.change, self._view, budget)
-            return _NO_RANKING if page is None else (int(Status.OK), 0, 0, page)
-        found: list[LockView] = []
-        tables, number = self._lock_table.tables, tenant.number
+            page = ranked_page(
+                self._lock_table, tenant, prefix, (start, after), options.change, self._lock_view, budget
+            )
+            return _INVALID_RANKING if page is None else (int(Status.OK), 0, 0, page)
+        views: list[LockView] = []
+        tables, tenant_number = self._lock_table.tables, tenant.number
         # Most tenants use few slots. Skipping the others is cheap, and is the only cost of an empty list.
-        used = [slot for slot in range(start, SLOTS) if number in tables[slot]]
+        used_slots = [slot for slot in range(start, SLOTS) if tenant_number in tables[slot]]
         budget.rows_left -= (SLOTS - start) // SLOTS_PER_ROW
-        for slot in used:
+        for slot in used_slots:
             if slot > start:
                 after = ""
-            if budget.spent and slot != used[0]:  # read at least one slot, so that every page advances
-                return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{after}"))
-            names = tables[slot][number]
-            ordered, scanned = self._lock_table.name_order.starting_at(number, slot, names, max(after, prefix))
+            if budget.spent and slot != used_slots[0]:  # read at least one slot, so that every page advances
+                return (int(Status.OK), 0, 0, LockPage(views, f"{slot}:{after}"))
+            names = tables[slot][tenant_number]
+            ordered, scanned = self._lock_table.name_order.starting_at(tenant_number, slot, names, max(after, prefix))
             budget.rows_left -= scanned
-            rows_end, hidden = budget.rows_left - READ_ROWS_PER_GROUP_REQUEST_MAX, 0
+            rows_end, skipped = budget.rows_left - READ_ROWS_PER_GROUP_REQUEST_MAX, 0
             for name in ordered:
                 if not name.startswith(prefix):
                     break
                 if name == after:
                     continue
                 budget.rows_left -= not scanned
-                view = self._view(names[name], budget)
+                view = self._lock_view(names[name], budget)
                 if view.holders or view.waiters or view.closed_ms or view.marks:
-                    found.append(view)
+                    views.append(view)
                 else:
-                    hidden += 1
-                is_full = len(found) >= limit or hidden >= LIST_PAGE_MAX
+                    skipped += 1
+                is_full = len(views) >= limit or skipped >= LIST_PAGE_MAX
                 if is_full or budget.bytes_left <= 0 or budget.rows_left <= rows_end:
-                    return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{name}"))
-        return (int(Status.OK), 0, 0, LockPage(found, ""))
+                    return (int(Status.OK), 0, 0, LockPage(views, f"{slot}:{name}"))
+        return (int(Status.OK), 0, 0, LockPage(views, ""))
 
     # Leases and tickets.
 
-    def _holds(self, lease: Lease | None, ended: tuple[int, int, str], budget: ReadBudget) -> HoldsView:
+    def _read_holds(self, lease: Lease | None, ended: tuple[int, int, str], budget: ReadBudget) -> HoldsView:
         """Return the holds and waiters of a lease. If ``lease`` is None, the lease has ended, and the (time, reason,
         text) in ``ended`` is reported instead."""
         clock = self._lock_table.clock
         if lease is None:
             return HoldsView(0, ended[1], [], [], [], ended[2])
-        ended_by = lease.dead or (int(Reason.EXPIRED) if lease.deadline <= clock else 0)
-        living = (hold for hold in ([] if ended_by else lease.holds()) if not self._lock_table.is_over(hold))
-        held = [_held(hold) for hold in islice(living, HOLDS_PAGE_MAX)]
+        end_reason = lease.end_reason or (int(Reason.EXPIRED) if lease.deadline <= clock else 0)
+        live_holds = (hold for hold in ([] if end_reason else lease.holds()) if not self._lock_table.has_ended(hold))
+        held = [_held_row(hold) for hold in islice(live_holds, HOLDS_PAGE_MAX)]
         lost = [
             (name, token, reason)
             for since, name, token, reason in (lease.lost if isinstance(lease, Session) else ())
@@ -326,58 +344,58 @@ class Inspection:
         budget.rows_left -= lease.size() + len(lost)
         budget.bytes_left -= sum(ROW_BYTES + len(row.name) for row in held) + 9 * len(waiting)
         budget.bytes_left -= sum(ROW_BYTES + len(name) for name, _, _ in lost)
-        view = _head(lease)
+        view = _lease_summary(lease)
         view.held, view.waiting, view.lost = held, waiting, lost
-        view.ended = view.ended or ended_by
+        view.ended = view.ended or end_reason
         if isinstance(lease, Session) and self._lock_table.level >= HARDENED:
             view.forgotten = lease.forgotten
         return view
 
-    def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:
+    def _read_ticket(self, client: Client, lease_number: int, seq: int, name: str) -> TicketRow:
         """Return the state of one acquire. If the group has no record of the acquire, either its lock was released or
         it ended more than 60 s ago."""
-        lease = client.leases.get(number or seq)
-        has_ended = lease is None or lease.dead or lease.deadline <= self._lock_table.clock
+        lease = client.leases.get(lease_number or seq)
+        has_ended = lease is None or lease.end_reason or lease.deadline <= self._lock_table.clock
         item = None if lease is None or has_ended else lease.find_seq(seq)
         if isinstance(item, Waiter):
             assert lease is not None
-            return TicketRow(seq, int(Status.QUEUED), 0, lease.deadline - item.asked, 0, name, lease.number)
-        if isinstance(item, Hold) and not self._lock_table.is_over(item):
-            row = _held(item)
+            return TicketRow(seq, int(Status.QUEUED), 0, lease.deadline - item.requested_at, 0, name, lease.number)
+        if isinstance(item, Hold) and not self._lock_table.has_ended(item):
+            row = _held_row(item)
             return TicketRow(
                 seq, int(Status.OK), row.token, row.deadline_ms, row.leaving, row.name, item.lease.number, row.recalled
             )
-        _, reason, _ = client.ended.get(seq) or client.ended.get(number) or (0, int(Reason.NONE), "")
-        return TicketRow(seq, int(Status.NOT_HELD), 0, 0, reason, name, number or seq)
+        _, reason, _ = client.ended.get(seq) or client.ended.get(lease_number) or (0, int(Reason.NONE), "")
+        return TicketRow(seq, int(Status.NOT_HELD), 0, 0, reason, name, lease_number or seq)
 
     # Sessions.
 
-    def _sessions(self, tenant: Tenant, options: Options, budget: ReadBudget) -> Answer:
+    def _list_sessions(self, tenant: Tenant, options: Options, budget: ReadBudget) -> Answer:
         """Return a page of sessions, ordered by id. The cursor is the last id in hexadecimal."""
-        limit = _page_of(options)
+        limit = _page_size(options)
         try:
             after = bytes.fromhex(options.cursor)
         except ValueError:
-            return _NO_CURSOR
+            return _INVALID_CURSOR
         if len(after) not in (0, SESSION_ID_BYTES):
-            return _NO_CURSOR
-        parts, clock = self._lock_table.sessions.get(tenant.number, {}), self._lock_table.clock
-        ordered, scanned = self._lock_table.session_order.starting_at(tenant.number, 0, parts, after)
+            return _INVALID_CURSOR
+        sessions, clock = self._lock_table.sessions.get(tenant.number, {}), self._lock_table.clock
+        ordered, scanned = self._lock_table.session_order.starting_at(tenant.number, 0, sessions, after)
         views: list[SessionView] = []
-        cursor, read = "", 0
-        for session in ordered:
-            read += 1
-            if session == after or parts[session].deadline <= clock:
+        cursor, rows_read = "", 0
+        for session_id in ordered:
+            rows_read += 1
+            if session_id == after or sessions[session_id].deadline <= clock:
                 continue
             if len(views) == limit:
                 cursor = views[-1].session.hex()
                 break
-            views.append(self._session(parts[session]))
-        budget.rows_left -= scanned or read
+            views.append(self._session_view(sessions[session_id]))
+        budget.rows_left -= scanned or rows_read
         budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) + len(view.process) for view in views)
         return (int(Status.OK), 0, 0, SessionPage(views, cursor))
 
-    def _session(self, lease: Session) -> SessionView:
+    def _session_view(self, lease: Session) -> SessionView:
         return SessionView(
             lease.session, lease.client.number, lease.number, lease.ttl, lease.deadline - self._lock_table.clock,
             len(lease.held), len(lease.waiting), lease.metadata, lease.process,
@@ -390,58 +408,58 @@ class Inspection:
             yield number, {"held": tenant.held, "waiters": tenant.waiters, "sessions": tenant.sessions}
 
 
-_ENDED = (0, int(Reason.RELEASED), "")
+_UNKNOWN_END = (0, int(Reason.RELEASED), "")
 """The (time, reason, text) that is reported for an ended lease when the group no longer has a record of it."""
-_NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
-_NO_RANKING: Answer = (int(Status.INVALID), 0, 0, "the ranking is malformed")
+_INVALID_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
+_INVALID_RANKING: Answer = (int(Status.INVALID), 0, 0, "the ranking is malformed")
 
 
-def _size_of(view: HolderView | WaiterView | PastHold) -> int:
+def _estimate_size(view: HolderView | WaiterView | PastHold) -> int:
     return ROW_BYTES + len(view.metadata) + len(view.caller) + len(view.process)
 
 
-def _counted(answer: Answer, before: int, budget: ReadBudget) -> Answer:
+def _with_cost(answer: Answer, rows_before: int, budget: ReadBudget) -> Answer:
     status, _, deadline, detail = answer
-    return (status, budget.rows_used - before, deadline, detail)
+    return (status, budget.rows_used - rows_before, deadline, detail)
 
 
-def _rank(found: tuple[tuple[int, str], Contention]) -> tuple[int, int, str]:
-    (_, name), row = found
+def _contention_sort_key(item: tuple[tuple[int, str], Contention]) -> tuple[int, int, str]:
+    (_, name), row = item
     return (-row.waited_ms, -row.waits - row.busy, name)
 
 
-def _page_of(options: Options) -> int:
+def _page_size(options: Options) -> int:
     return options.limit if 0 < options.limit <= LIST_PAGE_MAX else LIST_PAGE_MAX
 
 
-def _end_of(hold: Hold) -> tuple[int, int]:
+def _revocation_and_deadline(hold: Hold) -> tuple[int, int]:
     """Return the hold's revocation reason (0 if it is not revoked) and the last deadline sent to its holder."""
     if hold.revocation is not None:
         return hold.revocation.reason, hold.revocation.until
     return hold.lease.revoked, hold.lease.deadline
 
 
-def _part(part: Session | None, budget: ReadBudget) -> Answer:
+def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
     if part is None or part.revoked:
         return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoked, part.text])
     budget.bytes_left -= len(part.metadata) + len(part.notes)
     opened_by = (part.client.number, part.number)
-    holds = bool(part.held)
-    is_announced = holds and part.is_announced
+    has_holds = bool(part.held)
+    is_announced = has_holds and part.is_announced
     view = PartView(
-        part.change, holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced, part.process
+        part.change, has_holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced, part.process
     )
     return (int(Status.OK), 0, 0, view)
 
 
-def _head(lease: Lease) -> HoldsView:
+def _lease_summary(lease: Lease) -> HoldsView:
     opened_by = (lease.client.number, lease.number)
-    return HoldsView(lease.change, lease.dead or lease.revoked, [], [], [], lease.text, opened_by)
+    return HoldsView(lease.change, lease.end_reason or lease.revoked, [], [], [], lease.text, opened_by)
 
 
-def _held(hold: Hold) -> HeldRow:
-    leaving, ends = _end_of(hold)
-    row = HeldRow(hold.lock.name, hold.token, hold.seq, ends - hold.asked, leaving)
+def _held_row(hold: Hold) -> HeldRow:
+    revoke_reason, deadline = _revocation_and_deadline(hold)
+    row = HeldRow(hold.lock.name, hold.token, hold.seq, deadline - hold.requested_at, revoke_reason)
     if isinstance(hold, DelegatedHold):
-        row.last_token, row.recalled = hold.last_token, bool(hold.answer_until)
+        row.last_token, row.recalled = hold.last_token, bool(hold.recall_deadline)
     return row

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import (
-    PROCESS_MARK,
+    PROCESS_SEPARATOR,
     SDK_HELD,
     Options,
     Reason,
@@ -20,12 +20,12 @@ from holdfast.protocol.limits import (
     SESSION_ID_BYTES,
     SETTLE_MS_MAX,
 )
-from holdfast.protocol.session_notes import OWN, later_note, pack_notes, unpack_notes
+from holdfast.protocol.session_notes import OWN_PART, later_note, pack_notes, unpack_notes
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
-    OF_SESSIONS,
-    TOLD,
+    RESOURCE_SESSIONS,
+    SEEN_BY_RETRY,
     Answer,
     Client,
     DelegatedHold,
@@ -34,19 +34,19 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .responses import (
-    ASK_AGAIN,
     CHANGED,
     DONE,
     HELD_BY_KEY,
     NOT_HELD,
     OK,
+    RETRY,
     being_revoked,
     invalid,
     lease_ended,
+    length_error,
+    name_error,
     refused,
-    wrong_name,
-    wrong_texts,
-    wrong_ttl,
+    ttl_error,
 )
 
 CHANGES_PER_MS: Final = 1024
@@ -68,19 +68,19 @@ class Leases:
         tenant = client.tenant
         if len(options.session) != SESSION_ID_BYTES:
             return invalid(f"a session id has {SESSION_ID_BYTES} bytes")
-        wrong = wrong_ttl(ttl, tenant) or wrong_texts(options, tenant)
-        if wrong is not None:
-            return wrong
+        refusal = ttl_error(ttl, tenant) or length_error(options, tenant)
+        if refusal is not None:
+            return refusal
         if lease_number in client.leases or options.session in lock_table.sessions.get(tenant.number, ()):
             return invalid("this session is open already")
         if len(client.leases) >= LEASES_PER_CLIENT_MAX:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         if tenant.sessions >= tenant.sessions_max:
-            lock_table.note_refusal(tenant, OF_SESSIONS)
+            lock_table.note_refusal(tenant, RESOURCE_SESSIONS)
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
         process = ""
         if lock_table.level >= HARDENED:
-            process = client.process or lock_table.caller.partition(PROCESS_MARK)[2]
+            process = client.process or lock_table.caller.partition(PROCESS_SEPARATOR)[2]
         lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process)
         return (OK, 0, ttl, None)
 
@@ -98,11 +98,11 @@ class Leases:
         if part is not None and not part.incarnation and part.client.number == opener and part.number == lease_number:
             self._lock_table.touch_lease(part)
             part.incarnation = session_id[SESSION_ID_BYTES:]
-            if OWN in unpack_notes(options.metadata):
+            if OWN_PART in unpack_notes(options.metadata):
                 part.change = part.forgotten = max(part.change, self._lock_table.clock * CHANGES_PER_MS)
-        return self.with_notes(client, options, self.keepalive(client, 0, session_id, 0, ttl))
+        return self.merge_notes(client, options, self.keepalive(client, 0, session_id, 0, ttl))
 
-    def with_notes(self, client: Client, options: Options, answer: Answer) -> Answer:
+    def merge_notes(self, client: Client, options: Options, answer: Answer) -> Answer:
         """Store the notes of a successful keepalive by session id, and return its response.
 
         If the part has notes, the detail of the response is [whether any part is excused, the highest noted group].
@@ -115,8 +115,8 @@ class Leases:
         notes, added = unpack_notes(part.notes), unpack_notes(options.metadata)
         if added:
             self._lock_table.touch_lease(part)
-            own = added.pop(OWN, None)
-            if own is not None and own.holds and own.change == part.change:
+            own_note = added.pop(OWN_PART, None)
+            if own_note is not None and own_note.holds and own_note.change == part.change:
                 part.is_announced = True
             for group, note in added.items():
                 notes[group] = later_note(note, notes.get(group, note), is_excused=note.is_excused)
@@ -131,27 +131,27 @@ class Leases:
         The status is ``CHANGED`` if the lease's change number differs from ``known_change``.
         """
         lease = self._lock_table.session(client.tenant, session_id) if session_id else client.leases.get(lease_number)
-        if lease is None or lease.dead or lease.revoked:
+        if lease is None or lease.end_reason or lease.revoked:
             return lease_ended(client, lease_number, lease)
-        wrong = wrong_ttl(ttl, client.tenant)
-        if wrong is not None:
-            if wrong[0] != Status.QUOTA_TTL:
-                return wrong
+        refusal = ttl_error(ttl, client.tenant)
+        if refusal is not None:
+            if refusal[0] != Status.QUOTA_TTL:
+                return refusal
             # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
             ttl = client.tenant.ttl_max
-        only = lease.only
-        if isinstance(only, Hold):
+        item = lease.sole_item
+        if isinstance(item, Hold):
             # A revoked hold must end at the deadline that its holder was given, so do not extend its plain lease.
-            if only.revocation is not None:
+            if item.revocation is not None:
                 return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
-            if only.mode == CACHE:
+            if item.mode == CACHE:
                 return invalid("a cached 'not held' is not extended")
-            if isinstance(only, DelegatedHold) and only.answer_until:
+            if isinstance(item, DelegatedHold) and item.recall_deadline:
                 # The client may have missed the recall event. CHANGED makes it read the state of its hold.
                 return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
-            if only.kept is not None:
+            if item.renewer is not None:
                 self._lock_table.touch_lease(lease)
-                only.kept = None
+                item.renewer = None
         self._lock_table.extend(lease, ttl)
         if isinstance(lease, Session) and self._lock_table.level >= REVOKING:
             self._lock_table.acknowledge(lease, known_change)
@@ -174,14 +174,14 @@ class Leases:
         lock_table = self._lock_table
         if not options.session:
             lease = client.leases.get(lease_number)
-            if lease is None or lease.dead:
+            if lease is None or lease.end_reason:
                 return lease_ended(client, lease_number, lease)
-            if type(lease.only) is not Hold or not lease.only.flags & TOLD:
+            if type(lease.sole_item) is not Hold or not lease.sole_item.flags & SEEN_BY_RETRY:
                 lock_table.end_lease(lease, Reason.RELEASED)
             return DONE
-        wrong = wrong_texts(options, client.tenant)
-        if wrong is not None:
-            return wrong
+        refusal = length_error(options, client.tenant)
+        if refusal is not None:
+            return refusal
         session = lock_table.session(client.tenant, options.session)
         if session is None:
             return lease_ended(client, 0, None)
@@ -197,20 +197,20 @@ class Leases:
         Any client of the tenant may do this.
         """
         lock_table = self._lock_table
-        wrong = None if session_id else wrong_ttl(ttl, client.tenant)
-        if wrong is not None:
-            if wrong[0] != Status.QUOTA_TTL:
-                return wrong
+        refusal = None if session_id else ttl_error(ttl, client.tenant)
+        if refusal is not None:
+            if refusal[0] != Status.QUOTA_TTL:
+                return refusal
             # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
             ttl = client.tenant.ttl_max
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            return wrong_name(name) or NOT_HELD
-        hold = lock.hold_of(token)
+            return name_error(name) or NOT_HELD
+        hold = lock.find_hold(token)
         if hold is None:
             return NOT_HELD
-        if lock_table.is_over(hold):
-            lock_table.release_dead(hold)
+        if lock_table.has_ended(hold):
+            lock_table.free_ended_hold(hold)
             return NOT_HELD
         lease = hold.lease
         if hold.key_type:
@@ -219,7 +219,7 @@ class Leases:
             return invalid("a cached 'not held' is neither extended nor handed over")
         if isinstance(hold, DelegatedHold) and hold.revocation is None:
             lock_table.recall(hold)
-            return ASK_AGAIN
+            return RETRY
         if session_id:
             return self._hand_over(client, hold, session_id)
         if lease.session:
@@ -237,14 +237,14 @@ class Leases:
         session = lock_table.session(client.tenant, session_id)
         if session is None or session.revoked:
             return lease_ended(client, 0, session)
-        mine = hold.lease is session
-        if hold.lease.session and not mine:
+        in_session = hold.lease is session
+        if hold.lease.session and not in_session:
             return invalid("another session holds it")
-        if hold.flags & SDK_HELD and not mine and hold.lease.client is not client:
+        if hold.flags & SDK_HELD and not in_session and hold.lease.client is not client:
             return invalid("an SDK's lock object holds it")
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
-        if not mine:
+        if not in_session:
             if session.size() >= LOCKS_PER_SESSION_MAX:
                 return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
             was_empty = not session.held
@@ -256,12 +256,12 @@ class Leases:
     def proclaim(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Change the metadata of the hold with this token."""
         lock_table = self._lock_table
-        wrong = wrong_name(name) or wrong_texts(options, client.tenant)
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) or length_error(options, client.tenant)
+        if refusal is not None:
+            return refusal
         lock = lock_table.find(client.tenant, slot, name)
-        hold = None if lock is None else lock.hold_of(token)
-        if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
+        hold = None if lock is None else lock.find_hold(token)
+        if hold is None or hold.mode == CACHE or lock_table.has_ended(hold):
             return NOT_HELD
         if hold.key_type:
             return HELD_BY_KEY
@@ -269,8 +269,8 @@ class Leases:
             return NOT_HELD
         if isinstance(hold, DelegatedHold):
             lock_table.recall(hold)
-            return ASK_AGAIN
+            return RETRY
         lock_table.touch(hold.lock)
         hold.metadata = options.metadata
-        lock_table.show(hold.lock)
+        lock_table.notify_changed(hold.lock)
         return DONE

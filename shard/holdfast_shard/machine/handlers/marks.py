@@ -11,8 +11,8 @@ from holdfast.protocol.names import prefixes_of
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
-    OF_HELD,
     OFFER,
+    RESOURCE_HELD,
     Answer,
     Client,
     DelegatedHold,
@@ -23,7 +23,7 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .release import Release
-from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, invalid, refused, wrong_name
+from .responses import BUSY, CHANGED, DONE, NOT_HELD, OK, RETRY, invalid, name_error, refused
 
 GATE: Final = int(MarkKind.GATE)
 WINDOW: Final = int(MarkKind.WINDOW)
@@ -36,28 +36,30 @@ class Marks:
 
     def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
         """Create a mark or raise its value. Respond with ``BUSY`` and the current value if ``value`` is too low."""
-        wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) or _mark_error(name, mark_kind, value, ttl)
+        if refusal is not None:
+            return refusal
         restored = self._lock_table.restored
         if mark_kind == GATE and value < restored.gate_floor and is_lifted(value):
             lock = self._lock_table.find(client.tenant, slot, name)
             gate = None if lock is None else lock.mark(GATE)
             return (BUSY, max(restored.gate_floor, 0 if gate is None else gate.value), 0, None)
         if mark_kind == WINDOW and restored.window_floor and value <= restored.window_floor:
-            return self._used_window(client.tenant, slot, name, ttl)
-        return self._raise(client.tenant, slot, name, mark_kind, value, ttl)
+            return self._refuse_used_window(client.tenant, slot, name, ttl)
+        return self._create_or_raise_mark(client.tenant, slot, name, mark_kind, value, ttl)
 
-    def _used_window(self, tenant: Tenant, slot: int, name: str, ttl: int) -> Answer:
+    def _refuse_used_window(self, tenant: Tenant, slot: int, name: str, ttl: int) -> Answer:
         """Respond as if the name had a window mark at the floor of a restore, and create that mark.
 
         The mark must exist, because a job that is due marks window 0 to reserve the quota for its result.
         """
         floor = self._lock_table.restored.window_floor
-        answer = self._raise(tenant, slot, name, WINDOW, floor, ttl)
+        answer = self._create_or_raise_mark(tenant, slot, name, WINDOW, floor, ttl)
         return (BUSY, floor, 0, None) if answer[0] == OK else answer
 
-    def _raise(self, tenant: Tenant, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+    def _create_or_raise_mark(
+        self, tenant: Tenant, slot: int, name: str, mark_kind: int, value: int, ttl: int
+    ) -> Answer:
         lock_table = self._lock_table
         if mark_kind == OFFER:
             # Store the latest token, because a current holder may not have seen the work that this offer announces.
@@ -71,13 +73,13 @@ class Marks:
             lock_table.raise_mark(mark, value, until)
             return DONE
         if tenant.held >= tenant.held_max:
-            lock_table.note_refusal(tenant, OF_HELD)
+            lock_table.note_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
         lock = lock_table.row(tenant, slot, name)
         lock_table.add_mark(Mark(lock, mark_kind, value, until))
         if mark_kind == OFFER:
             lock_table.recall_unused(lock)
-            lock_table.wake(lock)
+            lock_table.wake_claims(lock)
         return (OK, 1, 0, None)
 
     def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
@@ -89,8 +91,8 @@ class Marks:
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            return wrong_name(name) or NOT_HELD
-        if token and self._living_hold(lock, token) is None:
+            return name_error(name) or NOT_HELD
+        if token and self._find_live_hold(lock, token) is None:
             return NOT_HELD
         offer = lock.mark(OFFER)
         if offer is None:
@@ -106,16 +108,16 @@ class Marks:
         lock_table = self._lock_table
         if mark_kind not in (WINDOW, OFFER):
             return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {mark_kind}")
-        wrong = wrong_name(name) or (_wrong_mark(name, mark_kind, window, ttl) if mark_kind == WINDOW else None)
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) or (_mark_error(name, mark_kind, window, ttl) if mark_kind == WINDOW else None)
+        if refusal is not None:
+            return refusal
         lock = lock_table.find(client.tenant, slot, name)
-        hold = None if lock is None else self._living_hold(lock, token)
+        hold = None if lock is None else self._find_live_hold(lock, token)
         if hold is None:
             return NOT_HELD
         if isinstance(hold, DelegatedHold) and hold.revocation is None:
             lock_table.recall(hold)
-            return ASK_AGAIN
+            return RETRY
         if mark_kind == OFFER:
             self.withdraw(client, slot, name, token)
         else:
@@ -132,20 +134,20 @@ class Marks:
         elif window > mark.value:
             self._lock_table.raise_mark(mark, window, until)
 
-    def _living_hold(self, lock: Lock, token: int) -> Hold | None:
-        hold = lock.hold_of(token)
-        return None if hold is None or hold.mode == CACHE or hold.key_type or self._lock_table.is_over(hold) else hold
+    def _find_live_hold(self, lock: Lock, token: int) -> Hold | None:
+        hold = lock.find_hold(token)
+        return None if hold is None or hold.mode == CACHE or hold.key_type or self._lock_table.has_ended(hold) else hold
 
     def unmark(self, client: Client, slot: int, name: str) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)
         if lock is None or lock.marks is None:
-            return wrong_name(name) or NOT_HELD
+            return name_error(name) or NOT_HELD
         for kind in sorted(lock.marks):
             self._lock_table.remove_mark(lock.marks[kind])
         return DONE
 
 
-def _wrong_mark(name: str, kind: int, value: int, ttl: int) -> Answer | None:
+def _mark_error(name: str, kind: int, value: int, ttl: int) -> Answer | None:
     if not 0 <= kind <= OFFER:
         return invalid(f"the kind of a mark is 0 to {OFFER}")
     if not 0 <= value <= TOKEN_MAX:

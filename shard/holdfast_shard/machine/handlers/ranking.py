@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Any, Final
 
-from holdfast.protocol.frames import UNREADABLE, LockView, RankedPage, Ranking, decoder
+from holdfast.protocol.frames import DECODE_ERRORS, LockView, RankedPage, Ranking, decoder
 from holdfast.protocol.limits import LIST_PAGE_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX, SLOTS
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import CACHE, Lock, Tenant
-from holdfast_shard.machine.table.sorted_keys import FEW
+from holdfast_shard.machine.table.sorted_keys import SMALL_SIZE
 
 SCANNED_PER_ROW: Final = 8
 """The number of names or slots that can be compared for the cost of reading one row."""
@@ -30,41 +30,43 @@ _decode_ranking: Final = decoder(Ranking)
 
 
 def ranked_page(
-    lock_table: LockTable, tenant: Tenant, prefix: str, start: tuple[int, str], asked: bytes, view: View,
+    lock_table: LockTable, tenant: Tenant, prefix: str, start: tuple[int, str], query: bytes, build_view: View,
     budget: ReadBudget,
 ) -> RankedPage | None:  # fmt: skip
-    """Scan from after the (slot, name) ``start``, and return the best locks. Return None if ``asked`` is invalid."""
+    """Scan from after the (slot, name) ``start``, and return the best locks. Return None if ``query`` is invalid."""
     try:
-        ranking = _decode_ranking(asked)
-    except UNREADABLE:
+        ranking = _decode_ranking(query)
+    except DECODE_ERRORS:
         return None
     bounds = [bound for bound in (ranking.after, ranking.before) if bound is not None]
     if not 0 < ranking.count <= LIST_PAGE_MAX + 1 or any(isinstance(bound, str) == ranking.by_age for bound in bounds):
         return None
-    scan = _Scan(lock_table, tenant.number, prefix, ranking, view)
+    scan = _Scan(lock_table, tenant.number, prefix, ranking, build_view)
     cursor = scan.run(*start)
-    views = scan.best()
+    views = scan.trim_to_best()
     budget.rows_left -= scan.rows_used
     # A page has at most one holder per lock, so it stays well below the size limit of a message.
-    for each in views:
-        budget.bytes_left -= len(each.name) + sum(len(row.metadata) + len(row.process) for row in each.holders)
+    for lock_view in views:
+        budget.bytes_left -= len(lock_view.name) + sum(
+            len(row.metadata) + len(row.process) for row in lock_view.holders
+        )
     return RankedPage(views, cursor, lock_table.clock)
 
 
 class _Scan:
     """One pass over a tenant's slots. It has a full budget of its own, so that every page makes good progress."""
 
-    def __init__(self, lock_table: LockTable, tenant: int, prefix: str, ranking: Ranking, view: View) -> None:
+    def __init__(self, lock_table: LockTable, tenant: int, prefix: str, ranking: Ranking, build_view: View) -> None:
         self._lock_table = lock_table
         self._tenant = tenant
         self._prefix = prefix
         self._ranking = ranking
-        self._view = view
+        self._build_view = build_view
         self._scanned = 0
         """The work done so far, in comparisons."""
-        self._found: list[tuple[Any, LockView]] = []
+        self._candidates: list[tuple[Any, LockView]] = []
         self._after: Any = ranking.after or ((-1, 0) if ranking.by_age else "")
-        self._worst: Any = ranking.before
+        self._cutoff_rank: Any = ranking.before
         """The rank that a lock must beat. It improves whenever enough locks have been found."""
 
     @property
@@ -80,16 +82,16 @@ class _Scan:
             if locks:
                 if self._scanned >= _SCANNED_MAX and slot > first_slot:
                     return f"{slot}:"
-                stopped_at = self._slot(slot, locks, after if slot == first_slot else "")
+                stopped_at = self._scan_slot(slot, locks, after if slot == first_slot else "")
                 if stopped_at:
                     return f"{slot}:{stopped_at}"
         return ""
 
-    def _slot(self, slot: int, locks: dict[str, Lock], after: str) -> str:
+    def _scan_slot(self, slot: int, locks: dict[str, Lock], after: str) -> str:
         """Scan the names that follow ``after``. Return the last one if the budget ended there."""
         prefix, by_age, lowest = self._prefix, self._ranking.by_age, self._after
         names: Iterable[str]
-        if len(locks) < 2 * FEW:
+        if len(locks) < 2 * SMALL_SIZE:
             names = sorted(locks)
             self._scanned += len(locks) // 2
         else:
@@ -100,8 +102,8 @@ class _Scan:
             if name > after and name.startswith(prefix):
                 rank = self._oldest_grant(locks[name]) if by_age else name
                 if rank is not None and rank > lowest:
-                    if self._worst is None or rank < self._worst:
-                        self._keep(rank, locks[name])
+                    if self._cutoff_rank is None or rank < self._cutoff_rank:
+                        self._add_candidate(rank, locks[name])
                     elif not by_age:
                         break
             elif name > prefix and name > after:
@@ -114,20 +116,20 @@ class _Scan:
         """Return the time and token of the grant to the first holder that a view would show."""
         for hold in lock.holders:
             self._scanned += 2
-            if hold.mode != CACHE and not self._lock_table.is_over(hold):
+            if hold.mode != CACHE and not self._lock_table.has_ended(hold):
                 return (hold.since, hold.token)
         return None
 
-    def _keep(self, rank: Any, lock: Lock) -> None:
-        view = self._view(lock, ReadBudget(), 1)
-        self._scanned += SCANNED_PER_ROW * max(lock.crowd, 1)
+    def _add_candidate(self, rank: Any, lock: Lock) -> None:
+        view = self._build_view(lock, ReadBudget(), 1)
+        self._scanned += SCANNED_PER_ROW * max(lock.request_count, 1)
         if view.holders or view.waiters or view.closed_ms or view.marks:
-            self._found.append((rank, view))
-            if len(self._found) >= 2 * self._ranking.count:
-                self.best()
-                self._worst = self._found[-1][0]
+            self._candidates.append((rank, view))
+            if len(self._candidates) >= 2 * self._ranking.count:
+                self.trim_to_best()
+                self._cutoff_rank = self._candidates[-1][0]
 
-    def best(self) -> list[LockView]:
-        self._found.sort(key=itemgetter(0))
-        del self._found[self._ranking.count :]
-        return [view for _, view in self._found]
+    def trim_to_best(self) -> list[LockView]:
+        self._candidates.sort(key=itemgetter(0))
+        del self._candidates[self._ranking.count :]
+        return [view for _, view in self._candidates]

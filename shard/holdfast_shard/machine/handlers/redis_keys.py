@@ -12,14 +12,14 @@ from holdfast.protocol.frames import Options, Status
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, TTL_MS_MAX
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest
 from holdfast_shard.machine.move_records import MovedKey
-from holdfast_shard.machine.table.account import FOUND_BUSY, TRIED
+from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
 from holdfast_shard.machine.table.lease_table import RELEASED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
     KEY_SHIFT,
-    OF_HELD,
+    RESOURCE_HELD,
     Answer,
     Client,
     Hold,
@@ -30,7 +30,7 @@ from holdfast_shard.machine.table.rows import (
 )
 from holdfast_shard.machine.table.timers import NEVER
 
-from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, OK, invalid, refused, wrong_name, wrong_texts
+from .responses import BUSY, CHANGED, DONE, OK, RETRY, invalid, length_error, name_error, refused
 
 _FOREIGN: Final = int(KeyType.FOREIGN)
 _STRING: Final = int(KeyType.STRING)
@@ -51,24 +51,24 @@ class Keys:
         lock_table, tenant = self._lock_table, client.tenant
         if options.mode != _STRING and options.mode != _SORTED_SET:
             return invalid(f"the type of a new key must be {_STRING} or {_SORTED_SET}, got {options.mode}")
-        wrong = wrong_name(name) or _wrong_ttl(ttl, tenant) or wrong_texts(options, tenant)
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) or _key_ttl_error(ttl, tenant) or length_error(options, tenant)
+        if refusal is not None:
+            return refusal
         lock = self._find(tenant, slot, name)
         if lock is None or lock_table.is_free(lock):
             if tenant.held >= tenant.held_max:
-                lock_table.note_refusal(tenant, OF_HELD)
+                lock_table.note_refusal(tenant, RESOURCE_HELD)
                 return refused(Status.QUOTA_HELD, tenant.held_max)
             return self._grant(lock_table.row(tenant, slot, name), self._deadline(ttl), options)
         if self._has_ended_holder(lock):
-            return ASK_AGAIN
-        hold = lock.hold_of(replaced_token)
+            return RETRY
+        hold = lock.find_hold(replaced_token)
         if hold is not None and _may_replace(client, hold):
             lock_table.free(hold, RELEASED)
             return self._grant(lock, self._deadline(ttl), options)
-        if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled(lock) is not None):
+        if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
             return (CHANGED, 0, 0, None)
-        tenant.account.note_contention(lock_table.clock, slot, name, TRIED)
+        tenant.account.note_contention(lock_table.clock, slot, name, NO_WAIT)
         tenant.account.note_failure(FOUND_BUSY)
         return (BUSY, 0, 0, self._view(lock))
 
@@ -80,23 +80,23 @@ class Keys:
         lock_table, tenant, new_type = self._lock_table, client.tenant, options.mode
         if not 0 <= new_type <= _FREE:
             return invalid(f"the type of a key must be 0 to {_FREE}, got {new_type}")
-        wrong = wrong_name(name) or (_wrong_ttl(ttl, tenant) if ttl else None) or wrong_texts(options, tenant)
-        if wrong is not None:
-            return wrong
+        refusal = name_error(name) or (_key_ttl_error(ttl, tenant) if ttl else None) or length_error(options, tenant)
+        if refusal is not None:
+            return refusal
         lock = self._find(tenant, slot, name)
         if lock is None:
             return (BUSY, 0, 0, KeyView(_FREE))
-        delegated = lock_table.unsettled(lock)
+        delegated = lock_table.unsettled_hold(lock)
         if delegated is not None:
             lock_table.recall(delegated)
         if delegated is not None or self._has_ended_holder(lock):
-            return ASK_AGAIN
+            return RETRY
         key = lock.key
         if key is None or not _matches(key, token, deadline, options.request):
             return (BUSY, 0, 0, self._view(lock))
         if new_type == _FREE:
             lock_table.free(key, RELEASED)
-            lock_table.pass_on(lock)
+            lock_table.grant_next(lock)
             return DONE
         if key.revocation is not None:
             return (BUSY, 0, 0, self._view(lock))
@@ -111,7 +111,7 @@ class Keys:
         lock_table.touch(lock)
         if new_type and options.metadata != key.metadata:
             key.metadata = options.metadata
-            lock_table.show(lock)
+            lock_table.notify_changed(lock)
         # The deadline may fall, so the timer must be taken out before it changes.
         lock.tenant.timers.discard(key.lease)
         key.lease.deadline = deadline
@@ -123,12 +123,12 @@ class Keys:
         lock = self._lock_table.find(tenant, slot, name)
         if lock is None:
             return None
-        self._lock_table.free_dead(lock)
+        self._lock_table.free_ended_holds(lock)
         return self._lock_table.find(tenant, slot, name)
 
     def _has_ended_holder(self, lock: Lock) -> bool:
         """Return whether the work budget has left an ended hold in place, so that the name may in fact be free."""
-        return lock.held is not None and self._lock_table.is_over(lock.holders[0])
+        return lock.held is not None and self._lock_table.has_ended(lock.holders[0])
 
     def _deadline(self, ttl: int) -> int:
         return NEVER if ttl == FOREVER else self._lock_table.clock + ttl
@@ -154,11 +154,11 @@ class Keys:
         if not hold.key_type or hold.revocation is not None:
             return KeyView(_FOREIGN, b"", remaining_ms)
         value = hold.metadata if len(hold.metadata) <= KEY_VALUE_SHOWN_MAX else None
-        return KeyView(hold.key_type, value, remaining_ms, shown_deadline(hold), hold.token)
+        return KeyView(hold.key_type, value, remaining_ms, visible_deadline(hold), hold.token)
 
     # Moving slots. The hold goes on in the other group, so a move is neither an end nor a grant.
 
-    def exported(self, key: Hold) -> MovedKey:
+    def export_key(self, key: Hold) -> MovedKey:
         lock, revocation = key.lock, key.revocation
         return MovedKey(
             lock.tenant.number, lock.slot, lock.name, key.key_type, key.metadata, key.token,
@@ -166,16 +166,16 @@ class Keys:
             None if revocation is None else (revocation.reason, revocation.text),
         )  # fmt: skip
 
-    def give_up(self, key: Hold) -> None:
+    def drop_exported(self, key: Hold) -> None:
         lock_table, lock = self._lock_table, key.lock
         lock_table.touch(lock)
         lock.remove(key)
         key.lease.detach(key)
         lock_table.remove_lease(key.lease)
-        self._count(lock.tenant, -1)
+        self._adjust_usage(lock.tenant, -1)
         lock_table.drop_if_free(lock)
 
-    def take(self, tenant: Tenant, row: MovedKey) -> None:
+    def import_key(self, tenant: Tenant, row: MovedKey) -> None:
         lock_table = self._lock_table
         lock = lock_table.row(tenant, row.slot, row.name)
         lease = self._open_lease(tenant, self._deadline(row.remaining_ms))
@@ -185,23 +185,23 @@ class Keys:
             key.revocation = Revocation(row.revocation[0], lease.deadline, row.revocation[1])
         lock.add(key)
         lease.attach(key)
-        self._count(tenant, 1)
-        lock_table.show(lock)
+        self._adjust_usage(tenant, 1)
+        lock_table.notify_changed(lock)
 
-    def _count(self, tenant: Tenant, keys: int) -> None:
-        tenant.held += keys
+    def _adjust_usage(self, tenant: Tenant, delta: int) -> None:
+        tenant.held += delta
         tenant.work += 1
-        tenant.account.holding += keys
-        tenant.account.lock_ms -= keys * self._lock_table.clock
+        tenant.account.active_holds += delta
+        tenant.account.lock_ms -= delta * self._lock_table.clock
 
 
-def shown_deadline(key: Hold) -> int:
+def visible_deadline(key: Hold) -> int:
     """Return a key's deadline as callers see it and name it in their conditions."""
     return FOREVER if key.lease.deadline == NEVER else key.lease.deadline
 
 
 def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:
-    if (token and token != key.token) or (deadline and deadline != shown_deadline(key)):
+    if (token and token != key.token) or (deadline and deadline != visible_deadline(key)):
         return False
     return not digest or digest == key_digest(key.key_type, key.metadata)
 
@@ -209,14 +209,14 @@ def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:
 def _may_replace(client: Client, hold: Hold) -> bool:
     """Return whether this is a plain exclusive hold of the client that nobody has revoked."""
     is_plain = type(hold) is Hold and hold.mode == EXCLUSIVE and not hold.order and not hold.lease.session
-    return is_plain and hold.counted and hold.lease.client is client and hold.revocation is None
+    return is_plain and hold.needs_quota and hold.lease.client is client and hold.revocation is None
 
 
 def _is_only_cached(lock: Lock) -> bool:
     return lock.held is not None and lock.holders[0].mode == CACHE
 
 
-def _wrong_ttl(ttl: int, tenant: Tenant) -> Answer | None:
+def _key_ttl_error(ttl: int, tenant: Tenant) -> Answer | None:
     if ttl != FOREVER and not 1 <= ttl <= KEY_TTL_MS_MAX:
         return invalid(f"the TTL of a key must be 1 to {KEY_TTL_MS_MAX} ms, got {ttl}")
     if tenant.ttl_max < min(ttl, TTL_MS_MAX):

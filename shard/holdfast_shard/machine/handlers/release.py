@@ -7,7 +7,7 @@ from typing import Final
 from holdfast.protocol.frames import (
     BY_HOLDER,
     FOR_OTHER,
-    LEFT,
+    LEFT_TO_USER,
     SDK_HELD,
     Options,
     Reason,
@@ -19,7 +19,7 @@ from holdfast_shard.machine.table.lease_table import RELEASED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
-    TOLD,
+    SEEN_BY_RETRY,
     Answer,
     Client,
     DelegatedHold,
@@ -30,7 +30,6 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .responses import (
-    ASK_AGAIN,
     CANCELLED,
     DONE,
     HELD_BY_KEY,
@@ -38,10 +37,11 @@ from .responses import (
     NOT_HELD,
     OK,
     QUEUED,
+    RETRY,
     being_revoked,
     invalid,
-    wrong_name,
-    wrong_texts,
+    length_error,
+    name_error,
 )
 
 
@@ -62,19 +62,19 @@ class Release:
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            return wrong_name(name) or NOT_HELD
-        hold = lock.hold_of(token)
+            return name_error(name) or NOT_HELD
+        hold = lock.find_hold(token)
         if hold is None:
             return NOT_HELD
-        if lock_table.is_over(hold):
-            lock_table.release_dead(hold)
+        if lock_table.has_ended(hold):
+            lock_table.free_ended_hold(hold)
             return NOT_HELD
         is_own = hold.lease.client is client and on_behalf != FOR_OTHER
         if isinstance(hold, DelegatedHold) and not is_own and hold.revocation is None:
             # The group cannot tell whether this token is the one in use, however long the hold's client has been
             # silent.
             lock_table.recall(hold)
-            return ASK_AGAIN
+            return RETRY
         if hold.key_type:
             # A Redis client receives no events, so no caller may end its key before the deadline.
             if lock.is_held_forever:
@@ -90,44 +90,44 @@ class Release:
         if hold.count > 1:
             lock_table.touch(lock)
             hold.count -= 1
-            lock_table.show(lock)
+            lock_table.notify_changed(lock)
             return DONE
         if hold.lease.client is not client or not hold.seq:
             # Notify the owner. This includes holds handed over to a session, whose client may act for many callers.
-            lock_table.lose(hold, Reason.RELEASED)
+            lock_table.notify_lost(hold, Reason.RELEASED)
         lock_table.free(hold, RELEASED)
-        lock_table.pass_on(lock)
+        lock_table.grant_next(lock)
         return DONE
 
     def force(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Break the hold with this token or, if ``token`` is 0, all holds of the name."""
         lock_table = self._lock_table
-        wrong = wrong_texts(options, client.tenant)
-        if wrong is not None:
-            return wrong
+        refusal = length_error(options, client.tenant)
+        if refusal is not None:
+            return refusal
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            return wrong_name(name) or NOT_HELD
-        lock_table.free_dead(lock)
+            return name_error(name) or NOT_HELD
+        lock_table.free_ended_holds(lock)
         if token:
-            named = lock.hold_of(token)
-            victims = [] if named is None or named.mode == CACHE else [named]
+            token_hold = lock.find_hold(token)
+            targets = [] if token_hold is None or token_hold.mode == CACHE else [token_hold]
         else:
-            lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
-            victims = [hold for hold in lock.holders if hold.mode != CACHE]
-        victims = [hold for hold in victims if not lock_table.is_over(hold)]
-        if not victims:
+            lock_table.work.charge_scan(client.tenant, len(lock.holders), 1)
+            targets = [hold for hold in lock.holders if hold.mode != CACHE]
+        targets = [hold for hold in targets if not lock_table.has_ended(hold)]
+        if not targets:
             return NOT_HELD
-        delegated = lock_table.unsettled(lock)
+        delegated = lock_table.unsettled_hold(lock)
         if delegated is not None:
             lock_table.recall(delegated)
-            return ASK_AGAIN
+            return RETRY
         if lock.is_held_forever and not options.now:
             return NEVER_ENDS
-        take = lock_table.break_now if options.now else lock_table.revoke
-        for hold in victims:
-            take(hold, Reason.FORCED, options.reason)
-        lock_table.pass_on(lock)
+        break_hold = lock_table.break_now if options.now else lock_table.revoke
+        for hold in targets:
+            break_hold(hold, Reason.FORCED, options.reason)
+        lock_table.grant_next(lock)
         return DONE
 
     def settle(
@@ -145,21 +145,21 @@ class Release:
         lock for ``held_ms``. ``caller`` identifies that user, unless it is empty.
 
         Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
-        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT`` means a user that will take the
+        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT_TO_USER`` means a user that will take the
         hold over through another client, and 0 means any caller that has the token. A client may also send these values
-        for a hold that is already settled. ``LEFT`` and 0 take effect only if no other client relies on the hold.
+        for a hold that is already settled. ``LEFT_TO_USER`` and 0 take effect only if no other client relies on the hold.
         """
         lock_table = self._lock_table
         if len(metadata) > METADATA_BYTES_MAX:
             return invalid(f"metadata has at most {METADATA_BYTES_MAX} bytes")
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
-            return wrong_name(name) or NOT_HELD
-        hold = lock.hold_of(token)
+            return name_error(name) or NOT_HELD
+        hold = lock.find_hold(token)
         if hold is None or hold.mode == CACHE:
             return NOT_HELD
-        if lock_table.is_over(hold):
-            lock_table.release_dead(hold)
+        if lock_table.has_ended(hold):
+            lock_table.free_ended_hold(hold)
             return NOT_HELD
         if hold.key_type:
             return HELD_BY_KEY
@@ -171,15 +171,15 @@ class Release:
             since = max(lock_table.clock - max(held_ms, 0), hold.since)
             hold = lock_table.settle(hold, token, since, metadata if fits else b"", caller)
         if reliance == SDK_HELD:
-            if hold.kept == _AWAITING_RENEWER:
+            if hold.renewer == _AWAITING_RENEWER:
                 lock_table.touch(lock)
-                hold.kept = (client.number, 0)
+                hold.renewer = (client.number, 0)
         elif _relied_on_until(hold, client) <= lock_table.clock:
             lock_table.touch(lock)
-            if reliance != LEFT:
+            if reliance != LEFT_TO_USER:
                 hold.flags &= ~SDK_HELD
             elif hold.flags & SDK_HELD:
-                hold.kept = _AWAITING_RENEWER
+                hold.renewer = _AWAITING_RENEWER
         return (OK, token, hold.lease.deadline - lock_table.clock, None)
 
     def cancel(self, client: Client, seq: int, slot: int, name: str, lease_number: int, acquire_seq: int) -> Answer:
@@ -195,10 +195,10 @@ class Release:
             if response is None or response[0] not in (OK, QUEUED):
                 return DONE
         lease = client.leases.get(lease_number or acquire_seq)
-        item = None if lease is None else self._find(lease, acquire_seq, response, slot, name)
+        item = None if lease is None else self._find_acquire(lease, acquire_seq, response, slot, name)
         if item is None:
-            item = self._handed_over(client, acquire_seq, slot, name)
-        if item is None or (isinstance(item, Hold) and item.flags & TOLD):
+            item = self._find_handed_over(client, acquire_seq, slot, name)
+        if item is None or (isinstance(item, Hold) and item.flags & SEEN_BY_RETRY):
             return DONE
         lock = item.lock
         lock_table.touch(lock)
@@ -209,22 +209,24 @@ class Release:
                 lock_table.remove_lease(item.lease)
         elif item.count > 1:
             item.count -= 1
-            lock_table.show(lock)
+            lock_table.notify_changed(lock)
             return DONE
         else:
             if isinstance(item.lease, Session) and item.token in item.lease.origins:
-                lock_table.lose(item, Reason.CANCELLED)
+                lock_table.notify_lost(item, Reason.CANCELLED)
             lock_table.free(item, Reason.CANCELLED)
-        lock_table.pass_on(lock)
+        lock_table.grant_next(lock)
         return DONE
 
-    def _handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
+    def _find_handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
         """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to
         a session."""
         hold = self._lock_table.handed_over.get((client.tenant.number, client.number, seq))
         return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
 
-    def _find(self, lease: Lease, seq: int, response: Answer | None, slot: int, name: str) -> Hold | Waiter | None:
+    def _find_acquire(
+        self, lease: Lease, seq: int, response: Answer | None, slot: int, name: str
+    ) -> Hold | Waiter | None:
         """Return the hold or waiter of the acquire ``seq`` in ``lease``. Search by lock name first, because a lease can
         cover many locks."""
         lock = self._lock_table.find(lease.client.tenant, slot, name)
@@ -233,14 +235,14 @@ class Release:
             if waiter is not None:
                 return waiter if waiter.lease is lease else None
             # A reentrant acquire has no hold of its own. Its response carries the token of the session's existing hold.
-            hold = None if response is None else lock.hold_of(response[1])
+            hold = None if response is None else lock.find_hold(response[1])
             if response is not None and hold is not None and hold.lease is lease and hold.token == response[1]:
                 return hold
         return lease.find_seq(seq)
 
 
 _AWAITING_RENEWER: Final = (0, 0)
-"""The value of ``Hold.kept`` after a SETTLE with ``LEFT``. It means that nobody will rely on the hold except the client
+"""The value of ``Hold.renewer`` after a SETTLE with ``LEFT_TO_USER``. It means that nobody will rely on the hold except the client
 that takes it over."""
 
 
@@ -249,4 +251,4 @@ def _relied_on_until(hold: Hold, client: Client) -> int:
     client relies on it."""
     if not hold.flags & SDK_HELD or hold.lease.client is client:
         return 0
-    return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline
+    return hold.renewer[1] if hold.renewer is not None and hold.renewer[0] == client.number else hold.lease.deadline

@@ -34,7 +34,7 @@ CHANGED: Final = int(Status.CHANGED)
 DONE: Final[Answer] = (OK, 0, 0, None)
 NOT_HELD: Final[Answer] = (int(Status.NOT_HELD), 0, 0, None)
 CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
-ASK_AGAIN: Final[Answer] = (int(Status.MOVED), 0, 0, None)
+RETRY: Final[Answer] = (int(Status.MOVED), 0, 0, None)
 """The response that makes a client resend the operation, for example while a delegated hold is being recalled. Its
 status is MOVED, which every SDK release retries."""
 HELD_BY_KEY: Final[Answer] = (int(Status.INVALID), 0, 0, "a Redis client's key holds it: change it with Redis commands")
@@ -47,11 +47,11 @@ def refused(status: Status, detail: object = None) -> Answer:
     return (int(status), 0, 0, detail)
 
 
-def invalid(what: str) -> Answer:
-    return (int(Status.INVALID), 0, 0, what)
+def invalid(message: str) -> Answer:
+    return (int(Status.INVALID), 0, 0, message)
 
 
-def wrong_name(name: str) -> Answer | None:
+def name_error(name: str) -> Answer | None:
     """Return an error response if the lock name is invalid, otherwise None. A name that is already in the lock table
     needs no check."""
     if 0 < len(name) * 4 <= NAME_BYTES_MAX and name.isprintable():
@@ -63,7 +63,7 @@ def wrong_name(name: str) -> Answer | None:
     return None
 
 
-def wrong_ttl(ttl: int, tenant: Tenant) -> Answer | None:
+def ttl_error(ttl: int, tenant: Tenant) -> Answer | None:
     if TTL_MS_MIN <= ttl <= tenant.ttl_max:
         return None
     if TTL_MS_MIN <= ttl <= TTL_MS_MAX:
@@ -71,7 +71,7 @@ def wrong_ttl(ttl: int, tenant: Tenant) -> Answer | None:
     return invalid(f"ttl is {TTL_MS_MIN} to {TTL_MS_MAX} ms")
 
 
-def wrong_texts(options: Options, tenant: Tenant) -> Answer | None:
+def length_error(options: Options, tenant: Tenant) -> Answer | None:
     if len(options.metadata) > METADATA_BYTES_MAX:
         return invalid(f"metadata has at most {METADATA_BYTES_MAX} bytes")
     if len(options.reason) * 4 > REASON_BYTES_MAX and len(options.reason.encode()) > REASON_BYTES_MAX:
@@ -81,12 +81,12 @@ def wrong_texts(options: Options, tenant: Tenant) -> Answer | None:
     return None
 
 
-def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
+def lease_ended(client: Client, lease_number: int, lease: Lease | None) -> Answer:
     """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if the group has no record
     of why the lease ended."""
     if lease is not None:
-        return refused(Status.LEASE_ENDED, [lease.dead or lease.revoked, lease.text])
-    _, reason, text = client.ended.get(number, (0, int(Reason.NONE), ""))
+        return refused(Status.LEASE_ENDED, [lease.end_reason or lease.revoked, lease.text])
+    _, reason, text = client.ended.get(lease_number, (0, int(Reason.NONE), ""))
     return refused(Status.LEASE_ENDED, [reason, text])
 
 

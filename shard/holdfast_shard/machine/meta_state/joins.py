@@ -61,14 +61,14 @@ class JoinTokens:
         if len(valid) >= JOIN_TOKENS_MAX:
             raise Conflict(f"the cluster already has {JOIN_TOKENS_MAX} join tokens: revoke one first")
         self._tokens = {**valid, token.id: token}
-        return _view_of(token)
+        return _describe_token(token)
 
     def revoke(self, token_id: str) -> View:
         """Remove a token, and return its description for the audit log."""
         if token_id not in self._tokens:
             # The caller may have passed the whole token, so the message does not repeat it.
             raise NotFound("there is no join token with this id: 'holdfast cluster show' lists the valid ones")
-        return _view_of(self._tokens.pop(token_id))
+        return _describe_token(self._tokens.pop(token_id))
 
     def check(self, join: Join) -> None:
         """Raise :class:`Forbidden` unless the node has presented a valid token."""
@@ -83,5 +83,5 @@ def _has_expired(token: CreateJoinToken, now_ms: int) -> bool:
     return token.expires_ms is not None and token.expires_ms <= now_ms
 
 
-def _view_of(token: CreateJoinToken) -> View:
+def _describe_token(token: CreateJoinToken) -> View:
     return {"expires_ms": "never" if token.expires_ms is None else token.expires_ms}

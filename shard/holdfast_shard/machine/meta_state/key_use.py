@@ -23,7 +23,7 @@ from holdfast.protocol.usage import (
     FullRouterReport,
     FullTenantReport,
     KeyCounts,
-    Reported,
+    ReportedUsage,
     RouterReport,
     TenantReport,
 )
@@ -66,31 +66,31 @@ class KeyUse:
         self._reporters[report.router] = report.seq
         if len(self._reporters) > REPORTERS_MAX:
             del self._reporters[next(iter(self._reporters))]
-        for part in report.tenants:
-            if part.tenant in tenants:
-                self._add(report.router, part, tenants[part.tenant], clock_ms)
+        for tenant_report in report.tenants:
+            if tenant_report.tenant in tenants:
+                self._add(report.router, tenant_report, tenants[tenant_report.tenant], clock_ms)
 
-    def _add(self, router: str, part: TenantReport, tenant: Tenant, clock_ms: int) -> None:
-        row = self._rows.get(part.tenant) or _Row(part.tenant)
+    def _add(self, router: str, report: TenantReport, tenant: Tenant, clock_ms: int) -> None:
+        row = self._rows.get(report.tenant) or _Row(report.tenant)
         counts, keys = row.counts, {each.key: each for each in row.keys}
-        for new in part.keys:
+        for new in report.keys:
             counts = _sum(counts, new.counts)
-            keys[new.key] = _merged(keys[new.key], new) if new.key in keys else new
+            keys[new.key] = _merge_key_counts(keys[new.key], new) if new.key in keys else new
         valid = [keys.pop(key.id) for key in tenant.keys if key.id in keys]
         revoked = sorted(keys.values(), key=attrgetter("last_used_ms"))[-REVOKED_KEYS_MAX:]
         rates = {each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._reporters}
         self.rates_until_ms = clock_ms + RATE_VALID_MS
-        rates[router] = (part.rate, self.rates_until_ms)
-        refusals = _sum(row.refusals, part.refusals) if isinstance(part, FullTenantReport) else row.refusals
-        self._rows[part.tenant] = _Row(part.tenant, counts, valid + revoked, rates, refusals)
+        rates[router] = (report.rate, self.rates_until_ms)
+        refusals = _sum(row.refusals, report.refusals) if isinstance(report, FullTenantReport) else row.refusals
+        self._rows[report.tenant] = _Row(report.tenant, counts, valid + revoked, rates, refusals)
 
     def remove(self, tenant: int) -> None:
         self._rows.pop(tenant, None)
 
-    def of(self, tenant: int, clock_ms: int, *, with_keys: bool) -> Reported:
+    def tenant_usage(self, tenant: int, clock_ms: int, *, with_keys: bool) -> ReportedUsage:
         row = self._rows.get(tenant) or _Row(tenant)
         rate = sum(rate for rate, until_ms in row.rates.values() if until_ms > clock_ms)
-        return Reported(row.counts, rate, row.keys if with_keys else [], row.refusals)
+        return ReportedUsage(row.counts, rate, row.keys if with_keys else [], row.refusals)
 
     def rows(self) -> list[object]:
         """Return the current state as snapshot rows."""
@@ -98,22 +98,24 @@ class KeyUse:
         return [self._reporters.copy(), *rows]
 
     @classmethod
-    def restored(cls, chunks: Iterable[bytes]) -> KeyUse:
+    def from_rows(cls, chunks: Iterable[bytes]) -> KeyUse:
         """Rebuild the state from the individually encoded results of :meth:`rows`."""
         reporters, *rows = chunks
-        found = cls()
-        found._reporters = _decode_reporters(reporters)
-        found._rows = {row.tenant: row for row in map(_decode_row, rows)}
-        rates = (rate for row in found._rows.values() for rate in row.rates.values())
-        found.rates_until_ms = max((until_ms for _, until_ms in rates), default=0)
-        return found
+        key_use = cls()
+        key_use._reporters = _decode_reporters(reporters)
+        key_use._rows = {row.tenant: row for row in map(_decode_row, rows)}
+        rates = (rate for row in key_use._rows.values() for rate in row.rates.values())
+        key_use.rates_until_ms = max((until_ms for _, until_ms in rates), default=0)
+        return key_use
 
 
 def _sum(one: Counts, other: Counts) -> Counts:
     return tuple(min(a + b, TOKEN_MAX) for a, b in zip(one, other, strict=True))
 
 
-def _merged(old: KeyCounts, new: KeyCounts) -> KeyCounts:
-    seen = old.addresses | {host: max(at, old.addresses.get(host, 0)) for host, at in new.addresses.items()}
-    latest = sorted(seen.items(), key=itemgetter(1))[-ADDRESSES_MAX:]
+def _merge_key_counts(old: KeyCounts, new: KeyCounts) -> KeyCounts:
+    addresses = old.addresses | {
+        host: max(used_ms, old.addresses.get(host, 0)) for host, used_ms in new.addresses.items()
+    }
+    latest = sorted(addresses.items(), key=itemgetter(1))[-ADDRESSES_MAX:]
     return KeyCounts(old.key, _sum(old.counts, new.counts), dict(latest))

@@ -28,7 +28,7 @@ from holdfast.protocol.layout import (
 )
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, NODES_MAX, SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
-from holdfast.protocol.zones import is_zone, nodes_in, zone_rule
+from holdfast.protocol.zones import is_zone, nodes_in_zone, zone_rule
 
 from .audit import View
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
@@ -102,13 +102,13 @@ class LayoutState:
         self.moves = MoveLog()
         self.backed_up_ms = 0
 
-    def reformed(self, record: MetaRecord) -> LayoutState:
+    def for_restored_cluster(self, record: MetaRecord) -> LayoutState:
         """Return the state of a restored cluster. It keeps only what the operator has set for moving slots."""
         state, old = LayoutState(record), self.current
-        kept = replace(
+        layout = replace(
             state.current, wanted_groups=old.wanted_groups, pause_ms=old.pause_ms, end_old_claims=old.end_old_claims
         )
-        state._adopt(kept, record.version)
+        state._set_layout(layout, record.version)
         return state
 
     # The operator's changes.
@@ -120,15 +120,15 @@ class LayoutState:
         """
         match action:
             case SetCluster():
-                return "cluster", *self._set(action, version)
+                return "cluster", *self._set_cluster(action, version)
             case RemoveNode():
-                return f"node {action.node}", *self._remove(action, version)
+                return f"node {action.node}", *self._remove_node(action, version)
             case CreateJoinToken():
                 return f"token {action.id}", {}, self.tokens.create(action, now_ms)
             case RevokeJoinToken():
                 return f"token {action.id}", self.tokens.revoke(action.id), {}
 
-    def _set(self, action: SetCluster, version: int) -> tuple[View, View]:
+    def _set_cluster(self, action: SetCluster, version: int) -> tuple[View, View]:
         layout = self.current
         after: View = {}
         if action.replicas is not None:
@@ -145,10 +145,10 @@ class LayoutState:
             after["pause_ms"] = action.pause_ms
         if action.end_old_claims is not None or action.groups is not None:
             after["end_old_claims"] = bool(action.end_old_claims)
-        self._adopt(replace(layout, **after), version)
-        return _audited(layout, after), _audited(self.current, after)
+        self._set_layout(replace(layout, **after), version)
+        return _audit_view(layout, after), _audit_view(self.current, after)
 
-    def _remove(self, action: RemoveNode, version: int) -> tuple[View, View]:
+    def _remove_node(self, action: RemoveNode, version: int) -> tuple[View, View]:
         layout, number = self.current, action.node
         node = layout.node(number)
         if node is None and not layout.is_removed(number):
@@ -158,15 +158,15 @@ class LayoutState:
         if node is None or (node.state == "leaving") != action.cancel:
             return {}, {}
         if action.cancel:
-            self._adopt(_kept(layout, number), version)
+            self._set_layout(_with_removal_cancelled(layout, number), version)
             return {"state": "leaving"}, {"state": "active"}
-        if len(layout.staying) <= layout.replicas:
-            lower = ", or lower the number with 'holdfast cluster set --replicas'" if layout.replicas > 1 else ""
+        if len(layout.remaining_nodes) <= layout.replicas:
+            hint = ", or lower the number with 'holdfast cluster set --replicas'" if layout.replicas > 1 else ""
             raise Conflict(
-                f"without node {number}, the cluster would have fewer nodes ({len(layout.staying) - 1}) than replicas "
-                f"({layout.replicas}): let another node join first{lower}"
+                f"without node {number}, the cluster would have fewer nodes ({len(layout.remaining_nodes) - 1}) than replicas "
+                f"({layout.replicas}): let another node join first{hint}"
             )
-        self._adopt(_with_state(layout, {number}, "leaving"), version)
+        self._set_layout(_with_state(layout, {number}, "leaving"), version)
         return {"state": node.state}, {"state": "leaving"}
 
     # Joining.
@@ -182,17 +182,17 @@ class LayoutState:
             raise InvalidArgument("a node's identity must be 1 to 64 letters, digits and hyphens")
         if not is_zone(join.zone):
             raise InvalidArgument(zone_rule("a node's zone"))
-        if self.current.node_with(join.identity) is not None:
+        if self.current.node_by_identity(join.identity) is not None:
             return []
         owners = [each.node for each in nodes if each.address == join.address]
-        staying = [node for node in owners if node in self.current.staying]
+        staying = [node for node in owners if node in self.current.remaining_nodes]
         for node in staying:
             if node not in join.down:
                 raise Conflict(
                     f"node {node} is running at {join.address}: advertise another address, or stop that node to "
                     "replace it"
                 )
-        if len(self.current.staying) >= NODES_MAX and not staying:
+        if len(self.current.remaining_nodes) >= NODES_MAX and not staying:
             raise Conflict(f"the cluster already has {NODES_MAX} nodes: remove one first")
         return staying
 
@@ -200,7 +200,7 @@ class LayoutState:
         """Add a node that has passed :meth:`check_join`, and return its number."""
         layout = _with_state(self.current, replaced, "leaving")
         node = NodeLayout(layout.last_node + 1, join.identity, "joining", join.zone)
-        self._adopt(replace(layout, nodes=(*layout.nodes, node), last_node=node.node), version)
+        self._set_layout(replace(layout, nodes=(*layout.nodes, node), last_node=node.node), version)
         return node.node
 
     # The controller's records.
@@ -213,17 +213,17 @@ class LayoutState:
         nodes, groups = {each.node: each for each in layout.nodes}, {each.group: each for each in layout.groups}
         for record in arrangement.records:
             if isinstance(record, Joined | Zoned):
-                is_valid = _record_node(nodes, record)
+                is_valid = _apply_node_record(nodes, record)
             elif isinstance(record, Added):
                 is_valid = _add_group(groups, layout, record.group, Origin(record.founders, version, level, stamp))
             else:
-                is_valid = _record_group(groups, nodes, record, version)
+                is_valid = _apply_group_record(groups, nodes, record, version)
             if not is_valid:
                 return Status.INVALID
-        self._adopt(replace(layout, nodes=tuple(nodes.values()), groups=tuple(groups.values())), version)
+        self._set_layout(replace(layout, nodes=tuple(nodes.values()), groups=tuple(groups.values())), version)
         return Status.OK
 
-    def _adopt(self, layout: Layout, version: int) -> None:
+    def _set_layout(self, layout: Layout, version: int) -> None:
         """Make this the current layout, without the nodes that have finished leaving."""
         nodes = tuple(each for each in layout.nodes if not _has_left(each, layout))
         if layout != self.current:
@@ -249,7 +249,7 @@ class LayoutState:
         return rows if self.current.version or tokens or self.backed_up_ms else []
 
     @classmethod
-    def restored(cls, record: MetaRecord, rows: Sequence[bytes]) -> LayoutState:
+    def from_rows(cls, record: MetaRecord, rows: Sequence[bytes]) -> LayoutState:
         """Rebuild the state from the encoded results of :meth:`rows`. Raise ``ValueError`` if they are malformed."""
         state = cls(record)
         if rows:
@@ -261,7 +261,7 @@ class LayoutState:
         return state
 
 
-def _audited(layout: Layout, fields: Collection[str]) -> View:
+def _audit_view(layout: Layout, fields: Collection[str]) -> View:
     """Return these settings as the audit log shows them."""
     view: View = {name: getattr(layout, name) for name in fields}
     if "wanted_groups" in view:
@@ -272,14 +272,14 @@ def _audited(layout: Layout, fields: Collection[str]) -> View:
     return view
 
 
-def _check_range(name: str, value: int, most: int) -> None:
-    if not 1 <= value <= most:
-        raise InvalidArgument(f"{name} must be between 1 and {most}, got {value}")
+def _check_range(name: str, value: int, maximum: int) -> None:
+    if not 1 <= value <= maximum:
+        raise InvalidArgument(f"{name} must be between 1 and {maximum}, got {value}")
 
 
 def _check_replicas(layout: Layout, replicas: int) -> None:
     check_replica_count(replicas)
-    nodes = len(layout.staying)
+    nodes = len(layout.remaining_nodes)
     if replicas > nodes:
         leaving = "" if nodes == len(layout.nodes) else " that are not leaving"
         raise Conflict(
@@ -291,10 +291,10 @@ def _check_replicas(layout: Layout, replicas: int) -> None:
 def _check_leader_zone(layout: Layout, zone: str) -> None:
     if not is_zone(zone):
         raise InvalidArgument(zone_rule("the leader zone"))
-    if zone and not nodes_in(layout, zone):
+    if zone and not nodes_in_zone(layout, zone):
         zones = ", ".join(sorted({each.zone for each in layout.nodes if each.zone})[:ZONES_NAMED_MAX])
-        choice = f"choose one that has nodes ({zones}), or " if zones else ""
-        raise Conflict(f"no node is in the zone or region {zone}: {choice}start a node there with --zone")
+        hint = f"choose one that has nodes ({zones}), or " if zones else ""
+        raise Conflict(f"no node is in the zone or region {zone}: {hint}start a node there with --zone")
 
 
 def _with_state(layout: Layout, numbers: Collection[int], state: NodeState) -> Layout:
@@ -302,7 +302,7 @@ def _with_state(layout: Layout, numbers: Collection[int], state: NodeState) -> L
     return replace(layout, nodes=nodes)
 
 
-def _kept(layout: Layout, node: int) -> Layout:
+def _with_removal_cancelled(layout: Layout, node: int) -> Layout:
     """Return the layout in which a leaving node stays, and keeps the replicas that it still has."""
     groups = tuple(
         replace(group, outgoing=tuple(each for each in group.outgoing if each != node)) for group in layout.groups
@@ -315,7 +315,7 @@ def _has_left(node: NodeLayout, layout: Layout) -> bool:
     return node.state == "leaving" and not any(group.includes(node.node) for group in layout.groups)
 
 
-def _record_node(nodes: dict[int, NodeLayout], record: Joined | Zoned) -> bool:
+def _apply_node_record(nodes: dict[int, NodeLayout], record: Joined | Zoned) -> bool:
     """Apply a record to ``nodes``, and return whether it is valid."""
     node = nodes.get(record.node)
     if node is None or (isinstance(record, Zoned) and not is_zone(record.zone)):
@@ -331,10 +331,10 @@ def _add_group(groups: dict[int, GroupLayout], layout: Layout, number: int, orig
     """Add a group to ``groups``, and return whether that is valid."""
     is_next = number == len(groups) <= layout.wanted_groups
     groups[number] = GroupLayout(number, tuple(sorted(origin.founders)), ORIGIN_INDEX, origin=origin)
-    return is_next and len(origin.founders) == layout.replicas and origin.founders.keys() <= set(layout.staying)
+    return is_next and len(origin.founders) == layout.replicas and origin.founders.keys() <= set(layout.remaining_nodes)
 
 
-def _record_group(
+def _apply_group_record(
     groups: dict[int, GroupLayout], nodes: Mapping[int, NodeLayout], record: Committed | Wanted, version: int
 ) -> bool:
     """Apply a record to ``groups``, and return whether it is valid."""

@@ -12,7 +12,7 @@ from itertools import islice
 
 import msgspec
 
-from holdfast.protocol.frames import GONE, QuotaShare, decoder
+from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.tenants import Quotas
 
@@ -23,7 +23,7 @@ _HELD, _SESSIONS = 0, 2
 FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 _EXAMINED_MAX = 50
-"""The most unconfirmed shares of each group that :meth:`QuotaShares.is_supplied` examines."""
+"""The most unconfirmed shares of each group that :meth:`QuotaShares.has_initial_shares` examines."""
 _VERSIONS_PER_MOVE = 2**28
 
 Amounts = tuple[int, int, int]
@@ -46,7 +46,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class ShareRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One quota share, as stored in a snapshot of the meta group. Version ``GONE`` means that the group has yet to
+    """One quota share, as stored in a snapshot of the meta group. Version ``DELETED_VERSION`` means that the group has yet to
     confirm the tenant's deletion."""
 
     tenant: int
@@ -90,36 +90,36 @@ class QuotaShares:
         self._shares: dict[int, dict[int, Share]] = {}
         self._unreported: dict[int, dict[int, None]] = {group: {} for group in self.groups}
         """For each group, the tenants whose latest share the group has not confirmed yet, oldest first."""
-        self._leaving: dict[int, dict[int, None]] = {group: {} for group in self.groups}
+        self._pending_deletions: dict[int, dict[int, None]] = {group: {} for group in self.groups}
         """For each group, the deleted tenants whose deletion the group has not confirmed yet. Nothing else is kept
         about these tenants."""
         self.filling: set[int] = set()
         """The groups that await their first slot. They get shares before they have any demand."""
         self.drained: set[int] = set()
         """The groups that have given up all their slots. They still need a share of the sessions."""
-        for number, quotas in tenants.items():
-            self.set_quotas(number, quotas)
-            for group, share in self._shares[number].items():
+        for tenant, quotas in tenants.items():
+            self.set_quotas(tenant, quotas)
+            for group, share in self._shares[tenant].items():
                 share.reported = share.version
-                del self._unreported[group][number]
+                del self._unreported[group][tenant]
 
     # Updates and queries.
 
     def set_quotas(self, tenant: int, quotas: Quotas) -> None:
         """Add a tenant or change its quotas. Lowering a quota does not revoke anything that is in use."""
-        known, self._quotas[tenant] = self._quotas.get(tenant), quotas
-        if known is None:
+        previous, self._quotas[tenant] = self._quotas.get(tenant), quotas
+        if previous is None:
             self._next_number = max(self._next_number, tenant + 1)
             shares = self._shares[tenant] = {group: Share(NOTHING) for group in self.groups}
             for resource, total in enumerate(_totals(quotas)):
-                users = self._users(shares, resource)
-                for share, amount in zip(users, even_split(total, len(users)), strict=True):
+                eligible = self._eligible_shares(shares, resource)
+                for share, amount in zip(eligible, even_split(total, len(eligible)), strict=True):
                     share.target[resource] = share.reserved[resource] = amount
             for group in self.groups:
                 self._unreported[group][tenant] = None
-        elif known != quotas:
+        elif previous != quotas:
             self._rebalance(
-                tenant, new_limits=_limits(known) != _limits(quotas), new_totals=_totals(known) != _totals(quotas)
+                tenant, new_limits=_limits(previous) != _limits(quotas), new_totals=_totals(previous) != _totals(quotas)
             )
 
     def remove(self, tenant: int) -> None:
@@ -129,44 +129,46 @@ class QuotaShares:
             del self._shares[tenant]
             for group in self.groups:
                 self._unreported[group].pop(tenant, None)
-                self._leaving[group][tenant] = None
+                self._pending_deletions[group][tenant] = None
 
     def report(self, report: Report, level: int = 1) -> None:
         """Apply a group's usage report by the rules of ``level``. Reports may be late, duplicated or lost."""
-        for use in report.uses:
-            share = self._shares.get(use.tenant, {}).get(report.group)
+        for usage in report.uses:
+            share = self._shares.get(usage.tenant, {}).get(report.group)
             if share is None:
-                self._note_gone(report.group, use)
-            elif use.version <= share.version:
-                confirms = share.reported < use.version == share.version
+                self._track_deletion(report.group, usage)
+            elif usage.version <= share.version:
+                confirms = share.reported < usage.version == share.version
                 is_hardened = level >= HARDENED
-                is_steady = is_hardened and _is_same_usage(share, use)
-                self._note(share, report.group, use)
-                anew = confirms and (report.group in self.drained or self._is_starving(use.tenant, self.filling))
-                self._rebalance(use.tenant, new_totals=anew, floors=is_hardened, is_steady=is_steady)
+                is_steady = is_hardened and _is_same_usage(share, usage)
+                self._record_usage(share, report.group, usage)
+                redistribute = confirms and (
+                    report.group in self.drained or self._is_starving(usage.tenant, self.filling)
+                )
+                self._rebalance(usage.tenant, new_totals=redistribute, floors=is_hardened, is_steady=is_steady)
 
-    def _note_gone(self, group: int, use: Usage) -> None:
+    def _track_deletion(self, group: int, usage: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
 
         A group that reports the tenant as live is notified again, because a delayed message may have recreated the
         tenant's row.
         """
-        if not self._is_gone(group, use.tenant):
+        if not self._is_deleted(group, usage.tenant):
             return
-        if use.version == GONE:
-            self._leaving[group].pop(use.tenant, None)
+        if usage.version == DELETED_VERSION:
+            self._pending_deletions[group].pop(usage.tenant, None)
         else:
-            self._leaving[group][use.tenant] = None
+            self._pending_deletions[group][usage.tenant] = None
 
-    def _is_gone(self, group: int, tenant: int) -> bool:
-        return group in self._leaving and tenant not in self._quotas and 0 < tenant < self._next_number
+    def _is_deleted(self, group: int, tenant: int) -> bool:
+        return group in self._pending_deletions and tenant not in self._quotas and 0 < tenant < self._next_number
 
-    def _note(self, share: Share, group: int, use: Usage) -> None:
-        share.used, share.wanted = list(use.used), list(use.wanted)
-        if use.version < share.version:
+    def _record_usage(self, share: Share, group: int, usage: Usage) -> None:
+        share.used, share.wanted = list(usage.used), list(usage.wanted)
+        if usage.version < share.version:
             return
         share.reported = share.version
-        self._unreported[group].pop(use.tenant, None)
+        self._unreported[group].pop(usage.tenant, None)
         # Since this report, the group has used at most the greater of its reported usage and its target. An older
         # report of the same version cannot raise a reservation that a newer report has lowered.
         share.reserved = [
@@ -178,8 +180,8 @@ class QuotaShares:
         """Yield the quota shares that the group has not confirmed yet."""
         for tenant in self._unreported.get(group, ()):
             yield self.quota_share(tenant, group)
-        for tenant in self._leaving.get(group, ()):
-            yield QuotaShare(tenant, GONE, *NOTHING, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
+        for tenant in self._pending_deletions.get(group, ()):
+            yield QuotaShare(tenant, DELETED_VERSION, *NOTHING, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
 
     def quota_share(self, tenant: int, group: int) -> QuotaShare:
         share, quotas = self._shares[tenant][group], self._quotas[tenant]
@@ -189,18 +191,20 @@ class QuotaShares:
             quotas.metadata_bytes,
         )  # fmt: skip
 
-    def is_news(self, group: int, use: Usage) -> bool:
+    def would_change(self, group: int, usage: Usage) -> bool:
         """Return whether reporting this usage would change the state."""
-        share = self._shares.get(use.tenant, {}).get(group)
+        share = self._shares.get(usage.tenant, {}).get(group)
         if share is None:
-            return self._is_gone(group, use.tenant) and (use.version == GONE) == (use.tenant in self._leaving[group])
-        if use.version > share.version:
+            return self._is_deleted(group, usage.tenant) and (usage.version == DELETED_VERSION) == (
+                usage.tenant in self._pending_deletions[group]
+            )
+        if usage.version > share.version:
             return False
-        return not _is_same_usage(share, use) or share.reported < use.version == share.version
+        return not _is_same_usage(share, usage) or share.reported < usage.version == share.version
 
     # Groups that gain and lose slots.
 
-    def follow(self, filling: set[int], drained: set[int]) -> None:
+    def set_empty_groups(self, filling: set[int], drained: set[int]) -> None:
         """Take note of the groups without slots, which may include new ones.
 
         A group whose role has changed gets a new version of each share. Its confirmation starts the redistribution, so
@@ -211,7 +215,7 @@ class QuotaShares:
         for group in sorted(changed):
             if group not in self._unreported:
                 self.groups = (*self.groups, group)
-                self._unreported[group], self._leaving[group] = {}, {}
+                self._unreported[group], self._pending_deletions[group] = {}, {}
             for tenant, shares in self._shares.items():
                 if group in shares:
                     shares[group].version += 1
@@ -221,7 +225,7 @@ class QuotaShares:
                     shares[group].target[:_SESSIONS] = NOTHING[:_SESSIONS]
                 self._unreported[group][tenant] = None
 
-    def is_supplied(self, group: int) -> bool:
+    def has_initial_shares(self, group: int) -> bool:
         """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due.
 
         Of the shares that other groups have yet to confirm, only the oldest are examined.
@@ -233,14 +237,14 @@ class QuotaShares:
         """Return whether one of these groups has less than three quarters of its ideal share of a resource."""
         shares = self._shares[tenant]
         for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
-            users = self._users(shares, resource)
-            short = [_is_short(share, resource) for share in users]
-            ideal = dict(zip(users, _ideal(users, resource, total, short), strict=True))
+            eligible = self._eligible_shares(shares, resource)
+            running_low = [_is_running_low(share, resource) for share in eligible]
+            ideal = dict(zip(eligible, _ideal_split(eligible, resource, total, running_low), strict=True))
             if any(4 * shares[group].target[resource] < 3 * ideal[shares[group]] for group in groups):
                 return True
         return False
 
-    def _users(self, shares: Mapping[int, Share], resource: int) -> list[Share]:
+    def _eligible_shares(self, shares: Mapping[int, Share], resource: int) -> list[Share]:
         """Return the shares of the groups that can use a resource."""
         return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained]
 
@@ -251,12 +255,15 @@ class QuotaShares:
         below :func:`version_after_move`.
         """
         for tenant in sorted(held.keys() & self._shares.keys()):
-            giver, taker = self._shares[tenant][source], self._shares[tenant][target]
-            amount = min(held[tenant], giver.reserved[_HELD])
-            for before, after in ((giver.target, taker.target), (giver.reserved, taker.reserved)):
-                before[_HELD] = max(before[_HELD] - amount, 0)
-                after[_HELD] += amount
-            for group, share in ((source, giver), (target, taker)):
+            from_share, to_share = self._shares[tenant][source], self._shares[tenant][target]
+            amount = min(held[tenant], from_share.reserved[_HELD])
+            for from_amounts, to_amounts in (
+                (from_share.target, to_share.target),
+                (from_share.reserved, to_share.reserved),
+            ):
+                from_amounts[_HELD] = max(from_amounts[_HELD] - amount, 0)
+                to_amounts[_HELD] += amount
+            for group, share in ((source, from_share), (target, to_share)):
                 share.version = max(share.version + 1, version_after_move(move))
                 self._unreported[group][tenant] = None
 
@@ -278,19 +285,21 @@ class QuotaShares:
         ``is_steady`` means that no usage has changed.
         """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
-        before = {group: list(share.target) for group, share in shares.items()}
+        old_targets = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            kept = sum(shares[group].reserved[resource] for group in self.drained if resource != _SESSIONS)
-            _move(self._users(shares, resource), resource, total - kept, new_totals, floors, is_steady)
+            in_drained = sum(shares[group].reserved[resource] for group in self.drained if resource != _SESSIONS)
+            _rebalance_resource(
+                self._eligible_shares(shares, resource), resource, total - in_drained, new_totals, floors, is_steady
+            )
         for group, share in shares.items():
-            if new_limits or share.target != before[group]:
+            if new_limits or share.target != old_targets[group]:
                 share.version += 1
                 self._unreported[group][tenant] = None
 
     # Snapshots.
 
     def export(self) -> list[ShareRow]:
-        leaving = sorted((tenant, group) for group, tenants in self._leaving.items() for tenant in tenants)
+        deletions = sorted((tenant, group) for group, tenants in self._pending_deletions.items() for tenant in tenants)
         rows = [
             ShareRow(
                 tenant, group, share.version, share.reported, _amounts(share.target), _amounts(share.reserved),
@@ -300,32 +309,32 @@ class QuotaShares:
             for group, share in sorted(shares.items())
         ]  # fmt: skip
         nothing = (NOTHING, NOTHING, NOTHING, NOTHING)
-        return rows + [ShareRow(tenant, group, GONE, 0, *nothing) for tenant, group in leaving]
+        return rows + [ShareRow(tenant, group, DELETED_VERSION, 0, *nothing) for tenant, group in deletions]
 
     @classmethod
-    def restored(
+    def from_rows(
         cls, groups: Iterable[int], tenants: Mapping[int, Quotas], next_number: int, rows: Iterable[ShareRow]
     ) -> QuotaShares:
         """Rebuild the shares from snapshot rows. Raise ``ValueError`` if the rows do not match the tenants and
         groups."""
-        made = cls(groups, tenants, next_number)
-        wanted = {(tenant, group) for tenant in made._shares for group in made.groups}
+        state = cls(groups, tenants, next_number)
+        missing = {(tenant, group) for tenant in state._shares for group in state.groups}
         for row in rows:
-            if row.version == GONE and made._is_gone(row.group, row.tenant):
-                made._leaving[row.group][row.tenant] = None
+            if row.version == DELETED_VERSION and state._is_deleted(row.group, row.tenant):
+                state._pending_deletions[row.group][row.tenant] = None
                 continue
-            if (row.tenant, row.group) not in wanted:
+            if (row.tenant, row.group) not in missing:
                 raise ValueError(f"a share of tenant {row.tenant} in group {row.group} is invalid or appears twice")
-            wanted.remove((row.tenant, row.group))
-            share = made._shares[row.tenant][row.group]
+            missing.remove((row.tenant, row.group))
+            share = state._shares[row.tenant][row.group]
             share.version, share.reported = row.version, row.reported
             share.target, share.reserved = list(row.target), list(row.reserved)
             share.used, share.wanted = list(row.used), list(row.wanted)
             if share.reported < share.version:
-                made._unreported[row.group][row.tenant] = None
-        if wanted:
-            raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(wanted)[:3]}")
-        return made
+                state._unreported[row.group][row.tenant] = None
+        if missing:
+            raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(missing)[:3]}")
+        return state
 
 
 def version_after_move(move: int) -> int:
@@ -334,14 +343,16 @@ def version_after_move(move: int) -> int:
     The source of the move takes the version just below it. It therefore ignores older shares, which still include the
     quota of its exported rows. The meta group in turn ignores its reports, and does not take that quota for unused.
     """
-    return min(move, GONE // _VERSIONS_PER_MOVE - 1) * _VERSIONS_PER_MOVE
+    return min(move, DELETED_VERSION // _VERSIONS_PER_MOVE - 1) * _VERSIONS_PER_MOVE
 
 
-def _is_same_usage(share: Share, use: Usage) -> bool:
-    return tuple(share.used) == use.used and tuple(share.wanted) == use.wanted
+def _is_same_usage(share: Share, usage: Usage) -> bool:
+    return tuple(share.used) == usage.used and tuple(share.wanted) == usage.wanted
 
 
-def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool, is_steady: bool) -> None:
+def _rebalance_resource(
+    shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool, is_steady: bool
+) -> None:
     """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
     has reserved."""
     free = total - sum(share.reserved[resource] for share in shares)
@@ -350,39 +361,39 @@ def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floo
         for share in shares:
             share.target[resource] = 0
         return
-    short = [_is_short(share, resource) for share in shares]
-    if not (new_totals or any(short)):
+    running_low = [_is_running_low(share, resource) for share in shares]
+    if not (new_totals or any(running_low)):
         return
-    ideal = _ideal(shares, resource, total, short)
+    ideal = _ideal_split(shares, resource, total, running_low)
     if floors:
         ideal = _with_floors(ideal, [share.used[resource] + share.wanted[resource] for share in shares], total)
-    raised = [
-        new_totals or (needs and _is_worth_it(share, resource, wish))
-        for share, wish, needs in zip(shares, ideal, short, strict=True)
+    to_raise = [
+        new_totals or (wants_more and _is_worth_raising(share, resource, ideal_amount))
+        for share, ideal_amount, wants_more in zip(shares, ideal, running_low, strict=True)
     ]
-    lacking = sum(
-        max(wish - share.reserved[resource], 0)
-        for share, wish, needs in zip(shares, ideal, raised, strict=True)
-        if needs
+    shortfall = sum(
+        max(ideal_amount - share.reserved[resource], 0)
+        for share, ideal_amount, wants_more in zip(shares, ideal, to_raise, strict=True)
+        if wants_more
     )
     # A group may be short only because its share was lowered. If that alone could lower another share, two groups
     # would take the spare quota from each other for ever.
     may_lower = new_totals or not is_steady or any(share.wanted[resource] for share in shares)
-    for share, wish, needs in zip(shares, ideal, raised, strict=True):
+    for share, ideal_amount, wants_more in zip(shares, ideal, to_raise, strict=True):
         target, reserved = share.target[resource], share.reserved[resource]
         if share.reported < share.version and not new_totals:
             # Wait for the group to confirm its last change. Otherwise its reports might never match the latest version.
             continue
-        if wish < target and lacking > free and may_lower:
-            share.target[resource] = wish
-        elif wish > target and needs:
-            more = max(min(wish - reserved, free), 0)
-            free -= more
-            share.reserved[resource] = reserved + more
-            share.target[resource] = max(target, min(wish, reserved + more))
+        if ideal_amount < target and shortfall > free and may_lower:
+            share.target[resource] = ideal_amount
+        elif ideal_amount > target and wants_more:
+            extra = max(min(ideal_amount - reserved, free), 0)
+            free -= extra
+            share.reserved[resource] = reserved + extra
+            share.target[resource] = max(target, min(ideal_amount, reserved + extra))
 
 
-def _is_short(share: Share, resource: int) -> bool:
+def _is_running_low(share: Share, resource: int) -> bool:
     """Return whether the group recently rejected requests or has nearly used up its share."""
     return share.wanted[resource] > 0 or is_nearly_used(share.used[resource], share.target[resource])
 
@@ -392,32 +403,32 @@ def is_nearly_used(used: int, target: int) -> bool:
     return 4 * used > 3 * target
 
 
-def _is_worth_it(share: Share, resource: int, wish: int) -> bool:
+def _is_worth_raising(share: Share, resource: int, ideal_amount: int) -> bool:
     """Return whether a share is worth raising. Small increases are skipped unless requests were rejected, because each
     move of quota costs an entry in three Raft logs."""
     target = share.target[resource]
-    return wish > target and (share.wanted[resource] > 0 or wish - target > target // 8)
+    return ideal_amount > target and (share.wanted[resource] > 0 or ideal_amount - target > target // 8)
 
 
-def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) -> list[int]:
+def _ideal_split(shares: list[Share], resource: int, total: int, running_low: list[bool]) -> list[int]:
     """Split the total by demand. Half of the surplus goes to the groups that are running out of quota, because their
     demand may keep growing."""
     used = [share.used[resource] for share in shares]
-    need = [share.used[resource] + share.wanted[resource] for share in shares]
-    spare = total - sum(need)
+    demands = [share.used[resource] + share.wanted[resource] for share in shares]
+    spare = total - sum(demands)
     if spare < 0:
-        given = max_min_fair(total, used)
-        rest = max_min_fair(total - sum(given), [share.wanted[resource] for share in shares])
-        return [one + other for one, other in zip(given, rest, strict=True)]
-    growing = [at for at in range(len(shares)) if short[at]] or list(range(len(shares)))
-    evenly = spare // 2
-    split = [own + more for own, more in zip(need, even_split(evenly, len(shares)), strict=True)]
-    for at, more in zip(growing, even_split(spare - evenly, len(growing)), strict=True):
-        split[at] += more
+        allotted = max_min_fair(total, used)
+        rest = max_min_fair(total - sum(allotted), [share.wanted[resource] for share in shares])
+        return [one + other for one, other in zip(allotted, rest, strict=True)]
+    growing = [index for index in range(len(shares)) if running_low[index]] or list(range(len(shares)))
+    even_part = spare // 2
+    split = [amount + extra for amount, extra in zip(demands, even_split(even_part, len(shares)), strict=True)]
+    for index, extra in zip(growing, even_split(spare - even_part, len(growing)), strict=True):
+        split[index] += extra
     return split
 
 
-def _with_floors(split: list[int], need: list[int], total: int) -> list[int]:
+def _with_floors(split: list[int], demands: list[int], total: int) -> list[int]:
     """Move spare quota back to the groups that ``split`` leaves with less than an even share.
 
     The rate limit spreads a large set of acquires over several seconds, one group after another. The groups that are
@@ -425,31 +436,33 @@ def _with_floors(split: list[int], need: list[int], total: int) -> list[int]:
     share does keep room to grow, in proportion to its excess.
     """
     even = even_split(total, len(split))
-    lacking = [max(min(fair, FLOOR_MAX) - own, 0) for own, fair in zip(split, even, strict=True)]
-    kept = [
-        fair if needs <= fair else needs + 2 * (needs - fair) + fair // 8
-        for needs, fair in zip(need, even, strict=True)
+    shortfall = [max(min(fair, FLOOR_MAX) - amount, 0) for amount, fair in zip(split, even, strict=True)]
+    minimums = [
+        fair if demand <= fair else demand + 2 * (demand - fair) + fair // 8
+        for demand, fair in zip(demands, even, strict=True)
     ]
-    taken = max_min_fair(sum(lacking), [max(own - keeps, 0) for own, keeps in zip(split, kept, strict=True)])
-    given = max_min_fair(sum(taken), lacking)
-    return [own - less + more for own, less, more in zip(split, taken, given, strict=True)]
+    cuts = max_min_fair(
+        sum(shortfall), [max(amount - minimum, 0) for amount, minimum in zip(split, minimums, strict=True)]
+    )
+    allotted = max_min_fair(sum(cuts), shortfall)
+    return [amount - cut + extra for amount, cut, extra in zip(split, cuts, allotted, strict=True)]
 
 
 def even_split(total: int, parts: int) -> list[int]:
     """Split ``total`` as evenly as possible. Any remainder is spread over the first parts."""
     share, rest = divmod(total, parts) if parts else (0, 0)
-    return [share + (at < rest) for at in range(parts)]
+    return [share + (index < rest) for index in range(parts)]
 
 
-def max_min_fair(total: int, asked: Sequence[int]) -> list[int]:
+def max_min_fair(total: int, demands: Sequence[int]) -> list[int]:
     """Split ``total`` with max-min fairness. No part gets more than it requests, and a part gets less than another only
     if it requests less."""
-    given = [0] * len(asked)
-    order = sorted(range(len(asked)), key=lambda at: (asked[at], at))
-    for done, at in enumerate(order):
-        given[at] = min(asked[at], total // (len(order) - done))
-        total -= given[at]
-    return given
+    allotted = [0] * len(demands)
+    order = sorted(range(len(demands)), key=lambda index: (demands[index], index))
+    for position, index in enumerate(order):
+        allotted[index] = min(demands[index], total // (len(order) - position))
+        total -= allotted[index]
+    return allotted
 
 
 def first_shares(tenant: int, quotas: Quotas, groups: Iterable[int]) -> dict[int, QuotaShare]:

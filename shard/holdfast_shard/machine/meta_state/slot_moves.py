@@ -13,7 +13,7 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.layout import Number
-from holdfast.protocol.messages import SlotTable, owners_of
+from holdfast.protocol.messages import SlotTable, slot_owners
 from holdfast_shard.machine.move_records import MoveNumber, Slots, TenantNumber
 
 _OWNER: Final = struct.Struct("<H")
@@ -51,9 +51,9 @@ def may_begin(log: MoveLog, move: Move) -> bool:
     return log.open is None and move.number == log.last + 1
 
 
-def is_possible(move: Move, table: SlotTable, lock_groups: tuple[int, ...]) -> bool:
+def is_valid_move(move: Move, table: SlotTable, lock_groups: tuple[int, ...]) -> bool:
     """Return whether the move takes slots of its source to another lock group."""
-    owners = owners_of(table)
+    owners = slot_owners(table)
     is_owned = all(slot < len(owners) and owners[slot] == move.source for slot in move.slots)
     return is_owned and move.source != move.target and {move.source, move.target}.issubset(lock_groups)
 

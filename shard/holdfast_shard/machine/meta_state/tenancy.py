@@ -60,7 +60,7 @@ from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYT
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
 from ._key_expiries import KeyExpiries, requested_end_ms
-from .audit import Audit, Kept, Retention, View, view_of, view_of_key
+from .audit import Audit, AuditEntry, Retention, View, describe_key, describe_tenant
 from .layout import LayoutState
 from .text_rules import TextRules, quoted
 
@@ -86,15 +86,17 @@ def check_tenant_id(text: str) -> None:
         raise InvalidArgument(f"a tenant's id is 1 to {TENANT_ID_CHARS_MAX} of a-z, 0-9 and hyphen, a hyphen not first")
 
 
-def check_text(what: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+def check_text(
+    label: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False
+) -> None:
     size = len(text.encode())
     if size <= bytes_max and rules.is_label(text, stored=stored):
         return
     if rules.level < HARDENED:
-        raise InvalidArgument(f"{what} is printable text of at most {bytes_max} bytes")
+        raise InvalidArgument(f"{label} is printable text of at most {bytes_max} bytes")
     if size > bytes_max:
-        raise InvalidArgument(f"{what} must have at most {bytes_max} bytes as UTF-8, got {size}")
-    raise InvalidArgument(f"{what} must not contain control characters")
+        raise InvalidArgument(f"{label} must have at most {bytes_max} bytes as UTF-8, got {size}")
+    raise InvalidArgument(f"{label} must not contain control characters")
 
 
 def check_display(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
@@ -175,10 +177,10 @@ class _Context:
     """The version of the cluster record that will include the change."""
     key: ApiKey | None
     """The API key of the actor (the caller who makes the change), or None if that key no longer exists."""
-    home: int
-    home_id: str
-    """The id of the actor's tenant. ``home`` is that tenant's number. If the actor's API key no longer exists,
-    ``home_id`` is empty and ``home`` is -1."""
+    actor_tenant: int
+    actor_tenant_id: str
+    """The id of the actor's tenant. ``actor_tenant`` is that tenant's number. If the actor's API key no longer exists,
+    ``actor_tenant_id`` is empty and ``actor_tenant`` is -1."""
 
 
 class Tenancy:
@@ -192,10 +194,10 @@ class Tenancy:
         self._answers: dict[bytes, tuple[int, Changed]] = {}
         """The responses to recent changes, by change id and oldest first. Each is stored with the tenant whose
         retention limit it counts against."""
-        self._retention = _retention_of_answers()
-        self._more_keys = 0
+        self._retention = _new_response_retention()
+        self._extra_key_count = 0
         """The total number of API keys, not counting each tenant's first key."""
-        self._touched_any = False
+        self._has_changed = False
         self._by_id: dict[str, int] = {}
         self._by_key: dict[str, int] = {}
         self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
@@ -209,25 +211,25 @@ class Tenancy:
             RotateKey: self._rotate_key,
             RotateKeyWithExpiry: self._rotate_key,
             RevokeKey: self._revoke_key,
-            Note: self._note,
+            Note: self._record_note,
         }
         for tenant in tenants:
             self._put(tenant)
             self.next_number = max(self.next_number, tenant.number + 1)
-        self.audit = Audit(level, counted=dict.fromkeys(self.tenants, 0))
+        self.audit = Audit(level, tenant_seqs=dict.fromkeys(self.tenants, 0))
 
-    def rise(self) -> None:
+    def upgrade_level(self) -> None:
         """Upgrade the state to level 2. Each tenant's audit records are numbered on from the numbers that the tenant
         has already seen."""
         self._level = REVOKING
         self.audit = Audit(REVOKING, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
-        answers, self._answers = self._answers, {}
-        self._retention = _retention_of_answers()
-        for number, (_, answer) in answers.items():
-            self._remember(number, answer.tenant, answer)
+        responses, self._answers = self._answers, {}
+        self._retention = _new_response_retention()
+        for change_id, (_, response) in responses.items():
+            self._store_response(change_id, response.tenant, response)
 
     def ids(self) -> dict[int, str]:
-        return {number: text for text, number in self._by_id.items()}
+        return {tenant_number: tenant_id for tenant_id, tenant_number in self._by_id.items()}
 
     # Applying changes.
 
@@ -239,65 +241,65 @@ class Tenancy:
         """
         if len(change.id) != CHANGE_ID_BYTES:
             return Changed(0, 0, int(Code.INVALID), f"a change id has {CHANGE_ID_BYTES} bytes"), False
-        known = self._answers.get(change.id)
-        if known is not None:
-            return known[1], False
-        self._touched_any = False
-        actor = self._actor_of(change)
+        stored = self._answers.get(change.id)
+        if stored is not None:
+            return stored[1], False
+        self._has_changed = False
+        actor = self._charged_tenant(change)
         try:
-            number = self._make(change, version, layout)
-            reached = self._reached(number, version)
+            tenant_number = self._apply(change, version, layout)
+            required_version = self._required_version(tenant_number, version)
             under = change.action.under if isinstance(change.action, Note) else {}
-            answer = Changed(reached, number, key=_key_made(change.action), under=under)
+            response = Changed(required_version, tenant_number, key=_created_key_id(change.action), under=under)
         except HoldfastError as error:
             code = error.code if error.code is not None else Code.REJECTED
-            answer = Changed(0, 0, int(code), str(error))
-        self._remember(change.id, actor, answer)
-        return answer, self._touched_any
+            response = Changed(0, 0, int(code), str(error))
+        self._store_response(change.id, actor, response)
+        return response, self._has_changed
 
-    def _reached(self, number: int, version: int) -> int:
+    def _required_version(self, tenant_number: int, version: int) -> int:
         """Return the version of the cluster record that a router needs in order to show the result of the change."""
         if self._level >= REVOKING:
-            return version if self._touched_any else version - 1
-        tenant = self.tenants.get(number)
-        gone = version if self._touched_any else 0
-        return tenant.version if tenant is not None else gone
+            return version if self._has_changed else version - 1
+        tenant = self.tenants.get(tenant_number)
+        version_if_deleted = version if self._has_changed else 0
+        return tenant.version if tenant is not None else version_if_deleted
 
-    def _actor_of(self, change: Change) -> int:
+    def _charged_tenant(self, change: Change) -> int:
         """Return the tenant whose retention limit the response counts against. At level 1 all tenants share one
         limit."""
         if self._level < REVOKING:
             return 0
-        home = self._by_key.get(change.key)
-        if home is None and isinstance(change.action, Note):
+        actor_tenant = self._by_key.get(change.key)
+        if actor_tenant is None and isinstance(change.action, Note):
             return change.action.tenant
-        return -1 if home is None else home
+        return -1 if actor_tenant is None else actor_tenant
 
-    def _remember(self, number: bytes, actor: int, answer: Changed) -> None:
-        self._answers[number] = (actor, answer)
-        dropped = self._retention.add(actor, number)
+    def _store_response(self, change_id: bytes, actor: int, response: Changed) -> None:
+        self._answers[change_id] = (actor, response)
+        dropped = self._retention.add(actor, change_id)
         if dropped is not None:
             del self._answers[dropped]
 
-    def _make(self, change: Change, version: int, layout: LayoutState) -> int:
+    def _apply(self, change: Change, version: int, layout: LayoutState) -> int:
         """Apply a change and return the number of the affected tenant. All checks run before any state is modified."""
         action = change.action
-        number = self._subject(change)
-        home = self._by_key.get(change.key, -1)
-        home_id = self.tenants[home].id if home in self.tenants else ""
-        context = _Context(change, version, self._authorize(change, number), home, home_id)
+        tenant_number = self._affected_tenant(change)
+        actor_tenant = self._by_key.get(change.key, -1)
+        actor_tenant_id = self.tenants[actor_tenant].id if actor_tenant in self.tenants else ""
+        context = _Context(change, version, self._authorize(change, tenant_number), actor_tenant, actor_tenant_id)
         if isinstance(action, ClusterAction):
             target, before, after = layout.change(action, version, change.when_ms)
-            self._record(context, number, target, before, after)
-            self._touched_any = before != after or layout.current.version == version
-            return number
-        tenant = self.tenants.get(number)
+            self._append_audit(context, tenant_number, target, before, after)
+            self._has_changed = before != after or layout.current.version == version
+            return tenant_number
+        tenant = self.tenants.get(tenant_number)
         if tenant is not None and change.expected not in (0, tenant.version):
             raise Conflict(f"tenant {tenant.id} has changed since: its version is {tenant.version}")
         self._handlers[type(action)](action, tenant, context)
-        return number
+        return tenant_number
 
-    def _subject(self, change: Change) -> int:
+    def _affected_tenant(self, change: Change) -> int:
         """Return the number of the tenant that the change affects."""
         action = change.action
         if isinstance(action, CreateTenant):
@@ -308,40 +310,40 @@ class Tenancy:
             return OPERATOR
         if isinstance(action, RotateKey | RevokeKey):
             key = action.old if isinstance(action, RotateKey) else action.key
-            number = self._by_key.get(key)
-            if number is None or not self._sees(change, number):
+            tenant_number = self._by_key.get(key)
+            if tenant_number is None or not self._may_see(change, tenant_number):
                 raise NotFound(f"there is no key {key[:ID_SHOWN]}")
-            return number
-        number = self._by_id.get(action.tenant)
-        if number is None or not self._sees(change, number):
+            return tenant_number
+        tenant_number = self._by_id.get(action.tenant)
+        if tenant_number is None or not self._may_see(change, tenant_number):
             raise NotFound(f"there is no tenant {action.tenant[:ID_SHOWN]}")
-        return number
+        return tenant_number
 
-    def _sees(self, change: Change, number: int) -> bool:
+    def _may_see(self, change: Change, tenant_number: int) -> bool:
         """Return whether the actor may know that the tenant exists. Only the operator may see other tenants."""
-        return self._by_key.get(change.key) in (OPERATOR, number)
+        return self._by_key.get(change.key) in (OPERATOR, tenant_number)
 
-    def _authorize(self, change: Change, number: int) -> ApiKey | None:
+    def _authorize(self, change: Change, tenant_number: int) -> ApiKey | None:
         """Check the actor's permission and return its key.
 
         Return None if the key no longer exists and the change only records the outcome of an action that was started
         with that key.
         """
         action = change.action
-        home = self._by_key.get(change.key)
+        actor_tenant = self._by_key.get(change.key)
         if isinstance(action, Note) and action.outcome:
-            return None if home is None else self._key(home, change.key)
-        if home is None:
+            return None if actor_tenant is None else self._get_key(actor_tenant, change.key)
+        if actor_tenant is None:
             raise Forbidden("this key was revoked")
         if self.expiries[change.key].has_passed(change.when_ms):
             raise Forbidden("this key has expired")
-        key, tenant = self._key(home, change.key), self.tenants[home]
+        key, tenant = self._get_key(actor_tenant, change.key), self.tenants[actor_tenant]
         if key.role != KeyRole.ADMIN:
             raise Forbidden("this needs a key with role admin")
         if tenant.state != TenantState.ACTIVE:
             raise Forbidden(f"tenant {tenant.id} is suspended")
-        about_keys = isinstance(action, CreateKey | RotateKey | RevokeKey | Note)
-        if home != OPERATOR and not (about_keys and number == home):
+        is_key_action = isinstance(action, CreateKey | RotateKey | RevokeKey | Note)
+        if actor_tenant != OPERATOR and not (is_key_action and tenant_number == actor_tenant):
             raise Forbidden("this is the operator's to do")
         return key
 
@@ -357,17 +359,17 @@ class Tenancy:
             raise Conflict(f"there are {TENANTS_MAX} tenants already: delete one that is not used")
         keys: tuple[ApiKey, ...] = ()
         if action.key is not None:
-            self._check_new(action.key)
+            self._check_new_key(action.key)
             keys = (action.key,)
-        number, now = self.next_number, context.change.when_ms
+        tenant_number, now = self.next_number, context.change.when_ms
         new = Tenant(
-            number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
+            tenant_number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
             now, now, context.version if self._level < REVOKING else 1,
         )  # fmt: skip
         self.next_number += 1
-        self.audit.counted[number] = 0
+        self.audit.tenant_seqs[tenant_number] = 0
         self._put(new)
-        self._record(context, number, f"tenant {action.id}", {}, view_of(new))
+        self._append_audit(context, tenant_number, f"tenant {action.id}", {}, describe_tenant(new))
 
     def _set_tenant(self, action: SetTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
@@ -385,27 +387,27 @@ class Tenancy:
         check_plan(after.plan, self.rules, stored=after.plan == tenant.plan)
         check_weight(after.weight)
         check_quotas(after.quotas)
-        self._replace(tenant, after, context)
+        self._update_tenant(tenant, after, context)
 
     def _suspend(self, action: SuspendTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         if tenant.number == OPERATOR:
             raise Conflict("the operator cannot be suspended: nobody could undo it")
-        self._replace(tenant, replace(tenant, state=TenantState.SUSPENDED), context)
+        self._update_tenant(tenant, replace(tenant, state=TenantState.SUSPENDED), context)
 
     def _resume(self, action: ResumeTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        self._replace(tenant, replace(tenant, state=TenantState.ACTIVE), context)
+        self._update_tenant(tenant, replace(tenant, state=TenantState.ACTIVE), context)
 
     def _delete(self, action: DeleteTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         if tenant.state != TenantState.SUSPENDED:
             raise Conflict(f"tenant {tenant.id} is {tenant.state}: suspend it first")
-        self._forget(tenant)
+        self._remove(tenant)
         for key in tenant.keys:
             self.expiries.pop(key.id, None)
-        del self.audit.counted[tenant.number]
-        self._record(context, tenant.number, f"tenant {tenant.id}", view_of(tenant), {})
+        del self.audit.tenant_seqs[tenant.number]
+        self._append_audit(context, tenant.number, f"tenant {tenant.id}", describe_tenant(tenant), {})
 
     def _create_key(self, action: CreateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
@@ -414,7 +416,7 @@ class Tenancy:
         if isinstance(action, CreateExpiringKey):
             key, expires_in_ms = replace(key, created_ms=now_ms), action.expires_in_ms
         check_key_durations(expires_in_ms)
-        self._check_new(key)
+        self._check_new_key(key)
         self._check_prefix(context.key, key.prefix)
         dropped = self._find_room(tenant, now_ms)
         if tenant.number == OPERATOR and (key.role == KeyRole.LOCKS or key.prefix):
@@ -422,17 +424,17 @@ class Tenancy:
         expiry = KeyExpiry(requested_end_ms(expires_in_ms, now_ms, self._lifetime_limit_ms(tenant, context)))
         self._set_keys(tenant, (*tenant.keys, key), {key.id: expiry}, context)
         self._drop_keys(dropped, context)
-        self._record(context, tenant.number, f"key {key.id}", {}, self._view_of_key(key))
+        self._append_audit(context, tenant.number, f"key {key.id}", {}, self._view_of_key(key))
 
     def _rotate_key(self, action: RotateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        old, now_ms = self._key(tenant.number, action.old), context.change.when_ms
+        old, now_ms = self._get_key(tenant.number, action.old), context.change.when_ms
         new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=now_ms)
         overlap_ms, expires_in_ms = 0, None
         if isinstance(action, RotateKeyWithExpiry):
             overlap_ms, expires_in_ms = action.overlap_ms, action.expires_in_ms
         check_key_durations(expires_in_ms, overlap_ms)
-        self._check_new(new, stored=True)
+        self._check_new_key(new, stored=True)
         self._check_prefix(context.key, old.prefix)
         limit_ms = self._lifetime_limit_ms(tenant, context)
         if expires_in_ms is None:
@@ -452,24 +454,24 @@ class Tenancy:
         after = self._view_of_key(new)
         if (old_expires_ms := self.expiries[old.id].expires_ms) is not None:
             after["old_key_expires_ms"] = old_expires_ms
-        self._record(context, tenant.number, f"key {old.id}", before, after)
+        self._append_audit(context, tenant.number, f"key {old.id}", before, after)
 
     def _revoke_key(self, action: RevokeKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        old = self._key(tenant.number, action.key)
+        old = self._get_key(tenant.number, action.key)
         self._check_prefix(context.key, old.prefix)
         before = self._view_of_key(old)
         self._drop_keys([old.id], context)
-        self._record(context, tenant.number, f"key {old.id}", before, {})
+        self._append_audit(context, tenant.number, f"key {old.id}", before, {})
 
-    def _note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
+    def _record_note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
         after: View = {"outcome": action.outcome} if action.outcome else {}
         before: View = {**action.before}
-        self._record(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)
+        self._append_audit(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)
 
     # Helpers.
 
-    def _check_new(self, key: ApiKey, *, stored: bool = False) -> None:
+    def _check_new_key(self, key: ApiKey, *, stored: bool = False) -> None:
         check_key(key, self.rules, stored=stored)
         if key.id in self._by_key:
             raise Conflict("this key id is taken: make another key")
@@ -484,7 +486,7 @@ class Tenancy:
         for key in tenant.keys:
             self.expiries.pop(key.id, None)
         self.expiries.update((key, expiry) for key, expiry in expiries.items() if expiry != NO_EXPIRY)
-        self._put(self._touched(replace(tenant, keys=keys), context))
+        self._put(self._with_new_version(replace(tenant, keys=keys), context))
 
     def _drop_keys(self, ids: list[str], context: _Context) -> None:
         """Remove keys that belong to one tenant."""
@@ -494,14 +496,14 @@ class Tenancy:
 
     def _view_of_key(self, key: ApiKey) -> View:
         expires_ms = self.expiries[key.id].expires_ms
-        return view_of_key(key) if expires_ms is None else {**view_of_key(key), "expires_ms": expires_ms}
+        return describe_key(key) if expires_ms is None else {**describe_key(key), "expires_ms": expires_ms}
 
     def _lifetime_limit_ms(self, tenant: Tenant, context: _Context) -> int | None:
         """Return the latest expiry that the actor may give a key, so that it cannot prolong its own access.
 
         An overlap does not lower the limit: a key must be able to repeat its own rotation after a lost response.
         """
-        return self.expiries[context.change.key].lifetime_end_ms if context.home == tenant.number else None
+        return self.expiries[context.change.key].lifetime_end_ms if context.actor_tenant == tenant.number else None
 
     def _find_room(self, tenant: Tenant, now_ms: int) -> list[str]:
         """Return the expired keys to drop when the tenant gets another key, or raise if valid keys leave no room.
@@ -512,7 +514,7 @@ class Tenancy:
         if replaced := [key for key in own if expiries[key].is_replaced and expiries[key].has_passed(now_ms)]:
             return replaced
         try:
-            self._check_room(tenant)
+            self._check_key_limits(tenant)
         except Conflict:
             expired = expiries.longest_expired(own, now_ms)
             if expired is None and len(own) < KEYS_PER_TENANT_MAX:
@@ -523,59 +525,61 @@ class Tenancy:
             return [expired]
         return []
 
-    def _check_room(self, tenant: Tenant) -> None:
+    def _check_key_limits(self, tenant: Tenant) -> None:
         if len(tenant.keys) >= KEYS_PER_TENANT_MAX:
             raise Conflict(f"tenant {tenant.id} has {KEYS_PER_TENANT_MAX} keys already: revoke one")
-        if tenant.keys and self._more_keys >= KEYS_MAX - TENANTS_MAX:
+        if tenant.keys and self._extra_key_count >= KEYS_MAX - TENANTS_MAX:
             raise Conflict("this cluster keeps no more keys beside each tenant's first: revoke one that is not used")
 
     def _check_prefix(self, actor: ApiKey | None, prefix: str) -> None:
         if actor is not None and not prefix.startswith(actor.prefix):
             raise Forbidden(f"this key manages only keys whose prefix begins with {quoted(actor.prefix)}")
 
-    def _replace(self, before: Tenant, after: Tenant, context: _Context) -> None:
+    def _update_tenant(self, before: Tenant, after: Tenant, context: _Context) -> None:
         if after != before:
-            self._put(self._touched(after, context))
-        was, is_ = view_of(before), view_of(after)
-        changed = [name for name in was if was[name] != is_[name]]
+            self._put(self._with_new_version(after, context))
+        old, new = describe_tenant(before), describe_tenant(after)
+        changed = [name for name in old if old[name] != new[name]]
         target = f"tenant {before.id}"
-        self._record(
-            context, before.number, target, {name: was[name] for name in changed}, {name: is_[name] for name in changed}
+        self._append_audit(
+            context, before.number, target, {name: old[name] for name in changed}, {name: new[name] for name in changed}
         )
 
-    def _touched(self, tenant: Tenant, context: _Context) -> Tenant:
+    def _with_new_version(self, tenant: Tenant, context: _Context) -> Tenant:
         version = context.version if self._level < REVOKING else tenant.version + 1
         return replace(tenant, version=version, changed_ms=context.change.when_ms)
 
     def _put(self, tenant: Tenant) -> None:
         before = self.tenants.get(tenant.number)
         if before is not None:
-            self._forget(before)
-        self._touched_any = True
+            self._remove(before)
+        self._has_changed = True
         self.tenants[tenant.number] = tenant
         self._by_id[tenant.id] = tenant.number
-        self._more_keys += max(len(tenant.keys) - 1, 0)
+        self._extra_key_count += max(len(tenant.keys) - 1, 0)
         for key in tenant.keys:
             self._by_key[key.id] = tenant.number
 
-    def _forget(self, tenant: Tenant) -> None:
-        self._touched_any = True
+    def _remove(self, tenant: Tenant) -> None:
+        self._has_changed = True
         del self.tenants[tenant.number], self._by_id[tenant.id]
-        self._more_keys -= max(len(tenant.keys) - 1, 0)
+        self._extra_key_count -= max(len(tenant.keys) - 1, 0)
         for key in tenant.keys:
             del self._by_key[key.id]
 
-    def _key(self, number: int, key: str) -> ApiKey:
-        return next(known for known in self.tenants[number].keys if known.id == key)
+    def _get_key(self, tenant_number: int, key_id: str) -> ApiKey:
+        return next(api_key for api_key in self.tenants[tenant_number].keys if api_key.id == key_id)
 
-    def _record(self, context: _Context, tenant: int, target: str, before: View, after: View, action: str = "") -> None:
+    def _append_audit(
+        self, context: _Context, tenant: int, target: str, before: View, after: View, action: str = ""
+    ) -> None:
         change = context.change
         self.audit.append(
             AuditRecord(
                 0,
                 change.when_ms,
-                context.home,
-                context.home_id,
+                context.actor_tenant,
+                context.actor_tenant_id,
                 change.key,
                 "" if context.key is None else context.key.name,
                 change.address,
@@ -592,30 +596,30 @@ class Tenancy:
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Return the current state as lazily built snapshot rows. Each row is a tag followed by its fields."""
         head = (0, self.next_number, self.audit.seq)
-        tenants, tail, answers = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
+        tenants, tail, responses = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
         if self._level < REVOKING:
             return chain(
                 [head],
                 ((1, tenant) for tenant in tenants),
-                ((2, kept.record) for kept in tail),
-                ((3, number, answer) for number, (_, answer) in answers.items()),
+                ((2, entry.record) for entry in tail),
+                ((3, change_id, response) for change_id, (_, response) in responses.items()),
             )
-        counted = self.audit.counted.copy()
+        tenant_seqs = self.audit.tenant_seqs.copy()
         return chain(
             [head],
-            ((1, tenant, counted[tenant.number]) for tenant in tenants),
-            ((2, kept.record, kept.number) for kept in tail),
-            ((3, number, answer, actor) for number, (actor, answer) in answers.items()),
+            ((1, tenant, tenant_seqs[tenant.number]) for tenant in tenants),
+            ((2, entry.record, entry.number) for entry in tail),
+            ((3, change_id, response, actor) for change_id, (actor, response) in responses.items()),
             ((4, key, expiry) for key, expiry in self.expiries.copy().items()),
         )
 
     @classmethod
-    def of(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
+    def from_rows(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
         """Rebuild the state from the individually encoded results of :meth:`rows`. Raise ``ValueError`` if they are
         malformed."""
         tenants: list[_TenantRow] = []
         records: list[_AuditRow] = []
-        answers: list[_AnswerRow] = []
+        responses: list[_AnswerRow] = []
         expiries = KeyExpiries()
         head: _NextRow | None = None
         for chunk in rows:
@@ -629,18 +633,18 @@ class Tenancy:
             elif isinstance(row, _ExpiryRow):
                 expiries[row.key] = row.expiry
             else:
-                answers.append(row)
+                responses.append(row)
         if head is None:
             raise ValueError("the row with the tenant and audit counters is missing")
-        found = cls([row.tenant for row in tenants], level, python)
-        if not expiries.keys() <= found._by_key.keys():
+        tenancy = cls([row.tenant for row in tenants], level, python)
+        if not expiries.keys() <= tenancy._by_key.keys():
             raise ValueError("an expiry belongs to no API key")
-        found.next_number, found.expiries = head.next_number, expiries
-        kept = [Kept(row.record, row.number or row.record.seq) for row in records]
-        found.audit = Audit(level, head.audit_seq, kept, {row.tenant.number: row.counted for row in tenants})
-        for answer in answers:
-            found._remember(answer.id, answer.actor, answer.answer)
-        return found
+        tenancy.next_number, tenancy.expiries = head.next_number, expiries
+        entries = [AuditEntry(row.record, row.number or row.record.seq) for row in records]
+        tenancy.audit = Audit(level, head.audit_seq, entries, {row.tenant.number: row.counted for row in tenants})
+        for saved in responses:
+            tenancy._store_response(saved.id, saved.actor, saved.answer)
+        return tenancy
 
 
 def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:
@@ -650,11 +654,11 @@ def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:
         raise Conflict("the operator must keep one admin key that never expires: create another first")
 
 
-def _retention_of_answers() -> Retention[bytes]:
+def _new_response_retention() -> Retention[bytes]:
     return Retention(CHANGES_REMEMBERED_MAX, CHANGES_REMEMBERED_ALL_MAX)
 
 
-def _key_made(action: Action) -> str:
+def _created_key_id(action: Action) -> str:
     match action:
         case CreateKey() | CreateTenant() if action.key is not None:
             return action.key.id

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from holdfast.protocol.levels import HARDENED, NEWEST
 from holdfast.protocol.names import has_control_character
-from holdfast.protocol.text.characters import decimal_in, is_disputed, printable_in
+from holdfast.protocol.text.characters import decimal_in, is_version_dependent, printable_in
 
 
 class PythonUnknown(Exception):
@@ -38,16 +38,16 @@ class TextRules:
         if self.level >= HARDENED:
             return not has_control_character(text)
         versions = printable_in(text)
-        return bool(versions) if stored and self.python is None else self._verdict(text, versions)
+        return bool(versions) if stored and self.python is None else self._is_accepted(text, versions)
 
     def is_port(self, text: str) -> bool:
         """Return whether ``text`` consists of digits. May raise :class:`PythonUnknown`."""
         if self.level >= HARDENED:
             return bool(text) and all("0" <= character <= "9" for character in text)
-        return self._verdict(text, decimal_in(text))
+        return self._is_accepted(text, decimal_in(text))
 
-    def _verdict(self, text: str, versions: tuple[str, ...]) -> bool:
-        if not is_disputed(versions):
+    def _is_accepted(self, text: str, versions: tuple[str, ...]) -> bool:
+        if not is_version_dependent(versions):
             return bool(versions)
         if self.python is None:
             raise PythonUnknown(f"versions of Python disagree on whether {text!a} is valid")

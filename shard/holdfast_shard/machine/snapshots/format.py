@@ -234,14 +234,14 @@ _decode_fields = decoder(list[msgspec.Raw])
 _decode_number = decoder(int)
 
 
-def check_version(head: bytes | msgspec.Raw, *known: int) -> None:
+def check_version(head: bytes | msgspec.Raw, *supported: int) -> None:
     """Check the version in an encoded snapshot header. It is the first field in every format, so the rest is not
     decoded."""
     version = _decode_number(_decode_fields(head)[0])
-    if version > max(known):
-        raise NewerRelease(f"the snapshot has version {version}, but this release supports up to {max(known)}")
-    if version not in known:
-        raise ValueError(f"the snapshot has version {version}, but this release supports only {known}")
+    if version > max(supported):
+        raise NewerRelease(f"the snapshot has version {version}, but this release supports up to {max(supported)}")
+    if version not in supported:
+        raise ValueError(f"the snapshot has version {version}, but this release supports only {supported}")
 
 
 def check_level(level: int) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.frames import SDK_HELD, UNREADABLE, decoder
+from holdfast.protocol.frames import DECODE_ERRORS, SDK_HELD, decoder
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.table.account import EndedHold
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -20,8 +20,8 @@ from holdfast_shard.machine.table.rows import (
     EXCLUSIVE,
     KEY_OWNER,
     KEY_SHIFT,
-    POOLS,
-    TOLD,
+    POOL_SLOT,
+    SEEN_BY_RETRY,
     Client,
     DelegatedHold,
     Hold,
@@ -64,7 +64,7 @@ from .format import (
 ORDERS_PER_RUN: Final = 1024
 """The number of consecutive arrival numbers that are sorted in one step."""
 
-_decode_piece = decoder(tuple[int, int, msgspec.Raw])
+_decode_chunk = decoder(tuple[int, int, msgspec.Raw])
 _decode_fields = decoder(list[msgspec.Raw])
 _decode_globals = decoder(GlobalsRow)
 _decode_clients = decoder(list[ClientRow])
@@ -77,21 +77,21 @@ _decode_request_ids = decoder(list[PastRequest])
 
 
 def read(
-    chunks: Iterable[bytes], adopt: Callable[[LockTable, Head], None], discard: Callable[[LockTable], None]
+    chunks: Iterable[bytes], install: Callable[[LockTable, Head], None], discard: Callable[[LockTable], None]
 ) -> Iterator[None]:
-    """Read a snapshot, yielding after each chunk and row. Then pass its lock table and header to ``adopt``.
+    """Read a snapshot, yielding after each chunk and row. Then pass its lock table and header to ``install``.
 
     If reading fails or is abandoned, pass the incomplete table to ``discard`` instead.
     Raise :class:`NewerRelease` if a newer release wrote the snapshot, and ``ValueError`` if it is malformed.
     """
     try:
-        lock_table, head = yield from _Import().run(chunks, discard)
-    except (*UNREADABLE, LookupError) as error:
+        lock_table, head = yield from _SnapshotReader().run(chunks, discard)
+    except (*DECODE_ERRORS, LookupError) as error:
         raise ValueError(f"the data is not a valid snapshot of a lock machine: {error!r}") from error
-    adopt(lock_table, head)
+    install(lock_table, head)
 
 
-class _Import:
+class _SnapshotReader:
     """The reader of one snapshot. It buffers all rows first, because a lock can arrive before the clients it refers
     to."""
 
@@ -113,7 +113,7 @@ class _Import:
         self._callers: dict[str, str] = {}
         """One string object for each caller, which all its rows share."""
         self._delegated: list[DelegatedHold] = []
-        self._ordered: defaultdict[int, list[Hold | Waiter | Mark]] = defaultdict(list)
+        self._arrival_runs: defaultdict[int, list[Hold | Waiter | Mark]] = defaultdict(list)
         """The tree locks and free offers, which must be added to their indexes in arrival order. They are divided into
         runs, because sorting all of them at once would pause the node."""
 
@@ -127,13 +127,13 @@ class _Import:
             raise
 
     def _build(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
-        found: GlobalsRow | None = None
+        globals_row: GlobalsRow | None = None
         for chunk in chunks:
-            kind, number, rows = _decode_piece(chunk)
+            kind, number, rows = _decode_chunk(chunk)
             if kind == GLOBALS:
                 check_version(_decode_fields(rows)[0], VERSION_OF_LEVEL_1, VERSION)
-                found = _decode_globals(rows)
-                check_level(found.head.level)
+                globals_row = _decode_globals(rows)
+                check_level(globals_row.head.level)
             elif kind == CLIENTS:
                 self._clients += _decode_clients(rows)
             elif kind == SESSIONS:
@@ -151,80 +151,80 @@ class _Import:
             else:
                 raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
             yield
-        if found is None:
+        if globals_row is None:
             raise ValueError("the snapshot is incomplete: its header chunk is missing")
-        self._globals(found)
-        unfreed = found.unfreed + [self._unfreed[at] for at in sorted(self._unfreed)]
+        self._load_globals(globals_row)
+        unfreed = globals_row.unfreed + [self._unfreed[index] for index in sorted(self._unfreed)]
         self._unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:
-            self._client(client)
+            self._load_client(client)
             yield
         for session in self._sessions:
-            self._session(session)
+            self._load_session(session)
             yield
         yield from self._fill_slots()
         for row in unfreed:
-            self._lock_table.over(self._find_unfreed(row))
+            self._lock_table.schedule_free(self._find_unfreed(row))
             yield
         yield from self._fill_indexes()
-        for tenant in found.tenants:
-            self._account(tenant)
+        for tenant in globals_row.tenants:
+            self._load_account(tenant)
             yield
         for number, records in self._request_ids.items():
-            for past in records:
-                self._lock_table.tenants[number].request_ids.add(past)
+            for record in records:
+                self._lock_table.tenants[number].request_ids.add(record)
             yield
-        return self._lock_table, found.head
+        return self._lock_table, globals_row.head
 
-    def _shared(self, caller: str) -> str:
+    def _intern(self, caller: str) -> str:
         return self._callers.setdefault(caller, caller)
 
     def _ended_hold(self, row: HistoryRow) -> EndedHold:
-        row.caller = self._shared(row.caller)
+        row.caller = self._intern(row.caller)
         return msgspec.structs.astuple(row)
 
     def _fill_slots(self) -> Iterator[None]:
         while self._locks:
             slot, rows = self._locks.popleft()
             for row in _decode_locks(rows):
-                self._lock(slot, row)
+                self._load_lock(slot, row)
                 yield
 
     def _fill_indexes(self) -> Iterator[None]:
         for hold in sorted(self._delegated, key=token_of):
             hold.lock.tenant.delegated[hold] = None
-        runs = (sorted(self._ordered.pop(run), key=attrgetter("order")) for run in sorted(self._ordered))
+        runs = (sorted(self._arrival_runs.pop(run), key=attrgetter("order")) for run in sorted(self._arrival_runs))
         for item in chain.from_iterable(runs):
             if isinstance(item, Mark):
-                self._lock_table.enlist(item, item.order)
+                self._lock_table.index_offer(item, item.order)
             else:
                 item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE, isinstance(item, Waiter))
             yield
 
-    def _account(self, row: TenantRow) -> None:
+    def _load_account(self, row: TenantRow) -> None:
         account = self._lock_table.tenant(row.quota_share.tenant).account
         if row.totals is not None:
             account.restore(row.totals, self._lock_table.clock)
         if row.failures is not None:
             account.restore_failures(row.failures)
         for ended in self._history.get(row.quota_share.tenant, ()):
-            account.remember(ended)
+            account.add_to_history(ended)
 
-    def _globals(self, row: GlobalsRow) -> None:
+    def _load_globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
-        lock_table.served, lock_table.lifted_ms = row.head.served, row.head.lifted_ms
+        lock_table.last_freed_tenant, lock_table.stamped_at = row.head.served, row.head.lifted_ms
         lock_table.restored, lock_table.moves = row.head.restored, self._moves
         for saved in row.tenants:
             tenant = lock_table.tenant(saved.quota_share.tenant)
             tenant.allot(saved.quota_share)
             tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
             tenant.last_order, tenant.forgotten_ms = saved.last_order, saved.forgotten_ms
-            if tenant.is_gone:
-                lock_table.watch_gone(tenant, saved.seen)
+            if tenant.is_deleted:
+                lock_table.schedule_removal(tenant, saved.seen)
         for number, tasks in row.deferred:
             lock_table.work.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
 
-    def _client(self, row: ClientRow) -> None:
+    def _load_client(self, row: ClientRow) -> None:
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
         client.watermark, client.nonce, client.chosen_ms = row.watermark, row.nonce, row.chosen_ms
         client.answers = dict(row.answers)
@@ -232,18 +232,18 @@ class _Import:
         client.ended = {number: (when, reason, text) for number, when, reason, text in row.ended}
         self._lock_table.put_client(client)
 
-    def _session(self, row: SessionRow) -> None:
-        client = self._client_of(row.tenant, row.client)
+    def _load_session(self, row: SessionRow) -> None:
+        client = self._get_client(row.tenant, row.client)
         lease = Session(client, row.number, row.session, row.ttl, row.deadline)
-        lease.change, lease.dead, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
+        lease.change, lease.end_reason, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
         lease.metadata, lease.lost = row.metadata, row.lost
         lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
         lease.notes, lease.is_announced, lease.process = row.notes, row.is_announced, row.process
         client.leases[lease.number] = lease
-        if not lease.dead:
+        if not lease.end_reason:
             self._lock_table.put_session(lease)
 
-    def _client_of(self, tenant: int, number: int) -> Client:
+    def _get_client(self, tenant: int, number: int) -> Client:
         if number == KEY_OWNER:
             return self._lock_table.tenants[tenant].key_owner()
         client = self._lock_table.client(tenant, number)
@@ -251,27 +251,27 @@ class _Import:
             raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")
         return client
 
-    def _lease(self, tenant: int, row: LeaseRow) -> Lease:
-        client = self._client_of(tenant, row.client)
+    def _load_lease(self, tenant: int, row: LeaseRow) -> Lease:
+        client = self._get_client(tenant, row.client)
         if row.plain is None:
             return client.leases[row.number]
         deadline, change, dead = row.plain
         lease = client.leases[row.number] = Lease(client, row.number, deadline)
-        lease.change, lease.dead = change, dead
+        lease.change, lease.end_reason = change, dead
         if not dead:
             client.tenant.timers.add(lease, deadline)
         return lease
 
-    def _lock(self, slot: int, row: LockRow) -> None:
+    def _load_lock(self, slot: int, row: LockRow) -> None:
         lock_table = self._lock_table
         tenant = lock_table.tenant(row.tenant)
-        lock = lock_table.pool(tenant, row.name) if slot == POOLS else lock_table.row(tenant, slot, row.name)
+        lock = lock_table.pool(tenant, row.name) if slot == POOL_SLOT else lock_table.row(tenant, slot, row.name)
         for saved in row.marks:
             mark = Mark(lock, saved.kind, saved.value, saved.until)
             mark.order = saved.order
             lock_table.add_mark(mark)
             if mark.order:
-                self._ordered[mark.order // ORDERS_PER_RUN].append(mark)
+                self._arrival_runs[mark.order // ORDERS_PER_RUN].append(mark)
         if row.capacity:
             lock.as_semaphore().capacity = row.capacity
         if row.closed_until:
@@ -279,34 +279,34 @@ class _Import:
         if lock.is_closed:
             tenant.timers.add(lock, lock.closed_until)
         for hold in row.holders:
-            self._hold(lock, hold)
+            self._load_hold(lock, hold)
         if row.queue:
             lock.queue = OrderedDict()
             tenant.awaited[lock] = None
         for waiter in row.queue:
-            self._waiter(lock, waiter)
+            self._load_waiter(lock, waiter)
 
-    def _hold(self, lock: Lock, row: HoldRow) -> None:
-        lease = self._lease(lock.tenant.number, row.lease)
+    def _load_hold(self, lock: Lock, row: HoldRow) -> None:
+        lease = self._load_lease(lock.tenant.number, row.lease)
         hold: Hold
         if row.last_token:
             hold = DelegatedHold(lock, lease, row.seq, row.token, row.last_token, row.since)
-            hold.answer_until = row.answer_until
-            if hold.answer_until:
+            hold.recall_deadline = row.answer_until
+            if hold.recall_deadline:
                 lease.client.note_recall(lease.number)
             else:
                 self._delegated.append(hold)
         else:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
-        hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
-        hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
-        hold.kept, hold.caller, hold.order = row.kept, self._shared(row.caller), row.order
+        hold.requested_at, hold.count, hold.metadata = row.asked, row.count, row.metadata
+        hold.lock_delay, hold.grant_kind, hold.request = row.lock_delay, row.why, row.request
+        hold.renewer, hold.caller, hold.order = row.kept, self._intern(row.caller), row.order
         if hold.order:
-            self._ordered[hold.order // ORDERS_PER_RUN].append(hold)
+            self._arrival_runs[hold.order // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:
-            hold.counted = row.counted
-            lock.tenant.account.holding += 1
-        hold.flags = (SDK_HELD if row.sdk_held else 0) | (TOLD if row.told else 0) | row.key_type << KEY_SHIFT
+            hold.needs_quota = row.counted
+            lock.tenant.account.active_holds += 1
+        hold.flags = (SDK_HELD if row.sdk_held else 0) | (SEEN_BY_RETRY if row.told else 0) | row.key_type << KEY_SHIFT
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
         lock.add(hold)
@@ -322,16 +322,16 @@ class _Import:
         elif isinstance(lease, Session):
             lease.uncounted_holds += 1
 
-    def _waiter(self, lock: Lock, row: WaiterRow) -> None:
-        lease = self._lease(lock.tenant.number, row.lease)
+    def _load_waiter(self, lock: Lock, row: WaiterRow) -> None:
+        lease = self._load_lease(lock.tenant.number, row.lease)
         waiter = Waiter(lock, lease, row.seq, row.asked, row.until)
         waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
         waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
-        waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
-        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._shared(row.caller), row.order
-        if waiter.order and lock.slot != POOLS:
-            self._ordered[waiter.order // ORDERS_PER_RUN].append(waiter)
-        if not self._lock_table.is_void(waiter):
+        waiter.steals, waiter.is_blocking, waiter.request = row.steals, row.patient, row.request
+        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._intern(row.caller), row.order
+        if waiter.order and lock.slot != POOL_SLOT:
+            self._arrival_runs[waiter.order // ORDERS_PER_RUN].append(waiter)
+        if not self._lock_table.has_wait_ended(waiter):
             # Skip ended waiters, so that they do not replace a newer copy of the request that is ahead in the queue.
             lock.note_request(waiter)
         assert lock.queue is not None
@@ -345,17 +345,17 @@ class _Import:
             lease.uncounted_waiters += 1
 
     def _find_unfreed(self, row: UnfreedRow) -> Lease | Hold | Waiter:
-        client = self._client_of(row.tenant, row.client)
-        if row.slot == POOLS:
+        client = self._get_client(row.tenant, row.client)
+        if row.slot == POOL_SLOT:
             return client.leases[row.lease].waiters()[0]
         if not row.name:
             return client.leases[row.lease]
         lock = self._lock_table.tables[row.slot][client.tenant.number][row.name]
-        found: Hold | Waiter | None = None
+        item: Hold | Waiter | None = None
         if row.token:
-            found = lock.hold_of(row.token)
+            item = lock.find_hold(row.token)
         elif lock.queue is not None:
-            found = lock.queue.get((row.client, row.seq))
-        if found is None:
+            item = lock.queue.get((row.client, row.seq))
+        if item is None:
             raise ValueError(f"the snapshot refers to a hold or waiter that it does not contain: {row}")
-        return found
+        return item

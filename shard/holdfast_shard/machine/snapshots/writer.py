@@ -23,8 +23,8 @@ from holdfast_shard.machine.table.client_table import bucket_of
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
-    POOLS,
-    TOLD,
+    POOL_SLOT,
+    SEEN_BY_RETRY,
     Answer,
     Client,
     DelegatedHold,
@@ -60,20 +60,20 @@ _Fields = tuple[Any, ...]
 _number_of = attrgetter("number")
 
 
-class _Chunks:
+class _ChunkEncoder:
     """An encoder that groups rows into chunks. All rows in a chunk have the same kind and number."""
 
     def __init__(self) -> None:
         self.ready: deque[bytes] = deque()
-        self._piece = (GLOBALS, 0)
+        self._chunk_key = (GLOBALS, 0)
         self._rows: list[msgspec.Raw] = []
         self._size = self._count = 0
 
     def add(self, kind: int, number: int, row: Row | _Fields | None, count: int = 1) -> None:
         """Add a row that took ``count`` units of work. ``row`` is None if that work found nothing to write."""
-        if self._piece != (kind, number):
-            self.cut()
-            self._piece = (kind, number)
+        if self._chunk_key != (kind, number):
+            self.flush()
+            self._chunk_key = (kind, number)
         if row is not None:
             encoded = encode(row)
             self._rows.append(msgspec.Raw(encoded))
@@ -81,18 +81,18 @@ class _Chunks:
         self._count += count
         if self._size >= CHUNK_BYTES or self._count >= CHUNK_ROWS:
             # Close the chunk even if it is empty, because the node serves requests only between chunks.
-            self._finish()
+            self._close_chunk()
 
-    def cut(self) -> None:
+    def flush(self) -> None:
         if self._rows:
-            self._finish()
+            self._close_chunk()
 
     def take(self) -> Iterator[bytes]:
         while self.ready:
             yield self.ready.popleft()
 
-    def _finish(self) -> None:
-        self.ready.append(encode((*self._piece, self._rows)))
+    def _close_chunk(self) -> None:
+        self.ready.append(encode((*self._chunk_key, self._rows)))
         self._rows, self._size, self._count = [], 0, 0
 
 
@@ -116,13 +116,13 @@ class Export:
         """The leases of each client whose row has been written. They may include sessions that still have to be
         written."""
         self._unfreed: list[Lease | Hold | Waiter] = []
-        self._were_there: set[Lease | Hold | Waiter] = set()
+        self._present_at_start: set[Lease | Hold | Waiter] = set()
         """The items that changed while ``_unfreed`` was being written, and so may have been freed since the snapshot
         started."""
-        self._chunks = _Chunks()
+        self._chunks = _ChunkEncoder()
         row: _Fields = (head, lock_table.clock, _tenant_rows(lock_table))
         if self._level >= HARDENED:
-            self._unfreed = _unfreed(lock_table)
+            self._unfreed = _unfreed_items(lock_table)
             row = (*row, [], _deferred_rows(lock_table))
         else:
             row = (*row, _unfreed_rows(lock_table))
@@ -135,11 +135,11 @@ class Export:
     # The SnapshotObserver methods. Each writes a row unless it has already been written.
 
     def client(self, client: Client) -> None:
-        number = bucket_of(client.tenant.number, client.number)
-        if self._bucket(number).pop((client.tenant.number, client.number), None) is not None:
+        bucket = bucket_of(client.tenant.number, client.number)
+        if self._unwritten_clients(bucket).pop((client.tenant.number, client.number), None) is not None:
             row = _client_row(client, list(client.answers.items()))
             weight = 1 + len(client.answers) + len(client.ended) + len(client.processes or ())
-            self._chunks.add(CLIENTS, number, row, weight)
+            self._chunks.add(CLIENTS, bucket, row, weight)
             if client.leases:
                 self._leases[client] = client.leases.copy()
 
@@ -148,29 +148,29 @@ class Export:
         leases = self._leases.get(client)
         if leases is not None and leases.get(session.number) is session:
             del leases[session.number]
-            number = bucket_of(client.tenant.number, client.number)
-            self._chunks.add(SESSIONS, number, _session_row(session, self._level), 1 + len(session.lost))
+            bucket = bucket_of(client.tenant.number, client.number)
+            self._chunks.add(SESSIONS, bucket, _session_row(session, self._level), 1 + len(session.lost))
             if self._unfreed:
-                self._were_there.add(session)
+                self._present_at_start.add(session)
 
     def lock(self, tenant: int, slot: int, name: str) -> None:
-        names = self._slot(slot).get(tenant)
+        names = self._unwritten_locks(slot).get(tenant)
         if names is not None and name in names:
             self._write_lock(slot, names.pop(name))
 
     def _write_lock(self, slot: int, lock: Lock) -> None:
-        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.crowd)
+        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.request_count)
         if self._unfreed:
             items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
-            self._were_there.update(items, [item.lease for item in items if not item.lease.session])
+            self._present_at_start.update(items, [item.lease for item in items if not item.lease.session])
 
-    def _bucket(self, number: int) -> dict[tuple[int, int], Client]:
-        rows = self._buckets[number]
+    def _unwritten_clients(self, bucket: int) -> dict[tuple[int, int], Client]:
+        rows = self._buckets[bucket]
         if rows is None:
-            rows = self._buckets[number] = self._lock_table.clients[number].copy()
+            rows = self._buckets[bucket] = self._lock_table.clients[bucket].copy()
         return rows
 
-    def _slot(self, slot: int) -> dict[int, dict[str, Lock]]:
+    def _unwritten_locks(self, slot: int) -> dict[int, dict[str, Lock]]:
         rows = self._slots[slot]
         if rows is None:
             table = self._lock_table.tables[slot]
@@ -184,7 +184,7 @@ class Export:
             for _ in chain(self._write_unfreed(), self._write_clients(), self._write_locks()):
                 if chunks.ready:
                     yield from chunks.take()
-            chunks.cut()
+            chunks.flush()
             yield from chunks.take()
             for tenant, ended in self._history:
                 yield encode((HISTORY, tenant, ended))
@@ -199,15 +199,15 @@ class Export:
     def _write_unfreed(self) -> Iterator[None]:
         """Write the ended items that are still to be freed. They must come first, because once any other row has been
         written, the snapshot is no longer notified of every change."""
-        for at, item in enumerate(self._unfreed):
-            was_there = item in self._were_there or _is_there(self._lock_table, item)
-            self._chunks.add(UNFREED, 0, (at, _unfreed_row(item)) if was_there else None)
+        for index, item in enumerate(self._unfreed):
+            was_present = item in self._present_at_start or _is_present(self._lock_table, item)
+            self._chunks.add(UNFREED, 0, (index, _unfreed_row(item)) if was_present else None)
             yield
-        self._unfreed, self._were_there = [], set()
+        self._unfreed, self._present_at_start = [], set()
 
     def _write_clients(self) -> Iterator[None]:
-        for number in range(len(self._buckets)):
-            for client in list(self._bucket(number).values()):
+        for bucket in range(len(self._buckets)):
+            for client in list(self._unwritten_clients(bucket).values()):
                 self.client(client)
                 yield
             # This includes the sessions of clients in other buckets that were written early.
@@ -217,13 +217,13 @@ class Export:
                         if isinstance(lease, Session):
                             self.session(lease)
                         else:
-                            self._chunks.add(SESSIONS, number, None)
+                            self._chunks.add(SESSIONS, bucket, None)
                         yield
                     del self._leases[client]
 
     def _write_locks(self) -> Iterator[None]:
         for slot in range(len(self._slots)):
-            for names in self._slot(slot).values():
+            for names in self._unwritten_locks(slot).values():
                 for name in list(names):
                     if name in names:
                         self._write_lock(slot, names.pop(name))
@@ -235,7 +235,7 @@ class Export:
 def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
     rows: list[_Fields] = []
     for _, tenant in sorted(lock_table.tenants.items()):
-        row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.seen)
+        row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.last_active)
         if lock_table.level >= COORDINATING:
             row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
         if lock_table.level >= HARDENED:
@@ -267,20 +267,20 @@ def _deferred_rows(lock_table: LockTable) -> list[_Fields]:
     return [(number, list(tasks.items())) for number, tasks in lock_table.work.deferred.items()]
 
 
-def _unfreed(lock_table: LockTable) -> list[Lease | Hold | Waiter]:
+def _unfreed_items(lock_table: LockTable) -> list[Lease | Hold | Waiter]:
     return list(chain.from_iterable(queue for _, queue in sorted(lock_table.unfreed.items())))
 
 
 def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
-    return [_unfreed_row(item) for item in _unfreed(lock_table) if _is_there(lock_table, item)]
+    return [_unfreed_row(item) for item in _unfreed_items(lock_table) if _is_present(lock_table, item)]
 
 
-def _is_there(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
+def _is_present(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
     """Return whether an ended item has not been freed yet. A freed item never reappears."""
     if isinstance(item, Lease):
         return item.client.leases.get(item.number) is item
     if isinstance(item, Hold):
-        return item.lock.hold_of(item.token) is item
+        return item.lock.find_hold(item.token) is item
     return item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item
 
 
@@ -288,18 +288,18 @@ def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
     lease = item if isinstance(item, Lease) else item.lease
     row = UnfreedRow(lease.client.tenant.number, lease.client.number, lease.number)
     if not isinstance(item, Lease):
-        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != POOLS else ""
+        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != POOL_SLOT else ""
         row.token, row.seq = (item.token, 0) if isinstance(item, Hold) else (0, item.seq)
     return row
 
 
 def _client_row(client: Client, answers: list[tuple[int, Answer]]) -> _Fields:
     ended = [(number, *entry) for number, entry in client.ended.items()]
-    row = (client.number, client.tenant.number, client.watermark, client.seen, answers, ended)
-    described = (*row, client.process, list((client.processes or {}).items()))
+    row = (client.number, client.tenant.number, client.watermark, client.last_active, answers, ended)
+    with_processes = (*row, client.process, list((client.processes or {}).items()))
     if client.nonce:
-        return (*described, client.nonce, client.chosen_ms)
-    return described if client.process or client.processes else row
+        return (*with_processes, client.nonce, client.chosen_ms)
+    return with_processes if client.process or client.processes else row
 
 
 def _sessions(client: Client) -> Iterator[Session]:
@@ -309,7 +309,7 @@ def _sessions(client: Client) -> Iterator[Session]:
 def _session_row(lease: Session, level: int) -> _Fields:
     row = (
         lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
-        lease.change, lease.dead, lease.revoked, lease.text, lease.metadata, lease.lost,
+        lease.change, lease.end_reason, lease.revoked, lease.text, lease.metadata, lease.lost,
     )  # fmt: skip
     if level < HARDENED:
         return row
@@ -338,41 +338,41 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
 
 
 def _lease_row(lease: Lease) -> _Fields:
-    plain = None if lease.session else (lease.deadline, lease.change, lease.dead)
+    plain = None if lease.session else (lease.deadline, lease.change, lease.end_reason)
     return (lease.client.number, lease.number, plain)
 
 
 def _hold_row(hold: Hold, level: int) -> _Fields:
     revocation = hold.revocation
     row: _Fields = (
-        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.asked, hold.count,
-        hold.metadata, hold.lock_delay, hold.why,
+        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.requested_at, hold.count,
+        hold.metadata, hold.lock_delay, hold.grant_kind,
         (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request,
     )  # fmt: skip
     if level < REVOKING:
         return row
     origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
-    row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & TOLD), origin)
+    row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & SEEN_BY_RETRY), origin)
     if level >= COORDINATING:
-        delegation = (hold.last_token, hold.answer_until) if isinstance(hold, DelegatedHold) else (0, 0)
-        row = (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
+        delegation = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
+        row = (*row, *delegation, hold.renewer, hold.caller, hold.order, hold.needs_quota)
         return (*row, hold.key_type) if hold.key_type else row
     if isinstance(hold, DelegatedHold):
-        return (*row, hold.last_token, hold.answer_until)
-    return (*row, 0, 0, hold.kept) if hold.kept is not None else row
+        return (*row, hold.last_token, hold.recall_deadline)
+    return (*row, 0, 0, hold.renewer) if hold.renewer is not None else row
 
 
 def _waiter_row(waiter: Waiter, level: int) -> _Fields:
     row = (
-        _lease_row(waiter.lease), waiter.seq, waiter.asked, waiter.until, waiter.mode, waiter.permits, waiter.capacity,
-        waiter.metadata, waiter.lock_delay, waiter.steals, waiter.patient, waiter.request,
+        _lease_row(waiter.lease), waiter.seq, waiter.requested_at, waiter.until, waiter.mode, waiter.permits, waiter.capacity,
+        waiter.metadata, waiter.lock_delay, waiter.steals, waiter.is_blocking, waiter.request,
     )  # fmt: skip
     if level >= COORDINATING:
         return (*row, waiter.sdk_held, waiter.caller, waiter.order)
     return (*row, waiter.sdk_held) if level >= REVOKING else row
 
 
-def canonical(lock_table: LockTable) -> Iterator[bytes]:
+def canonical_rows(lock_table: LockTable) -> Iterator[bytes]:
     """Yield every encoded row, in an order that depends only on the state."""
     yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
     if lock_table.restored != NEVER_RESTORED:

@@ -17,7 +17,7 @@ EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool, bytes]
 """A record of a hold that has ended: the lock name, followed by the fields of ``PastHold`` up to the metadata. The
 record has the end time where ``PastHold`` has the age, and its caller includes the process."""
 
-TRIED: Final = -1
+NO_WAIT: Final = -1
 """The wait time that the contention sample records for a failed non-blocking acquire."""
 
 REFUSED_BY_LIMIT: Final = {
@@ -52,13 +52,24 @@ _LAST_BUCKET: Final = DURATION_BUCKETS - 1
 
 class Account:
     __slots__ = (
-        "contention", "ends", "failures", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "refusals",
-        "waited_ms", "waits", "writes",
+        "active_holds",
+        "contention",
+        "ends",
+        "failures",
+        "grants",
+        "held_ms",
+        "history",
+        "holds",
+        "lock_ms",
+        "refusals",
+        "waited_ms",
+        "waits",
+        "writes",
     )  # fmt: skip
 
     def __init__(self, holding: int = 0, clock: int = 0) -> None:
         self.writes = self.grants = self.waited_ms = self.held_ms = 0
-        self.holding = holding
+        self.active_holds = holding
         """The number of holds that have not been freed, excluding negative cache entries."""
         self.lock_ms = -holding * clock
         """The sum of the end times of all holds minus the sum of their start times. The total time for which locks were
@@ -89,13 +100,13 @@ class Account:
         elif status in FAILED_BY_LIMIT:
             self.note_failure(FAILED_BY_LIMIT[status])
 
-    def note_failure(self, kind: int, waited_ms: int = TRIED) -> None:
+    def note_failure(self, kind: int, waited_ms: int = NO_WAIT) -> None:
         """Count a failure, which is an index in ``FAILURES``. If the request has waited, also count its wait."""
         failures = self.failures
         if failures is None:
             failures = self.failures = Failures()
         failures.counts[kind] += 1
-        if waited_ms != TRIED:
+        if waited_ms != NO_WAIT:
             failures.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
             failures.waited_ms += waited_ms
 
@@ -113,20 +124,20 @@ class Account:
         self.holds[min(held_ms.bit_length(), _LAST_BUCKET)] += 1
         self.held_ms += held_ms
         self.ends[ended[8]] += 1
-        self.remember(ended)
+        self.add_to_history(ended)
 
-    def remember(self, ended: EndedHold) -> None:
+    def add_to_history(self, ended: EndedHold) -> None:
         held_ms, reason = ended[6], ended[8]
-        rank = 3 if reason not in (_RELEASED, _CANCELLED) else 0 if held_ms < 1000 else 1 if held_ms < 60_000 else 2
-        kept = self.history.get(rank)
-        if kept is None:
-            kept = self.history[rank] = deque(maxlen=HISTORY_MAX)
-        kept.append(ended)
+        category = 3 if reason not in (_RELEASED, _CANCELLED) else 0 if held_ms < 1000 else 1 if held_ms < 60_000 else 2
+        records = self.history.get(category)
+        if records is None:
+            records = self.history[category] = deque(maxlen=HISTORY_MAX)
+        records.append(ended)
 
     def ended_holds(self) -> list[EndedHold]:
         ended: list[EndedHold] = []
-        for rank in sorted(self.history):
-            ended.extend(self.history[rank])
+        for category in sorted(self.history):
+            ended.extend(self.history[category])
         return ended
 
     def note_contention(self, clock: int, slot: int, name: str, waited_ms: int) -> None:
@@ -137,16 +148,16 @@ class Account:
     def totals(self, clock: int) -> Totals:
         waits = [self.grants - sum(self.waits[1:]), *self.waits[1:]]
         return Totals(
-            self.writes, self.grants, self.lock_ms + self.holding * clock, waits, self.waited_ms, list(self.holds),
+            self.writes, self.grants, self.lock_ms + self.active_holds * clock, waits, self.waited_ms, list(self.holds),
             self.held_ms, list(self.ends), list(self.refusals),
         )  # fmt: skip
 
     def restore(self, totals: Totals, clock: int) -> None:
-        """Restore the totals from a snapshot. ``holding`` must already be up to date."""
+        """Restore the totals from a snapshot. ``active_holds`` must already be up to date."""
         lengths = [len(counts) for counts in (totals.waits, totals.holds, totals.ends, totals.refusals)]
         if lengths != [DURATION_BUCKETS, DURATION_BUCKETS, _REASONS, len(self.refusals)]:
             raise ValueError("the snapshot is corrupt: a tenant's usage totals have the wrong number of counters")
         self.writes, self.grants = totals.writes, totals.grants
         self.waited_ms, self.held_ms = totals.waited_ms, totals.held_ms
         self.waits, self.holds, self.ends, self.refusals = totals.waits, totals.holds, totals.ends, totals.refusals
-        self.lock_ms = totals.lock_ms - self.holding * clock
+        self.lock_ms = totals.lock_ms - self.active_holds * clock

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.protocol.frames import PROCESS_MARK, Options
+from holdfast.protocol.frames import PROCESS_SEPARATOR, Options
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import CALLER_CHARS_MAX, PROCESSES_PER_CLIENT_MAX
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
@@ -18,19 +18,19 @@ from .rows import Client
 
 SHARED_MAX: Final = 4096
 """The most strings that a group keeps for sharing between the rows of clients that act for many processes."""
-_MARK: Final = PROCESS_MARK.encode()
+_PROCESS_SEPARATOR: Final = PROCESS_SEPARATOR.encode()
 
 
-def describe(client: Client, process: bytes) -> None:
+def set_process(client: Client, process: bytes) -> None:
     """Set the description of the client's own process."""
-    client.process = _text_of(process)
+    client.process = _decode_process(process)
     if client.sender is not None:
         note_sender(client, client.sender)
 
 
 def note_sender(client: Client, sender: str) -> None:
     client.sender = sender[:CALLER_CHARS_MAX]
-    client.caller = _joined(client.sender, client.process)
+    client.caller = _format_caller(client.sender, client.process)
 
 
 def relayed_caller(lock_table: LockTable, client: Client, options: Options) -> str:
@@ -40,50 +40,50 @@ def relayed_caller(lock_table: LockTable, client: Client, options: Options) -> s
     """
     if lock_table.level < HARDENED:
         return options.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
-    sender, _, packed = options.change.partition(_MARK)
-    process = _text_of(packed) if packed else ""
+    sender, _, packed = options.change.partition(_PROCESS_SEPARATOR)
+    process = _decode_process(packed) if packed else ""
     if options.session and not process:
         session = lock_table.session(client.tenant, options.session)
         process = "" if session is None else session.process
-    return _joined(sender[:CALLER_CHARS_MAX].decode("utf-8", "replace"), process)
+    return _format_caller(sender[:CALLER_CHARS_MAX].decode("utf-8", "replace"), process)
 
 
 class Callers:
     """The callers of clients that act for many processes, as an agent does."""
 
-    __slots__ = ("_shared",)
+    __slots__ = ("_interned",)
 
     def __init__(self) -> None:
-        self._shared: dict[tuple[str, str], str] = {}
+        self._interned: dict[tuple[str, str], str] = {}
 
-    def given(self, client: Client, process: bytes) -> str:
-        return self._of(client, _text_of(process))
+    def for_process(self, client: Client, process: bytes) -> str:
+        return self._intern(client, _decode_process(process))
 
-    def numbered(self, client: Client, number: int, process: bytes) -> str:
+    def for_process_number(self, client: Client, number: int, process: bytes) -> str:
         """Return the caller for a process number. A ``process`` that is not empty defines that number first."""
-        known = client.processes
+        processes = client.processes
         if process:
-            if known is None:
-                known = client.processes = {}
-            known.pop(number, None)
-            known[number] = _text_of(process)
-            if len(known) > PROCESSES_PER_CLIENT_MAX:
-                del known[next(iter(known))]
-        return self._of(client, "" if known is None else known.get(number, ""))
+            if processes is None:
+                processes = client.processes = {}
+            processes.pop(number, None)
+            processes[number] = _decode_process(process)
+            if len(processes) > PROCESSES_PER_CLIENT_MAX:
+                del processes[next(iter(processes))]
+        return self._intern(client, "" if processes is None else processes.get(number, ""))
 
-    def _of(self, client: Client, process: str) -> str:
+    def _intern(self, client: Client, process: str) -> str:
         key = (client.sender or "", process)
-        caller = self._shared.get(key)
+        caller = self._interned.get(key)
         if caller is None:
-            if len(self._shared) >= SHARED_MAX:
-                self._shared.clear()
-            caller = self._shared[key] = _joined(key[0], process)
+            if len(self._interned) >= SHARED_MAX:
+                self._interned.clear()
+            caller = self._interned[key] = _format_caller(key[0], process)
         return caller
 
 
-def _text_of(process: bytes) -> str:
+def _decode_process(process: bytes) -> str:
     return process[:PACKED_BYTES_MAX].decode("utf-8", "replace")
 
 
-def _joined(sender: str, process: str) -> str:
-    return sender + PROCESS_MARK + process if process else sender
+def _format_caller(sender: str, process: str) -> str:
+    return sender + PROCESS_SEPARATOR + process if process else sender

@@ -43,7 +43,7 @@ class ClientTable:
         self.level = level
         """The machine's current level."""
         self.stamp = stamp
-        self.lifted_ms = 0
+        self.stamped_at = 0
         """The value of the group clock when the leader's latest timestamp (``stamp``) was applied. The value may be
         later than that, because level 2 does not record it."""
         self.timers = GroupTimers()
@@ -54,38 +54,38 @@ class ClientTable:
         """The state that this group keeps for each live session, by tenant number and session id."""
         self.request_index: RequestIndex = {}
         self.snapshot_observer: SnapshotObserver | None = None
-        self.noteworthy: set[int] = set()
+        self.tenants_to_report: set[int] = set()
         """The tenants whose quota usage must be reported promptly. This is the same set object as
-        ``LockMachine.noteworthy``."""
+        ``LockMachine.tenants_to_report``."""
 
     # Tenants.
 
     def tenant(self, number: int) -> Tenant:
-        found = self.tenants.get(number)
-        if found is None:
-            found = self.tenants[number] = Tenant(number, self.stamp, self.timers, self.request_index)
-        return found
+        tenant = self.tenants.get(number)
+        if tenant is None:
+            tenant = self.tenants[number] = Tenant(number, self.stamp, self.timers, self.request_index)
+        return tenant
 
-    def lift(self, stamp: int) -> None:
+    def raise_counters(self, stamp: int) -> None:
         """Raise the token and client counters of all current and future tenants to the minimum values derived from the
         timestamp ``stamp``."""
         self.stamp = stamp
         if self.level >= DELEGATING:
-            self.lifted_ms = self.clock
+            self.stamped_at = self.clock
         for tenant in self.tenants.values():
-            tenant.lift(stamp)
+            tenant.raise_counters(stamp)
 
     def allot(self, quota_share: QuotaShare) -> None:
         tenant = self.tenant(quota_share.tenant)
         tenant.allot(quota_share)
-        self.noteworthy.add(tenant.number)
-        if tenant.is_gone and tenant.bucket is None:
+        self.tenants_to_report.add(tenant.number)
+        if tenant.is_deleted and tenant.bucket is None:
             # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
             # counters.
-            self.watch_gone(tenant, self.clock)
+            self.schedule_removal(tenant, self.clock)
 
-    def watch_gone(self, tenant: Tenant, seen: int) -> None:
-        tenant.seen = seen
+    def schedule_removal(self, tenant: Tenant, last_active: int) -> None:
+        tenant.last_active = last_active
         tenant.timers.add(tenant, tenant.due_key()[0])
 
     def forget_tenant(self, tenant: Tenant) -> None:
@@ -94,13 +94,13 @@ class ClientTable:
         tenant.forget_key_owner()
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
-        self.noteworthy.discard(tenant.number)
+        self.tenants_to_report.discard(tenant.number)
 
     def has_deadlines(self) -> bool:
         """Return whether a tenant that still exists has any deadline other than the removal of an idle client."""
         for tenant in self.tenants.values():
             timers = tenant.timers
-            if timers.quiet_until < NEVER and not tenant.is_gone and timers.count() > tenant.clients:
+            if timers.quiet_until < NEVER and not tenant.is_deleted and timers.count() > tenant.clients:
                 return True
         return False
 
@@ -109,7 +109,7 @@ class ClientTable:
         here."""
         tenant.refused[resource] += 1
         tenant.account.refusals[resource] += 1
-        self.noteworthy.add(tenant.number)
+        self.tenants_to_report.add(tenant.number)
 
     # Clients.
 
@@ -169,8 +169,8 @@ class ClientTable:
             self.snapshot_observer.client(lease.client)
             if isinstance(lease, Session):
                 self.snapshot_observer.session(lease)
-            elif lease.only is not None:
-                self.touch(lease.only.lock)
+            elif lease.sole_item is not None:
+                self.touch(lease.sole_item.lock)
 
     def touch(self, lock: Lock) -> None:
         if self.snapshot_observer is not None:

@@ -1,6 +1,6 @@
 """Frees a lock table that is no longer used, in small steps and without the garbage collector.
 
-Rows refer to each other in cycles, and a node freezes them (``settle_collector``). A table that is merely dropped
+Rows refer to each other in cycles, and a node freezes them (``tune_collector``). A table that is merely dropped
 would therefore stay in memory until the node exits.
 """
 
@@ -24,7 +24,7 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
     for tenant in lock_table.tenants.values():
         while tenant.timers.take(NEVER, TIMERS_PER_STEP):
             yield
-        for index in (tenant.delegated, tenant.offers, tenant.pools, tenant.wanted, tenant.awaited):
+        for index in (tenant.delegated, tenant.offers, tenant.pools, tenant.pools_by_name, tenant.awaited):
             index.clear()
         yield
     _clear_indexes(lock_table)
@@ -43,7 +43,7 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
 def _clear_indexes(lock_table: LockTable) -> None:
     for index in (lock_table.sessions, lock_table.unfreed, lock_table.handed_over, lock_table.request_index):
         index.clear()
-    lock_table.unshown.clear()
+    lock_table.unreported_holds.clear()
     lock_table.timers.take(NEVER, NEVER)
     lock_table.work.begin_entry(0)  # This forgets the strained tenants.
     lock_table.name_order, lock_table.session_order, lock_table.moves = KeyOrder(), KeyOrder(), MoveState()
@@ -53,7 +53,7 @@ def _unlink(lock: Lock) -> None:
     items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
     for item in items:
         lease = item.lease
-        lease.only = None
+        lease.sole_item = None
         if isinstance(lease, Session):
             for index in (lease.held, lease.held_by_seq, lease.waiting):
                 index.clear()

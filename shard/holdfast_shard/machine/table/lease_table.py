@@ -42,7 +42,7 @@ class LeaseTable(RowTable):
         The items are ended leases, expired holds and waiters, and revoked sessions that still have waiters. A queue may
         still list items that were freed in the meantime, which is harmless.
         """
-        self.served = 0
+        self.last_freed_tenant = 0
         """The tenant whose items were freed most recently. The next turn goes to the following tenant."""
         self.events: list[Event] = []
 
@@ -74,9 +74,9 @@ class LeaseTable(RowTable):
         self.touch_lease(lease)
         if isinstance(lease, Session):
             lease.ttl = ttl
-        self._postpone(lease, self.clock + ttl)
+        self._extend_deadline(lease, self.clock + ttl)
 
-    def _postpone(self, lease: Lease, deadline: int) -> None:
+    def _extend_deadline(self, lease: Lease, deadline: int) -> None:
         if deadline > lease.deadline:
             lease.deadline = deadline
             lease.client.tenant.timers.postpone(lease, deadline)
@@ -85,45 +85,45 @@ class LeaseTable(RowTable):
         """Revoke a session: notify its owner and drop its waiters. The session ends at the last deadline sent to its
         owner."""
         self.touch_lease(lease)
-        self._count_out_waiters(lease)
+        self._release_waiter_quota(lease)
         lease.revoked, lease.text = reason, text
         if self.observer is not None and lease.held:
-            self.unshown.append(list(lease.held.values()))
+            self.unreported_holds.append(list(lease.held.values()))
         lease.change += 1
         self._emit(lease, EventKind.LOST, 0, "", 0, 0, reason, text)
         if lease.waiting:
-            self.over(lease)
+            self.schedule_free(lease)
 
     def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
-        """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.settle`` frees its holds and waiters
+        """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.free_ended`` frees its holds and waiters
         later."""
-        assert not lease.dead, "the lease has already ended"
+        assert not lease.end_reason, "the lease has already ended"
         self.touch_lease(lease)
         tenant = lease.client.tenant
         tenant.work += 1
         if isinstance(lease, Session):
             tenant.held -= len(lease.held) - lease.uncounted_holds
-        elif isinstance(lease.only, Hold) and lease.only.uses_quota:
+        elif isinstance(lease.sole_item, Hold) and lease.sole_item.uses_quota:
             tenant.held -= 1
         if not lease.revoked:
-            self._count_out_waiters(lease)
-        lease.dead = reason
+            self._release_waiter_quota(lease)
+        lease.end_reason = reason
         tenant.timers.discard(lease)
         if isinstance(lease, Session):
             self._remove_session(lease, reason, text)
-        elif isinstance(lease.only, Hold) and lease.only.revocation is not None:
-            lease.dead = lease.only.revocation.reason
-        self.over(lease)
+        elif isinstance(lease.sole_item, Hold) and lease.sole_item.revocation is not None:
+            lease.end_reason = lease.sole_item.revocation.reason
+        self.schedule_free(lease)
 
     def end_if_due(self, lease: Lease) -> None:
         """End a lease whose deadline has passed but has not been processed yet."""
-        if lease.deadline <= self.clock and not lease.dead:
+        if lease.deadline <= self.clock and not lease.end_reason:
             self.end_lease(lease, lease.revoked or EXPIRED)
 
-    def _count_out_waiters(self, lease: Lease) -> None:
+    def _release_waiter_quota(self, lease: Lease) -> None:
         if isinstance(lease, Session):
             lease.client.tenant.waiters -= len(lease.waiting) - lease.uncounted_waiters
-        elif isinstance(lease.only, Waiter) and lease.only.uses_quota:
+        elif isinstance(lease.sole_item, Waiter) and lease.sole_item.uses_quota:
             lease.client.tenant.waiters -= 1
 
     def _remove_session(self, lease: Session, reason: int, text: str) -> None:
@@ -134,9 +134,9 @@ class LeaseTable(RowTable):
         self.session_order.removed(tenant.number, 0, sessions, lease.session)
         if reason == RELEASED:
             return
-        told, lease.text = lease.revoked, text or lease.text
-        self.remember(lease.client, lease.number, reason, lease.text)
-        if not told:
+        was_notified, lease.text = lease.revoked, text or lease.text
+        self.record_end_reason(lease.client, lease.number, reason, lease.text)
+        if not was_notified:
             lease.change += 1
             self._emit(lease, EventKind.LOST, 0, "", 0, 0, reason, lease.text)
 
@@ -146,21 +146,21 @@ class LeaseTable(RowTable):
         self.touch_lease(lease)
         client.tenant.timers.discard(lease)
         del client.leases[lease.number]
-        client.seen = self.clock
+        client.last_active = self.clock
 
-    def over(self, item: Lease | Hold | Waiter) -> None:
+    def schedule_free(self, item: Lease | Hold | Waiter) -> None:
         """Queue an ended lease, hold or waiter, to be freed when it is its tenant's turn."""
-        number = 0
+        tenant_number = 0
         if self.level >= REVOKING:
-            number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
-        queue = self.unfreed.get(number)
+            tenant_number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
+        queue = self.unfreed.get(tenant_number)
         if queue is None:
-            queue = self.unfreed[number] = deque()
+            queue = self.unfreed[tenant_number] = deque()
         queue.append(item)
 
     # Notifying clients of lost holds.
 
-    def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
+    def record_end_reason(self, client: Client, number: int, reason: int, text: str = "") -> None:
         """Record why the lease or ticket ``number`` ended, when its owner did not ask to end it."""
         self.touch_client(client)
         ended = client.ended
@@ -169,7 +169,7 @@ class LeaseTable(RowTable):
         while len(ended) > REMEMBERED_MAX or next(iter(ended.values()))[0] < self.clock - ENDED_REASON_MS:
             del ended[next(iter(ended))]
 
-    def lose(self, hold: Hold, reason: int, text: str = "") -> None:
+    def notify_lost(self, hold: Hold, reason: int, text: str = "") -> None:
         """Notify a holder that its hold has ended or is being revoked.
 
         Negative cache entries get no notification, because they expire within a second. Keys have no client.
@@ -185,7 +185,7 @@ class LeaseTable(RowTable):
             if len(lost) > REMEMBERED_MAX or (self.level < REVOKING and lost[0][0] < self.clock - ENDED_REASON_MS):
                 self._forget_losses(lease, 1)
         else:
-            self.remember(lease.client, lease.number, reason, text)
+            self.record_end_reason(lease.client, lease.number, reason, text)
         self._emit(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
 
     def acknowledge(self, lease: Session, change: int) -> None:

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Final
 
-from holdfast.protocol.frames import PROCESS_MARK, SDK_HELD, EventKind, QuotaShare
+from holdfast.protocol.frames import PROCESS_SEPARATOR, SDK_HELD, EventKind, QuotaShare
 from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
 from holdfast_shard.machine.move_records import MoveState
@@ -27,11 +27,11 @@ from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, Lease
 from .rows import (
     CACHE,
     EXCLUSIVE,
-    OF_HELD,
     OFFER,
     PERMITS,
-    POOLS,
+    POOL_SLOT,
     QUEUED,
+    RESOURCE_HELD,
     STOLEN,
     Client,
     DelegatedHold,
@@ -44,7 +44,7 @@ from .rows import (
     Tenant,
     Waiter,
 )
-from .work import PASS_ON, RECALL, Span, Work, widened
+from .work import GRANT_NEXT, RECALL, Span, WorkBudget, merge_spans
 
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
 """The maximum number of a tenant's fencing tokens that delegated holds may reserve per millisecond. This is half of the
@@ -57,7 +57,7 @@ class LockTable(LeaseTable):
         self.handed_over: dict[tuple[int, int, int], Hold] = {}
         """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
         the inverse of ``Session.origins``."""
-        self.work = Work()
+        self.work = WorkBudget()
         self.restored: Restored = NEVER_RESTORED
         self.owned = bytes(SLOTS)
         """One byte for each slot, which is 1 if this group owns the slot."""
@@ -66,7 +66,7 @@ class LockTable(LeaseTable):
         """The caller of the operation that is being applied."""
         # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
         # it could remove rows that the current operation still uses.
-        self.woken: dict[tuple[int, int, str], None] = {}
+        self.newly_claimable: dict[tuple[int, int, str], None] = {}
         """The (tenant, slot, name) of the locks that can now be granted to waiting claims, in the order in which they
         became free."""
         self.unblocked: dict[Lock, None] = {}
@@ -78,7 +78,7 @@ class LockTable(LeaseTable):
     def wall_ms(self) -> int:
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
         downtime."""
-        return self.stamp * 1000 + self.clock - self.lifted_ms
+        return self.stamp * 1000 + self.clock - self.stamped_at
 
     def closed_ms(self) -> int:
         """Return the time for which the group is still closed after a restore, or 0 if it is open."""
@@ -89,26 +89,26 @@ class LockTable(LeaseTable):
 
     def note_old_claimer(self, client: Client, caller: str) -> None:
         """Record that the client's claims do not follow the slot table, with the API key id from ``caller``."""
-        key = caller.partition(PROCESS_MARK)[0].partition(" ")[0]
+        key = caller.partition(PROCESS_SEPARATOR)[0].partition(" ")[0]
         self.moves.old_claimers[client.tenant.number, client.number] = key
 
     def forget_client(self, client: Client) -> None:
         super().forget_client(client)
         self.moves.old_claimers.pop((client.tenant.number, client.number), None)
 
-    def wake(self, lock: Lock) -> None:
-        place = (lock.tenant.number, lock.slot, lock.name)
-        self.woken.pop(place, None)
-        self.woken[place] = None
+    def wake_claims(self, lock: Lock) -> None:
+        lock_key = (lock.tenant.number, lock.slot, lock.name)
+        self.newly_claimable.pop(lock_key, None)
+        self.newly_claimable[lock_key] = None
 
-    def rise(self) -> None:
+    def upgrade_level(self) -> None:
         """Upgrade the state by one level."""
         self.level += 1
         if self.level == DELEGATING:
-            self.lifted_ms = self.clock
+            self.stamped_at = self.clock
         if self.level == COORDINATING:
             for tenant in self.tenants.values():
-                tenant.account = Account(tenant.account.holding, self.clock)
+                tenant.account = Account(tenant.account.active_holds, self.clock)
         if self.level == HARDENED:
             for tenant in self.tenants.values():
                 tenant.account.failures = None
@@ -119,10 +119,10 @@ class LockTable(LeaseTable):
                     lease.forgotten = lease.lost[0][0] - 1 if lease.lost else lease.change
         if self.level != REVOKING:
             return
-        over, self.unfreed = self.unfreed, {}
-        for queue in over.values():
+        unfreed, self.unfreed = self.unfreed, {}
+        for queue in unfreed.values():
             for item in queue:
-                self.over(item)
+                self.schedule_free(item)
         for sessions in self.sessions.values():
             for lease in sessions.values():
                 if lease.lost:
@@ -147,7 +147,7 @@ class LockTable(LeaseTable):
 
     def note_refusal(self, tenant: Tenant, resource: int) -> None:
         super().note_refusal(tenant, resource)
-        if resource == OF_HELD:
+        if resource == RESOURCE_HELD:
             self.recall_all(tenant)
 
     def recall_all(self, tenant: Tenant) -> None:
@@ -174,26 +174,26 @@ class LockTable(LeaseTable):
         lock.add(hold)
         lease.attach(hold)
         if lock.marks is not None:
-            self._unlist(lock.mark(OFFER))
+            self._unindex_offer(lock.mark(OFFER))
         if mode != CACHE:
             tenant.held += 1
             hold.caller = self.caller
             account = tenant.account
             account.grants += 1
-            account.holding += 1
+            account.active_holds += 1
             account.lock_ms -= self.clock
         if self.observer is not None:
-            self.show(lock)
+            self.notify_changed(lock)
         return hold
 
     def delegate(self, lock: Lock, lease: Lease, seq: int, tokens: int) -> DelegatedHold:
         """Grant a free lock as a delegated hold with ``tokens`` tokens, or fewer if the token rate limit requires
         it."""
         tenant = lock.tenant
-        first = tenant.last_token + 1
-        room = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (self.clock - self.lifted_ms) * TOKENS_AHEAD_PER_MS
-        tenant.last_token = max(min(tenant.last_token + tokens, room), first)
-        hold = DelegatedHold(lock, lease, seq, first, tenant.last_token, self.clock)
+        first_token = tenant.last_token + 1
+        token_limit = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (self.clock - self.stamped_at) * TOKENS_AHEAD_PER_MS
+        tenant.last_token = max(min(tenant.last_token + tokens, token_limit), first_token)
+        hold = DelegatedHold(lock, lease, seq, first_token, tenant.last_token, self.clock)
         lock.add(hold)
         lease.attach(hold)
         tenant.held += 1
@@ -201,20 +201,20 @@ class LockTable(LeaseTable):
         hold.caller = self.caller
         account = tenant.account
         account.grants += 1
-        account.holding += 1
+        account.active_holds += 1
         account.lock_ms -= self.clock
         if self.observer is not None:
-            self.show(lock)
+            self.notify_changed(lock)
         return hold
 
     def recall(self, hold: DelegatedHold) -> None:
         """Send one recall event to the client that has a delegated hold. The client responds by releasing the hold or
         converting it to an ordinary one (settling it)."""
-        if hold.answer_until or self.is_over(hold):
+        if hold.recall_deadline or self.has_ended(hold):
             return
         lock, lease = hold.lock, hold.lease
         self.touch(lock)
-        hold.answer_until = self.clock + SETTLE_MS_MAX
+        hold.recall_deadline = self.clock + SETTLE_MS_MAX
         del lock.tenant.delegated[hold]
         lease.client.note_recall(lease.number)
         lock.tenant.work += 1
@@ -226,12 +226,12 @@ class LockTable(LeaseTable):
         if recalled:
             recalled.discard(hold.lease.number)
 
-    def unsettled(self, lock: Lock) -> DelegatedHold | None:
+    def unsettled_hold(self, lock: Lock) -> DelegatedHold | None:
         """Return the lock's delegated hold if the group is still waiting to learn who uses it, otherwise None."""
         held = lock.held
         if not isinstance(held, DelegatedHold) or held.revocation is not None:
             return None
-        return held if not held.answer_until or self.clock < held.answer_until else None
+        return held if not held.recall_deadline or self.clock < held.recall_deadline else None
 
     def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes, caller: str) -> Hold:
         """Replace a delegated hold with an ordinary hold under ``token``, and fail the queued non-blocking acquires."""
@@ -239,27 +239,27 @@ class LockTable(LeaseTable):
         self.touch(lock)
         self.touch_lease(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
-        settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
+        settled.requested_at, settled.flags, settled.metadata = hold.requested_at, hold.flags, metadata
         settled.caller = caller or hold.caller
         lock.remove(hold)
         self._end_delegation(hold)
         lock.add(settled)
         lease.attach(settled)
-        self.show(lock)
-        self.work.charge_crowd(lock.tenant, lock.crowd, 1)
+        self.notify_changed(lock)
+        self.work.charge_scan(lock.tenant, lock.request_count, 1)
         for waiter in list(lock.queue.values()) if lock.queue is not None else ():
-            if not waiter.patient:
+            if not waiter.is_blocking:
                 self.end_ticket(waiter, TIMED_OUT)
         return settled
 
     def note_renewer(self, hold: Hold, client: Client) -> None:
         """Record that ``client`` is about to renew the hold by its token."""
         if hold.lease.client is client:
-            hold.kept = None
+            hold.renewer = None
         elif hold.flags & SDK_HELD:
-            kept = hold.kept
-            until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
-            hold.kept = (client.number, until)
+            renewer = hold.renewer
+            until = renewer[1] if renewer is not None and renewer[0] == client.number else hold.lease.deadline
+            hold.renewer = (client.number, until)
 
     def hand_over(self, hold: Hold, session: Session) -> None:
         """Move a hold from its plain lease to a session. The hold is then no longer tied to the ticket of its acquire.
@@ -273,13 +273,13 @@ class LockTable(LeaseTable):
         self.remove_lease(lease)
         if self.level >= REVOKING:
             self.note_origin(session, hold, (lease.client.number, hold.seq))
-        hold.lease, hold.seq, hold.kept = session, 0, None
-        self._postpone(session, lease.deadline)
-        if not hold.counted:
+        hold.lease, hold.seq, hold.renewer = session, 0, None
+        self._extend_deadline(session, lease.deadline)
+        if not hold.needs_quota:
             session.uncounted_holds += 1
         session.attach(hold)
         session.change += 1
-        self.show(hold.lock)
+        self.notify_changed(hold.lock)
 
     def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
         """Record the (client, seq) of the original acquire of a hold that was handed over to the session."""
@@ -287,7 +287,7 @@ class LockTable(LeaseTable):
         self.handed_over[(hold.lock.tenant.number, *origin)] = hold
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
-        """Remove a hold. The caller must call :meth:`pass_on` afterwards."""
+        """Remove a hold. The caller must call :meth:`grant_next` afterwards."""
         lock, lease = hold.lock, hold.lease
         if self.snapshot_observer is not None:
             self.touch(lock)
@@ -306,16 +306,16 @@ class LockTable(LeaseTable):
         if hold.bucket is not None:
             lock.tenant.timers.discard(hold)
         if hold.mode != CACHE:
-            self._note_end(hold, reason, text)
+            self._record_hold_end(hold, reason, text)
         if hold.order:
             self._leave_tree(lock, hold.order, hold.mode)
-        self.show(lock)
+        self.notify_changed(lock)
         if hold.lock_delay and reason == EXPIRED:
-            self._close(lock, hold.lock_delay)
+            self._start_lock_delay(lock, hold.lock_delay)
         if not hold.seq and isinstance(lease, Session) and hold.token in lease.origins:
             del self.handed_over[(lock.tenant.number, *lease.origins[hold.token])]
         lease.detach(hold)
-        if not isinstance(lease, Session) or (lease.dead and lease.size() == 0):
+        if not isinstance(lease, Session) or (lease.end_reason and lease.size() == 0):
             self.remove_lease(lease)
 
     def _remember_request(self, hold: Hold) -> None:
@@ -323,18 +323,18 @@ class LockTable(LeaseTable):
         if self.level >= HARDENED:
             hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.slot, hold.lock.name, self.clock, hold.token)
 
-    def _note_end(self, hold: Hold, reason: int, text: str) -> None:
+    def _record_hold_end(self, hold: Hold, reason: int, text: str) -> None:
         lease, account = hold.lease, hold.lock.tenant.account
-        account.holding -= 1
+        account.active_holds -= 1
         account.lock_ms += self.clock
         if self.level < COORDINATING:
             return
         # If a revoked hold is released, the history shows the reason for the revocation.
         if hold.revocation is not None:
             reason, text = hold.revocation.reason, hold.revocation.text
-        elif isinstance(lease, Session) and (lease.revoked or lease.dead):
+        elif isinstance(lease, Session) and (lease.revoked or lease.end_reason):
             reason, text = lease.revoked or reason, lease.text
-        waited_ms = hold.since - hold.asked if hold.why else 0
+        waited_ms = hold.since - hold.requested_at if hold.grant_kind else 0
         metadata = hold.metadata or lease.metadata
         if metadata and self.level < HARDENED:
             metadata = b""
@@ -352,16 +352,16 @@ class LockTable(LeaseTable):
             if folder is not None:
                 self.unblocked[folder] = None
         if order < blocked_from and tenant.tree.is_awaited_below(lock.name):
-            place = (tenant.number, lock.slot, lock.name)
-            self.sweeps[place] = widened(self.sweeps.get(place), (order, blocked_from))
+            lock_key = (tenant.number, lock.slot, lock.name)
+            self.sweeps[lock_key] = merge_spans(self.sweeps.get(lock_key), (order, blocked_from))
 
-    def _close(self, lock: Lock, delay: int) -> None:
+    def _start_lock_delay(self, lock: Lock, delay: int) -> None:
         """Block all grants of the lock for ``delay`` milliseconds (the lock delay of Chubby, OSDI 2006, section
         2.4)."""
         lock.delay = LockDelay(max(lock.closed_until, self.clock + delay), is_pending=True)
         lock.tenant.timers.postpone(lock, lock.closed_until)
 
-    def reopen(self, lock: Lock) -> None:
+    def cancel_lock_delay(self, lock: Lock) -> None:
         """End a lock delay early."""
         lock.delay = None
         lock.tenant.timers.discard(lock)
@@ -369,11 +369,11 @@ class LockTable(LeaseTable):
     def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
         """Revoke a hold, so that it cannot be extended. It ends at ``until`` or, if that is 0, at its lease's current
         deadline."""
-        if hold.revocation is not None or self.is_over(hold):
+        if hold.revocation is not None or self.has_ended(hold):
             return
         self.touch(hold.lock)
-        self.show(hold.lock)
-        self.lose(hold, reason, text)
+        self.notify_changed(hold.lock)
+        self.notify_lost(hold, reason, text)
         hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
         if not hold.key_type:
             hold.lock.tenant.timers.add(hold, hold.revocation.until)
@@ -383,16 +383,16 @@ class LockTable(LeaseTable):
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
         """End a hold immediately, even if its holder still relies on it."""
         if hold.revocation is None:
-            self.lose(hold, reason, text)
+            self.notify_lost(hold, reason, text)
         self.free(hold, reason, text)
 
-    def is_over(self, hold: Hold) -> bool:
+    def has_ended(self, hold: Hold) -> bool:
         """Return whether the hold has ended, even if its expiry has not been processed yet."""
-        if hold.lease.dead != 0 or hold.lease.deadline <= self.clock:
+        if hold.lease.end_reason != 0 or hold.lease.deadline <= self.clock:
             return True
         return hold.revocation is not None and hold.revocation.until <= self.clock
 
-    def release_dead(self, hold: Hold) -> None:
+    def free_ended_hold(self, hold: Hold) -> None:
         """Free a hold that has ended and grant the lock to the next waiters.
 
         A session's owner is notified once for the whole session, not for each hold.
@@ -400,25 +400,25 @@ class LockTable(LeaseTable):
         lock, lease = hold.lock, hold.lease
         self.end_if_due(lease)
         lock.tenant.work += 1
-        reason = hold.revocation.reason if hold.revocation is not None else lease.dead
+        reason = hold.revocation.reason if hold.revocation is not None else lease.end_reason
         if hold.revocation is None and reason != RELEASED and not lease.session:
-            self.lose(hold, reason)
+            self.notify_lost(hold, reason)
         self.free(hold, reason)
-        self.pass_on(lock)
+        self.grant_next(lock)
 
-    def free_dead(self, lock: Lock) -> None:
+    def free_ended_holds(self, lock: Lock) -> None:
         """Free the lock's ended holds before an operation uses the lock. This may remove the row.
 
         If the work budget runs out, the remaining holds keep blocking the lock until a later log entry frees them.
         """
-        if not self.unfreed and not lock.tenant.is_strained:
+        if not self.unfreed and not lock.tenant.needs_slow_path:
             return
         holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED else lock.holders
-        for hold in [hold for hold in holders if self.is_over(hold)][: max(self.work.steps_left, 1)]:
+        for hold in [hold for hold in holders if self.has_ended(hold)][: max(self.work.steps_left, 1)]:
             self.work.steps_left -= 1
-            self.release_dead(hold)
-        if lock.queue is not None and self.is_void(next(iter(lock.queue.values()))):
-            self.pass_on(lock)
+            self.free_ended_hold(hold)
+        if lock.queue is not None and self.has_wait_ended(next(iter(lock.queue.values()))):
+            self.grant_next(lock)
 
     # Queues.
 
@@ -427,7 +427,7 @@ class LockTable(LeaseTable):
         if queue is None:
             queue = lock.queue = OrderedDict()
             lock.tenant.awaited[lock] = None
-            self._unlist(lock.mark(OFFER))
+            self._unindex_offer(lock.mark(OFFER))
         waiter.caller = self.caller
         lock.note_request(waiter)
         key = (waiter.lease.client.number, waiter.seq)
@@ -437,7 +437,7 @@ class LockTable(LeaseTable):
         waiter.lease.attach(waiter)
         lock.tenant.waiters += 1
         lock.tenant.timers.add(waiter, waiter.until)
-        self.show(lock)
+        self.notify_changed(lock)
         if len(queue) == 1:
             self.recall_unused(lock)
 
@@ -450,16 +450,16 @@ class LockTable(LeaseTable):
                     self.recall(hold)
                 return
             self._emit(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
-        self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
+        self.work.charge_scan(lock.tenant, len(lock.holders), 1)
 
-    def is_void(self, waiter: Waiter) -> bool:
+    def has_wait_ended(self, waiter: Waiter) -> bool:
         """Return whether the waiter can no longer get the lock, because it timed out or because its lease has ended or
         was revoked."""
         lease = waiter.lease
-        return lease.dead != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
+        return lease.end_reason != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
 
     def dequeue(self, waiter: Waiter) -> None:
-        """Remove a waiter from its queue. The caller must call :meth:`pass_on` and remove a plain lease afterwards."""
+        """Remove a waiter from its queue. The caller must call :meth:`grant_next` and remove a plain lease afterwards."""
         lock, lease = waiter.lock, waiter.lease
         self.touch(lock)
         self.touch_lease(lease)
@@ -470,12 +470,12 @@ class LockTable(LeaseTable):
         if not queue:
             lock.queue = None
             del lock.tenant.awaited[lock]
-        if lock.slot != POOLS:
-            lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.asked)
+        if lock.slot != POOL_SLOT:
+            lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.requested_at)
             if waiter.order:
                 lock.tenant.tree.stop_waiting(waiter.order)
                 self._leave_tree(lock, waiter.order, waiter.mode)
-        self.show(lock)
+        self.notify_changed(lock)
         if waiter.uses_quota:
             lock.tenant.waiters -= 1
         elif isinstance(lease, Session):
@@ -489,19 +489,19 @@ class LockTable(LeaseTable):
 
         A claim that waits for an offer is not counted: it is an idle worker, and has not found any lock held.
         """
-        if waiter.lock.slot == POOLS and not waiter.lock.name.startswith("\n") and reason != REFUSED:
+        if waiter.lock.slot == POOL_SLOT and not waiter.lock.name.startswith("\n") and reason != REFUSED:
             return
-        if not waiter.patient and reason == TIMED_OUT:
+        if not waiter.is_blocking and reason == TIMED_OUT:
             kind = FOUND_BUSY
-        elif waiter.patient and waiter.until <= min(self.clock, waiter.lease.deadline):
+        elif waiter.is_blocking and waiter.until <= min(self.clock, waiter.lease.deadline):
             kind = TIMEOUT
         elif reason == REFUSED:
             kind = WAIT_REFUSED
         else:
             kind = WAIT_CANCELLED if reason in (CANCELLED, RELEASED) else LEASE_ENDED
-        waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.asked)
+        waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.requested_at)
 
-    def holder_of(self, lock: Lock) -> str:
+    def describe_holder(self, lock: Lock) -> str:
         """Return the token of the lock's oldest hold, the number of holds and that hold's caller, for the error of a
         request that did not get the lock. The result is empty without a holder, and below level 5."""
         holders = lock.holders
@@ -516,27 +516,27 @@ class LockTable(LeaseTable):
         """
         lease = waiter.lease
         self.end_if_due(lease)
-        reason = lease.dead or reason
+        reason = lease.end_reason or reason
         self.note_failed_wait(waiter, lease.revoked or reason)
         self.dequeue(waiter)
-        if reason != RELEASED and not (lease.session and (lease.dead or lease.revoked)):
+        if reason != RELEASED and not (lease.session and (lease.end_reason or lease.revoked)):
             lease.change += 1
-            self.remember(lease.client, waiter.seq, reason)
-            name = waiter.lock.name if waiter.lock.slot != POOLS else ""
-            holder = self.holder_of(waiter.lock) if reason == TIMED_OUT else ""
+            self.record_end_reason(lease.client, waiter.seq, reason)
+            name = waiter.lock.name if waiter.lock.slot != POOL_SLOT else ""
+            holder = self.describe_holder(waiter.lock) if reason == TIMED_OUT else ""
             self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason, holder)
         if not lease.session:
             self.remove_lease(lease)
 
-    def pass_on(self, lock: Lock) -> None:
+    def grant_next(self, lock: Lock) -> None:
         """Grant the lock to as many live waiters at the head of the queue as fit, then remove the row if the lock is
         free."""
         if lock.queue is not None and lock.closed_until <= self.clock:
             self._serve_queue(lock)
         if lock.queue is None and lock.held is None:
             lock.semaphore = None
-            if lock.slot != POOLS and self.is_claimable(lock):
-                self.wake(lock)
+            if lock.slot != POOL_SLOT and self.is_claimable(lock):
+                self.wake_claims(lock)
         self.drop_if_free(lock)
 
     def _serve_queue(self, lock: Lock) -> None:
@@ -548,22 +548,24 @@ class LockTable(LeaseTable):
         tenant, is_first = lock.tenant, True
         while lock.queue is not None:
             waiter = next(iter(lock.queue.values()))
-            if self.is_void(waiter):
-                if self.budget <= 0:
+            if self.has_wait_ended(waiter):
+                if self.frees_left <= 0:
                     # The waiter is in ``unfreed`` or soon will be. The entry that frees it continues with the queue.
                     return
-                self.budget -= 1
+                self.frees_left -= 1
                 self.end_ticket(waiter, TIMED_OUT)
                 continue
             if waiter.order and self._is_blocked(waiter):
                 return
             fits = self.fits(lock, waiter.mode, waiter.permits)
-            if not fits and (waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None):
+            if not fits and (
+                waiter.is_blocking or lock.holders[0].mode == CACHE or self.unsettled_hold(lock) is not None
+            ):
                 return
             is_full = fits and tenant.held >= tenant.held_max
             # Deadlines that have passed but are not processed yet may be about to free quota.
             if (not is_first and self.work.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
-                self.work.defer(tenant.number, (PASS_ON, lock.slot, lock.name))
+                self.work.defer(tenant.number, (GRANT_NEXT, lock.slot, lock.name))
                 return
             if not is_first:
                 self.work.steps_left -= work.TREE_STEPS if waiter.order else 1
@@ -571,14 +573,14 @@ class LockTable(LeaseTable):
             if not fits:
                 self.end_ticket(waiter, TIMED_OUT)
             elif is_full:
-                self.note_refusal(tenant, OF_HELD)
+                self.note_refusal(tenant, RESOURCE_HELD)
                 self.end_ticket(waiter, REFUSED)
             else:
                 self.grant_ticket(lock, waiter)
 
-    def may_go_in_tree(self, waiter: Waiter) -> bool:
+    def can_grant_tree_lock(self, waiter: Waiter) -> bool:
         """Return whether the first waiter of a queue is a tree lock that can be granted now."""
-        if not waiter.order or self.is_void(waiter) or self._is_blocked(waiter):
+        if not waiter.order or self.has_wait_ended(waiter) or self._is_blocked(waiter):
             return False
         return self.fits(waiter.lock, waiter.mode, waiter.permits)
 
@@ -586,7 +588,7 @@ class LockTable(LeaseTable):
         """Return whether the waiter depends on a lock other than the one that it is queued at. This can be true of a
         claim or a tree lock request."""
         lock = waiter.lock
-        return lock.slot == POOLS or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
+        return lock.slot == POOL_SLOT or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
 
     def fits(self, lock: Lock, mode: int, permits: int) -> bool:
         """Return whether a hold with this mode and number of permits is compatible with the current holders."""
@@ -607,13 +609,13 @@ class LockTable(LeaseTable):
             lock.tenant.tree.stop_waiting(order)
         self.dequeue(waiter)
         hold = self.grant(lock, lease, waiter.seq, waiter.mode, waiter.permits)
-        hold.asked, hold.caller, hold.order = waiter.asked, waiter.caller, order
-        lock.tenant.account.note_wait(self.clock - waiter.asked)
+        hold.requested_at, hold.caller, hold.order = waiter.requested_at, waiter.caller, order
+        lock.tenant.account.note_wait(self.clock - waiter.requested_at)
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
-        hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
+        hold.grant_kind, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
         hold.flags = SDK_HELD if waiter.sdk_held else 0
         lock.note_request(hold)
         lease.change += 1
-        deadline = lease.deadline - waiter.asked
+        deadline = lease.deadline - waiter.requested_at
         self._emit(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
         return hold

@@ -15,7 +15,7 @@ from typing import Final
 Entry = tuple[str, int]
 """A lock name and its arrival number. Numbers are positive and unique; names may repeat."""
 
-NONE: Final = 1 << 62
+NOT_FOUND: Final = 1 << 62
 """The result of a search that finds nothing. It is greater than every real number in the index."""
 PAGE_MAX = 512  # not Final, so that tests can lower it in compiled code
 """The maximum number of entries in a page. A page with fewer than an eighth as many entries is merged with its
@@ -40,48 +40,48 @@ class NameIndex:
         if not self._pages:
             self._replace(0, 0, [entry])
             return
-        at = self._page_of(entry)
-        insort(self._pages[at], entry)
-        insort(self._orders[at], entry[1])
-        self._changed(at)
+        page_index = self._find_page(entry)
+        insort(self._pages[page_index], entry)
+        insort(self._orders[page_index], entry[1])
+        self._rebalance_page(page_index)
 
     def remove(self, entry: Entry) -> None:
-        at = self._page_of(entry)
-        page, orders = self._pages[at], self._orders[at]
+        page_index = self._find_page(entry)
+        page, orders = self._pages[page_index], self._orders[page_index]
         del page[bisect_left(page, entry)]
         del orders[bisect_left(orders, entry[1])]
-        self._changed(at)
+        self._rebalance_page(page_index)
 
     def earliest_at(self, name: str) -> int:
-        """Return the lowest arrival number stored for exactly this name, or ``NONE``."""
+        """Return the lowest arrival number stored for exactly this name, or ``NOT_FOUND``."""
         if not self._pages:
-            return NONE
-        at, position = self._locate(name)
-        if position < len(self._pages[at]):
-            found = self._pages[at][position]
-        elif at + 1 < len(self._pages):
-            found = self._bounds[at + 1]
+            return NOT_FOUND
+        page_index, position = self._locate(name)
+        if position < len(self._pages[page_index]):
+            entry = self._pages[page_index][position]
+        elif page_index + 1 < len(self._pages):
+            entry = self._bounds[page_index + 1]
         else:
-            return NONE
-        return found[1] if found[0] == name else NONE
+            return NOT_FOUND
+        return entry[1] if entry[0] == name else NOT_FOUND
 
     def earliest_under(self, prefix: str) -> int:
-        """Return the lowest arrival number of the names that begin with ``prefix``, or ``NONE``."""
-        orders, begin, end = self._under(prefix)
+        """Return the lowest arrival number of the names that begin with ``prefix``, or ``NOT_FOUND``."""
+        orders, begin, end = self._find_prefix(prefix)
         orders += self._earliest[begin:end]
-        return min(orders) if orders else NONE
+        return min(orders) if orders else NOT_FOUND
 
     def between(self, prefix: str, low: int, high: int, limit: int) -> list[int]:
         """Return the lowest arrival numbers of the names under ``prefix`` that lie strictly between ``low`` and
         ``high``. At most ``limit`` numbers are returned."""
-        orders, begin, end = self._under(prefix)
+        orders, begin, end = self._find_prefix(prefix)
         orders.sort()
         runs: list[Iterator[int]] = [
             islice(run, bisect_right(run, low), bisect_left(run, high)) for run in [orders, *self._orders[begin:end]]
         ]
         return list(islice(merge(*runs), limit))
 
-    def _under(self, prefix: str) -> tuple[list[int], int, int]:
+    def _find_prefix(self, prefix: str) -> tuple[list[int], int, int]:
         """Find the names under ``prefix``. Return their arrival numbers from the pages that match only partly, and the
         index range of the pages that match fully."""
         if not self._pages:
@@ -99,23 +99,23 @@ class NameIndex:
             last -= 1
         return orders, first, last + 1
 
-    def _page_of(self, entry: Entry) -> int:
+    def _find_page(self, entry: Entry) -> int:
         return bisect_right(self._bounds, entry, 1) - 1
 
     def _locate(self, name: str) -> tuple[int, int]:
         """Return the page and position at which ``name`` would be inserted."""
-        at = self._page_of((name, 0))
-        return at, bisect_left(self._pages[at], (name, 0))
+        page_index = self._find_page((name, 0))
+        return page_index, bisect_left(self._pages[page_index], (name, 0))
 
-    def _changed(self, at: int) -> None:
-        page = self._pages[at]
+    def _rebalance_page(self, page_index: int) -> None:
+        page = self._pages[page_index]
         if not page or len(page) > PAGE_MAX:
-            self._replace(at, at + 1, page)
+            self._replace(page_index, page_index + 1, page)
         elif len(page) * 8 < PAGE_MAX and len(self._pages) > 1:
-            begin = max(at - 1, 0)
+            begin = max(page_index - 1, 0)
             self._replace(begin, begin + 2, self._pages[begin] + self._pages[begin + 1])
         else:
-            self._bounds[at], self._earliest[at] = page[0], self._orders[at][0]
+            self._bounds[page_index], self._earliest[page_index] = page[0], self._orders[page_index][0]
 
     def _replace(self, begin: int, end: int, entries: list[Entry]) -> None:
         """Replace a range of pages with the zero, one or two pages that ``entries`` needs."""

@@ -12,22 +12,22 @@ from .client_table import ClientTable
 from .rows import (
     CACHE,
     OFFER,
-    POOLS,
+    POOL_SLOT,
     Hold,
     Lock,
     Mark,
     Session,
     Tenant,
 )
-from .sorted_keys import FEW, KeyOrder
+from .sorted_keys import SMALL_SIZE, KeyOrder
 from .timers import NEVER
 
 Table = dict[int, dict[str, Lock]]
 """The lock rows of one slot, by tenant number and name."""
 
-_SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
+_SLOT_NUMBERS: Final = tuple(range(POOL_SLOT + 1))
 """One shared integer object for each slot number, which saves memory in every row."""
-_UNUSED: Final[Table] = {}
+_EMPTY_TABLE: Final[Table] = {}
 """The table of every slot that has never had a row. It stays empty. A group that is one of many uses few slots."""
 
 
@@ -45,28 +45,28 @@ class Observer(Protocol):
 class RowTable(ClientTable):
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         super().__init__(clock, level, stamp)
-        self.tables: list[Table] = [_UNUSED] * len(_SLOT_NUMBERS)
+        self.tables: list[Table] = [_EMPTY_TABLE] * len(_SLOT_NUMBERS)
         self.name_order = KeyOrder()
         """The order of the names in large slots. A hash tag can put any number of names in one slot."""
-        self.budget = 0
+        self.frees_left = 0
         """The number of expired holds and waiters that the current log entry may still free. The rest are left for the
         next log entry."""
         self.observer: Observer | None = None
-        self.unshown: deque[list[Hold]] = deque()
+        self.unreported_holds: deque[list[Hold]] = deque()
         """The holds of revoked sessions that have not been reported to the observer yet. Not replicated."""
 
-    def show(self, lock: Lock) -> None:
+    def notify_changed(self, lock: Lock) -> None:
         """Notify the observer that the lock has changed or is about to. The mere passing of time is not reported."""
-        if self.observer is not None and lock.slot != POOLS:
+        if self.observer is not None and lock.slot != POOL_SLOT:
             self.observer.touched(lock)
 
-    def show_unshown(self, count: int) -> None:
-        while self.unshown and count > 0:
-            holds = self.unshown[0]
+    def notify_unreported(self, count: int) -> None:
+        while self.unreported_holds and count > 0:
+            holds = self.unreported_holds[0]
             count -= 1
-            self.show(holds.pop().lock)
+            self.notify_changed(holds.pop().lock)
             if not holds:
-                self.unshown.popleft()
+                self.unreported_holds.popleft()
 
     # Rows.
 
@@ -84,19 +84,19 @@ class RowTable(ClientTable):
         table = self.tables[slot]
         names = table.get(tenant.number)
         if names is None:
-            if table is _UNUSED:
+            if table is _EMPTY_TABLE:
                 table = self.tables[slot] = {}
             names = table[tenant.number] = {}
         lock = names.get(name)
         if lock is None:
             lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
-            if len(names) > FEW:
+            if len(names) > SMALL_SIZE:
                 self.name_order.added(tenant.number, slot, names, name)
         return lock
 
     def pool(self, tenant: Tenant, key: str) -> Lock:
         """Return the row at which the claims with this key wait, creating it if necessary."""
-        pool = self.row(tenant, POOLS, key)
+        pool = self.row(tenant, POOL_SLOT, key)
         if key not in tenant.pools:
             tenant.add_pool(pool)
         return pool
@@ -106,16 +106,16 @@ class RowTable(ClientTable):
 
     def is_claimable(self, lock: Lock) -> bool:
         """Return whether the lock name has an offer, or a claim is waiting for it."""
-        return lock.name in lock.tenant.wanted or (lock.marks is not None and OFFER in lock.marks)
+        return lock.name in lock.tenant.pools_by_name or (lock.marks is not None and OFFER in lock.marks)
 
     def drop_if_free(self, lock: Lock) -> None:
         """Remove the row if the lock is free and has no marks."""
         if not self.is_free(lock):
             return
-        if lock.slot == POOLS:
+        if lock.slot == POOL_SLOT:
             lock.tenant.remove_pool(lock)
             if self.level >= HARDENED:
-                self.budget -= lock.name.count("\n") // NAMES_PER_STEP
+                self.frees_left -= lock.name.count("\n") // NAMES_PER_STEP
         if lock.marks is not None:
             return
         table = self.tables[lock.slot]
@@ -123,7 +123,7 @@ class RowTable(ClientTable):
         del names[lock.name]
         if not names:
             del table[lock.tenant.number]
-        elif len(names) >= FEW:
+        elif len(names) >= SMALL_SIZE:
             self.name_order.removed(lock.tenant.number, lock.slot, names, lock.name)
 
     # Marks.
@@ -135,13 +135,13 @@ class RowTable(ClientTable):
         lock.marks[mark.kind] = mark
         lock.tenant.held += 1
         lock.tenant.timers.add(mark, mark.until or NEVER)
-        self.show(lock)
+        self.notify_changed(lock)
 
     def raise_mark(self, mark: Mark, value: int, until: int) -> None:
         """Update a mark's value and expiry. The expiry never moves earlier, because a previous caller relies on it."""
         self.touch(mark.lock)
         if value != mark.value:
-            self.show(mark.lock)
+            self.notify_changed(mark.lock)
         mark.value = value
         if mark.until and (until > mark.until or not until):
             mark.until = until
@@ -152,7 +152,7 @@ class RowTable(ClientTable):
         assert lock.marks is not None
         self.touch(lock)
         lock.tenant.timers.discard(mark)
-        self._unlist(mark)
+        self._unindex_offer(mark)
         del lock.marks[mark.kind]
         lock.marks = lock.marks or None
         lock.tenant.work += 1
@@ -160,26 +160,26 @@ class RowTable(ClientTable):
         # A hold that shared the offer's quota now needs its own. Such a hold comes from a claim, so it is the only
         # holder.
         for hold in lock.holders[:1] if mark.kind == OFFER else []:
-            if not hold.counted and hold.mode != CACHE:
-                hold.counted = True
+            if not hold.needs_quota and hold.mode != CACHE:
+                hold.needs_quota = True
                 if hold.uses_quota:
                     lock.tenant.held += 1
                     if isinstance(hold.lease, Session):
                         hold.lease.uncounted_holds -= 1
-        self.show(lock)
+        self.notify_changed(lock)
         self.drop_if_free(lock)
 
-    def enlist(self, offer: Mark, order: int) -> None:
+    def index_offer(self, offer: Mark, order: int) -> None:
         """Make an offer available to claims. It is queued behind the offers that became available earlier."""
         self.touch(offer.lock)
         offer.order = order
         offer.lock.tenant.offers[order] = offer
-        offer.lock.tenant.offered.add((offer.lock.name, order))
+        offer.lock.tenant.offer_index.add((offer.lock.name, order))
 
-    def _unlist(self, offer: Mark | None) -> None:
+    def _unindex_offer(self, offer: Mark | None) -> None:
         if offer is None or not offer.order:
             return
         self.touch(offer.lock)
         del offer.lock.tenant.offers[offer.order]
-        offer.lock.tenant.offered.remove((offer.lock.name, offer.order))
+        offer.lock.tenant.offer_index.remove((offer.lock.name, offer.order))
         offer.order = 0

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from operator import attrgetter
 from typing import Any, Final
 
-from holdfast.protocol.frames import GONE, MarkKind, Mode, QuotaShare
+from holdfast.protocol.frames import DELETED_VERSION, MarkKind, Mode, QuotaShare
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
@@ -24,12 +24,12 @@ operation's log entry."""
 KIND_LEASE: Final = 0
 KIND_WAITER: Final = 1
 KIND_HOLD: Final = 2
-KIND_CLOSING: Final = 3
+KIND_LOCK_DELAY: Final = 3
 KIND_CLIENT: Final = 4
 KIND_TENANT: Final = 5
 KIND_MARK: Final = 6
 
-POOLS: Final = SLOTS
+POOL_SLOT: Final = SLOTS
 """An extra slot for the rows at which claims wait (pools). No lock name hashes to this slot."""
 OFFER: Final = int(MarkKind.OFFER)
 
@@ -38,7 +38,7 @@ SHARED: Final = int(Mode.SHARED)
 PERMITS: Final = int(Mode.PERMITS)
 CACHE: Final = int(Mode.CACHE)
 
-OF_HELD, OF_WAITERS, OF_SESSIONS = 0, 1, 2
+RESOURCE_HELD, RESOURCE_WAITERS, RESOURCE_SESSIONS = 0, 1, 2
 """The indexes of the three resources in a quota share."""
 
 token_of = attrgetter("token")
@@ -46,9 +46,9 @@ token_of = attrgetter("token")
 FREE: Final = 0
 QUEUED: Final = 1
 STOLEN: Final = 2
-"""The values of ``Hold.why``, which records how a hold was obtained."""
+"""The values of ``Hold.grant_kind``, which records how a hold was obtained."""
 
-TOLD: Final = 2
+SEEN_BY_RETRY: Final = 2
 """The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, no
 attempt of the request can cancel the hold.
 
@@ -69,10 +69,38 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "_key_owner", "account", "awaited", "clients", "crowd_steps", "delegated", "forgotten_ms", "held", "held_max",
-        "is_strained", "last_client", "last_order", "last_token", "metadata_max", "number", "offered", "offers",
-        "pools", "refused", "request_ids", "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version",
-        "waiters", "waiters_max", "waiters_per_lock", "wanted", "work",
+        "_key_owner",
+        "account",
+        "awaited",
+        "clients",
+        "delegated",
+        "forgotten_ms",
+        "held",
+        "held_max",
+        "last_active",
+        "last_client",
+        "last_order",
+        "last_token",
+        "metadata_max",
+        "needs_slow_path",
+        "number",
+        "offer_index",
+        "offers",
+        "pools",
+        "pools_by_name",
+        "refused",
+        "request_ids",
+        "scan_steps",
+        "sessions",
+        "sessions_max",
+        "timers",
+        "tree",
+        "ttl_max",
+        "version",
+        "waiters",
+        "waiters_max",
+        "waiters_per_lock",
+        "work",
     )  # fmt: skip
 
     def __init__(
@@ -81,9 +109,9 @@ class Tenant(Timed):
         self.number = number
         self.timers = Timers(group_timers, number)
         """The deadlines of the tenant's rows, and of the tenant itself once it is deleted."""
-        self.is_strained = False
-        """Whether the tenant has unprocessed deadlines or has been charged ``crowd_steps`` in the current log entry."""
-        self.crowd_steps = 0
+        self.needs_slow_path = False
+        """Whether the tenant has unprocessed deadlines or has been charged ``scan_steps`` in the current log entry."""
+        self.scan_steps = 0
         """The work that the tenant's operations on locks with many holders or waiters have cost in the current log
         entry."""
         self.work = 0
@@ -101,7 +129,7 @@ class Tenant(Timed):
         """The number of registered clients. When it is 0, the tenant can have nothing left but marks, keys and
         imported request ids, because a client is kept until after its holds and their lock delays have ended."""
         self._key_owner: Client | None = None
-        self.seen = 0
+        self.last_active = 0
         """For a deleted tenant, the time of its deletion or the last time that it had clients."""
         self.bucket = None
         """The tenant's timer bucket. Only a deleted tenant has a timer."""
@@ -123,12 +151,12 @@ class Tenant(Timed):
         self.tree = Tree()
         self.offers: dict[int, Mark] = {}
         """The offers whose locks are currently free, by arrival number."""
-        self.offered = NameIndex()
+        self.offer_index = NameIndex()
         """An index of ``offers`` by name."""
         self.pools: dict[str, Lock] = {}
         """The pools, which are the rows at which claims wait. A pool's key is either an offer prefix, or the claimed
         lock names with a newline before each."""
-        self.wanted: dict[str, Lock | dict[Lock, None]] = {}
+        self.pools_by_name: dict[str, Lock | dict[Lock, None]] = {}
         """The pools whose claims are waiting for each lock name. A single pool is stored without a dict around it,
         because a dict would be several times the size of the name."""
         self.awaited: dict[Lock, None] = {}
@@ -144,33 +172,33 @@ class Tenant(Timed):
         """Break the cycle with that client, so that a tenant without keys can be freed although it is frozen."""
         self._key_owner = None
 
-    def pools_wanting(self, name: str) -> list[Lock]:
-        found = self.wanted.get(name)
-        return [] if found is None else [found] if isinstance(found, Lock) else list(found)
+    def pools_waiting_for(self, name: str) -> list[Lock]:
+        pools = self.pools_by_name.get(name)
+        return [] if pools is None else [pools] if isinstance(pools, Lock) else list(pools)
 
     def add_pool(self, pool: Lock) -> None:
         self.pools[pool.name] = pool
         for name in pool.name.split("\n")[1:]:
-            found = self.wanted.get(name)
-            if isinstance(found, dict):
-                found[pool] = None
+            pools = self.pools_by_name.get(name)
+            if isinstance(pools, dict):
+                pools[pool] = None
             else:
-                self.wanted[name] = pool if found is None else {found: None, pool: None}
+                self.pools_by_name[name] = pool if pools is None else {pools: None, pool: None}
 
     def remove_pool(self, pool: Lock) -> None:
         del self.pools[pool.name]
         for name in pool.name.split("\n")[1:]:
-            found = self.wanted[name]
-            if isinstance(found, dict) and len(found) > 1:
-                del found[pool]
+            pools = self.pools_by_name[name]
+            if isinstance(pools, dict) and len(pools) > 1:
+                del pools[pool]
             else:
-                del self.wanted[name]
+                del self.pools_by_name[name]
 
     def next_order(self) -> int:
         self.last_order += 1
         return self.last_order
 
-    def lift(self, stamp: int) -> None:
+    def raise_counters(self, stamp: int) -> None:
         """Raise the token and client counters above all values issued before the timestamp ``stamp``. This works even
         if the group has since been restored from a backup."""
         self.last_token = max(self.last_token, stamp << TOKENS_PER_SECOND_BITS)
@@ -188,13 +216,13 @@ class Tenant(Timed):
         self.metadata_max = min(quota_share.metadata_bytes, METADATA_BYTES_MAX)
 
     @property
-    def is_gone(self) -> bool:
+    def is_deleted(self) -> bool:
         """Whether the tenant has been deleted. A deleted tenant gets no grants, and its row is removed after all its
         other rows."""
-        return self.version == GONE
+        return self.version == DELETED_VERSION
 
     def due_key(self) -> Key:
-        return (self.seen + CLIENT_IDLE_MS, KIND_TENANT, self.number, 0, 0, "")
+        return (self.last_active + CLIENT_IDLE_MS, KIND_TENANT, self.number, 0, 0, "")
 
     @property
     def quota_share(self) -> QuotaShare:
@@ -212,11 +240,23 @@ class Client(Timed):
     """
 
     __slots__ = (
-        "answers", "caller", "chosen_ms", "ended", "leases", "nonce", "number", "process", "processes", "recalled",
-        "seen", "sender", "tenant", "watermark",
+        "answers",
+        "caller",
+        "chosen_ms",
+        "ended",
+        "last_active",
+        "leases",
+        "nonce",
+        "number",
+        "process",
+        "processes",
+        "recalled",
+        "sender",
+        "tenant",
+        "watermark",
     )  # fmt: skip
 
-    def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
+    def __init__(self, number: int, tenant: Tenant, last_active: int) -> None:
         self.number = number
         self.tenant = tenant
         self.nonce = b""
@@ -232,7 +272,7 @@ class Client(Timed):
         self.recalled: set[int] | None = None
         """The lease numbers of the client's delegated holds that have been recalled. This is an index of the rows. It
         is None until the first recall, because most clients never have one."""
-        self.seen = seen
+        self.last_active = last_active
         """The time at which the client last sent an operation or had a lease removed."""
         self.process = ""
         """The packed description of the client's process (level 5 and later)."""
@@ -250,7 +290,7 @@ class Client(Timed):
         self.recalled.add(lease_number)
 
     def due_key(self) -> Key:
-        return (self.seen + CLIENT_IDLE_MS, KIND_CLIENT, self.tenant.number, self.number, 0, "")
+        return (self.last_active + CLIENT_IDLE_MS, KIND_CLIENT, self.tenant.number, self.number, 0, "")
 
 
 class Lease(Timed):
@@ -260,7 +300,7 @@ class Lease(Timed):
     Most leases are plain, so the fields that only sessions need are class constants here to save memory.
     """
 
-    __slots__ = ("change", "client", "dead", "deadline", "number", "only")
+    __slots__ = ("change", "client", "deadline", "end_reason", "number", "sole_item")
 
     session = b""
     revoked = 0
@@ -273,34 +313,34 @@ class Lease(Timed):
         self.number = number
         self.deadline = deadline
         self.change = 0
-        self.dead = 0
+        self.end_reason = 0
         """The reason why the lease ended, or 0 while it is live. An ended lease cannot be extended and gets no
         grants."""
-        self.only: Hold | Waiter | None = None
+        self.sole_item: Hold | Waiter | None = None
         self.bucket = None
 
     def due_key(self) -> Key:
         return (self.deadline, KIND_LEASE, self.client.tenant.number, self.client.number, self.number, "")
 
     def holds(self) -> list[Hold]:
-        return [self.only] if isinstance(self.only, Hold) else []
+        return [self.sole_item] if isinstance(self.sole_item, Hold) else []
 
     def waiters(self) -> list[Waiter]:
-        return [self.only] if isinstance(self.only, Waiter) else []
+        return [self.sole_item] if isinstance(self.sole_item, Waiter) else []
 
     def size(self) -> int:
         """Return the number of holds and waiters."""
-        return 0 if self.only is None else 1
+        return 0 if self.sole_item is None else 1
 
     def attach(self, item: Hold | Waiter) -> None:
-        self.only = item
+        self.sole_item = item
 
     def detach(self, item: Hold | Waiter) -> None:
-        self.only = None
+        self.sole_item = None
 
     def find_seq(self, seq: int) -> Hold | Waiter | None:
         """Return the hold or waiter that the acquire with sequence number ``seq`` created, if any."""
-        return self.only if self.only is not None and self.only.seq == seq else None
+        return self.sole_item if self.sole_item is not None and self.sole_item.seq == seq else None
 
 
 class Session(Lease):
@@ -308,7 +348,7 @@ class Session(Lease):
 
     __slots__ = (
         "forgotten", "held", "held_by_seq", "incarnation", "is_announced", "lost", "metadata", "notes", "origins",
-        "over", "process", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters",
+        "pending_frees", "process", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters",
         "waiting",
     )  # fmt: skip
 
@@ -344,8 +384,8 @@ class Session(Lease):
         """Whether another part has noted that this part holds locks, and this part has not been empty since."""
         self.origins: dict[int, tuple[int, int]] = {}
         """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
-        self.over: list[int] | None = None
-        """The sequence numbers or tokens of the items that :meth:`next_over` has yet to return, in reverse order. The
+        self.pending_frees: list[int] | None = None
+        """The sequence numbers or tokens of the items that :meth:`next_to_free` has yet to return, in reverse order. The
         list is a cache derived from the state, and may include items that are already freed."""
 
     def holds(self) -> list[Hold]:
@@ -358,20 +398,22 @@ class Session(Lease):
     def size(self) -> int:
         return len(self.held) + len(self.waiting)
 
-    def next_over(self) -> Hold | Waiter | None:
+    def next_to_free(self) -> Hold | Waiter | None:
         """Return the next item to free from an ended or revoked session.
 
         Waiters come first, by seq. If the session has ended, its holds follow, by token.
         """
-        if not self.waiting and not (self.dead and self.held):
+        if not self.waiting and not (self.end_reason and self.held):
             return None
         while True:
-            if not self.over:
-                self.over = sorted(self.waiting, reverse=True) if self.waiting else sorted(self.held, reverse=True)
-            item = self.waiting.get(self.over[-1]) if self.waiting else self.held.get(self.over[-1])
+            if not self.pending_frees:
+                self.pending_frees = (
+                    sorted(self.waiting, reverse=True) if self.waiting else sorted(self.held, reverse=True)
+                )
+            item = self.waiting.get(self.pending_frees[-1]) if self.waiting else self.held.get(self.pending_frees[-1])
             if item is not None:
                 return item
-            self.over.pop()
+            self.pending_frees.pop()
 
     def attach(self, item: Hold | Waiter) -> None:
         if isinstance(item, Hold):
@@ -391,7 +433,7 @@ class Session(Lease):
         else:
             del self.waiting[item.seq]
             if not self.waiting:
-                self.over = None
+                self.pending_frees = None
 
     def find_seq(self, seq: int) -> Hold | Waiter | None:
         return self.waiting.get(seq) or self.held_by_seq.get(seq)
@@ -487,16 +529,16 @@ class Lock(Timed):
         return key is not None and key.lease.deadline == NEVER
 
     @property
-    def crowd(self) -> int:
+    def request_count(self) -> int:
         """The total number of holders and waiters."""
         return len(self.holders) + (0 if self.queue is None else len(self.queue))
 
-    def hold_of(self, token: int) -> Hold | None:
+    def find_hold(self, token: int) -> Hold | None:
         """Return the hold with this token, if any. A delegated hold matches every token in its range."""
         held = self.held
         if isinstance(held, list):
-            at = bisect_left(held, token, key=token_of)
-            return held[at] if at < len(held) and held[at].token == token else None
+            index = bisect_left(held, token, key=token_of)
+            return held[index] if index < len(held) and held[index].token == token else None
         if held is None or held.token == token:
             return held
         return held if isinstance(held, DelegatedHold) and held.token < token <= held.last_token else None
@@ -543,7 +585,7 @@ class Lock(Timed):
         return self.queue is not None and any(waiter.mode == PERMITS for waiter in self.queue.values())
 
     def due_key(self) -> Key:
-        return (self.closed_until, KIND_CLOSING, self.tenant.number, 0, 0, self.name)
+        return (self.closed_until, KIND_LOCK_DELAY, self.tenant.number, 0, 0, self.name)
 
 
 class Mark(Timed):
@@ -560,7 +602,7 @@ class Mark(Timed):
         """The expiry time, or 0 for a permanent mark. Permanent marks also have a timer, so that all marks of a deleted
         tenant can be found in order through its timers."""
         self.order = 0
-        """The arrival number of an offer while it is in ``Tenant.offered``, otherwise 0."""
+        """The arrival number of an offer while it is in ``Tenant.offer_index``, otherwise 0."""
         self.bucket = None
 
     def due_key(self) -> Key:
@@ -569,15 +611,29 @@ class Mark(Timed):
 
 class Waiter(Timed):
     __slots__ = (
-        "asked", "caller", "capacity", "lease", "lock", "lock_delay", "metadata", "mode", "order", "patient",
-        "permits", "request", "sdk_held", "seq", "steals", "until",
+        "caller",
+        "capacity",
+        "is_blocking",
+        "lease",
+        "lock",
+        "lock_delay",
+        "metadata",
+        "mode",
+        "order",
+        "permits",
+        "request",
+        "requested_at",
+        "sdk_held",
+        "seq",
+        "steals",
+        "until",
     )  # fmt: skip
 
-    def __init__(self, lock: Lock, lease: Lease, seq: int, asked: int, until: int) -> None:
+    def __init__(self, lock: Lock, lease: Lease, seq: int, requested_at: int, until: int) -> None:
         self.lock = lock
         self.lease = lease
         self.seq = seq
-        self.asked = asked
+        self.requested_at = requested_at
         """The value of the group clock at the log entry that contained the acquire. Deadlines sent to the client are
         relative to this time."""
         self.until = until
@@ -590,7 +646,7 @@ class Waiter(Timed):
         self.request = b""
         self.sdk_held = False
         """Whether the resulting hold gets the ``SDK_HELD`` flag."""
-        self.patient = True
+        self.is_blocking = True
         """False for a non-blocking acquire. Such a request waits only while negative cache entries or delegated holds
         are being recalled."""
         self.caller = ""
@@ -602,7 +658,7 @@ class Waiter(Timed):
     def uses_quota(self) -> bool:
         """Whether the waiter counts in ``Tenant.waiters``. It no longer counts once the waiter or its lease is flagged
         as ended."""
-        return self.bucket is not None and not self.lease.dead and not self.lease.revoked
+        return self.bucket is not None and not self.lease.end_reason and not self.lease.revoked
 
     def due_key(self) -> Key:
         return (self.until, KIND_WAITER, self.lock.tenant.number, self.lease.client.number, self.seq, "")
@@ -622,8 +678,25 @@ class Revocation:
 
 class Hold(Timed):
     __slots__ = (
-        "asked", "caller", "count", "counted", "flags", "kept", "lease", "lock", "lock_delay", "metadata",
-        "mode", "order", "permits", "request", "revocation", "seq", "since", "token", "why",
+        "caller",
+        "count",
+        "flags",
+        "grant_kind",
+        "lease",
+        "lock",
+        "lock_delay",
+        "metadata",
+        "mode",
+        "needs_quota",
+        "order",
+        "permits",
+        "renewer",
+        "request",
+        "requested_at",
+        "revocation",
+        "seq",
+        "since",
+        "token",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, token: int, mode: int, permits: int, since: int) -> None:
@@ -633,7 +706,7 @@ class Hold(Timed):
         self.token = token
         self.mode = mode
         self.permits = permits
-        self.since = self.asked = since
+        self.since = self.requested_at = since
         self.count = 1
         """The number of times that the session has acquired the lock reentrantly."""
         self.metadata = b""
@@ -641,16 +714,16 @@ class Hold(Timed):
         self.request = b""
         """The caller's request id, which lets a retry through another client find this hold."""
         self.flags = 0
-        """A combination of the bits ``SDK_HELD`` and ``TOLD`` (level 2 and later), or the type of a key."""
-        self.why = FREE
-        self.counted = mode != CACHE
+        """A combination of the bits ``SDK_HELD`` and ``SEEN_BY_RETRY`` (level 2 and later), or the type of a key."""
+        self.grant_kind = FREE
+        self.needs_quota = mode != CACHE
         """Whether the hold needs its own unit of quota. A hold obtained by claiming an offer shares that offer's unit
         for as long as the offer exists."""
         self.caller = ""
         self.order = 0
         """The arrival number of a tree lock, otherwise 0."""
         self.revocation: Revocation | None = None
-        self.kept: tuple[int, int] | None = None
+        self.renewer: tuple[int, int] | None = None
         """A pair for an ``SDK_HELD`` hold that a client other than its owner renews (level 3 and later). The first
         value is the renewing client's number. The second is the last deadline that was sent to any other client."""
         self.bucket = None
@@ -665,7 +738,7 @@ class Hold(Timed):
     def uses_quota(self) -> bool:
         """Whether the hold counts in ``Tenant.held``. It no longer counts once the hold or its lease is flagged as
         ended."""
-        if not self.counted or self.lease.dead:
+        if not self.needs_quota or self.lease.end_reason:
             return False
         return self.revocation is None or self.bucket is not None or self.key_type != 0
 
@@ -681,11 +754,11 @@ class DelegatedHold(Hold):
     delegated hold is always exclusive and has a plain lease.
     """
 
-    __slots__ = ("answer_until", "last_token")
+    __slots__ = ("last_token", "recall_deadline")
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, token: int, last_token: int, since: int) -> None:
         super().__init__(lock, lease, seq, token, EXCLUSIVE, 1, since)
         self.last_token = last_token
-        self.answer_until = 0
+        self.recall_deadline = 0
         """The time until which other requests wait for the client to respond to a recall, or 0 if the hold has not been
         recalled. After a recall, the hold's lease cannot be extended."""

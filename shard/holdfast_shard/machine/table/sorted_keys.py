@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-FEW: Final = 512
+SMALL_SIZE: Final = 512
 """The size up to which a table is always cheap enough to sort for each page. A table gets an index at twice this size,
 and loses it when it has shrunk to this size."""
 _PAGE_MAX: Final = 1024
@@ -22,40 +22,42 @@ class SortedKeys:
 
     def __init__(self, keys: Collection[Any]) -> None:
         ordered = sorted(keys)
-        self._pages: list[list[Any]] = [ordered[at : at + FEW] for at in range(0, len(ordered), FEW)]
+        self._pages: list[list[Any]] = [
+            ordered[start : start + SMALL_SIZE] for start in range(0, len(ordered), SMALL_SIZE)
+        ]
         """All keys in sorted order. No page is empty."""
         self._bounds: list[Any] = [page[0] for page in self._pages]
         """For each page but the first, a key that is above all earlier pages and not above any key of this page."""
 
     def add(self, key: Any) -> None:
-        at = self._page_of(key)
-        page = self._pages[at]
+        page_index = self._find_page(key)
+        page = self._pages[page_index]
         insort(page, key)
         if len(page) > _PAGE_MAX:
-            self._pages[at : at + 1] = [page[:FEW], page[FEW:]]
-            self._bounds.insert(at + 1, page[FEW])
+            self._pages[page_index : page_index + 1] = [page[:SMALL_SIZE], page[SMALL_SIZE:]]
+            self._bounds.insert(page_index + 1, page[SMALL_SIZE])
 
     def remove(self, key: Any) -> None:
-        at = self._page_of(key)
-        page = self._pages[at]
+        page_index = self._find_page(key)
+        page = self._pages[page_index]
         del page[bisect_left(page, key)]
         if not page:
-            del self._pages[at]
-            del self._bounds[at]
+            del self._pages[page_index]
+            del self._bounds[page_index]
 
     def starting_at(self, lowest: Any) -> Iterator[Any]:
-        for at in range(self._page_of(lowest), len(self._pages)):
-            page = self._pages[at]
+        for page_index in range(self._find_page(lowest), len(self._pages)):
+            page = self._pages[page_index]
             yield from page[bisect_left(page, lowest) :]
 
-    def _page_of(self, key: Any) -> int:
+    def _find_page(self, key: Any) -> int:
         return bisect_right(self._bounds, key, 1) - 1
 
 
 class KeyOrder:
     """The indexes of one kind of table, by tenant number and slot.
 
-    Report every change of a table that has at least ``FEW`` keys afterwards. Smaller tables need no report, which keeps
+    Report every change of a table that has at least ``SMALL_SIZE`` keys afterwards. Smaller tables need no report, which keeps
     the usual acquire and release free of this work.
     """
 
@@ -68,11 +70,11 @@ class KeyOrder:
         index = self._indexes.get((tenant, slot))
         if index is not None:
             index.add(key)
-        elif len(table) >= 2 * FEW:
+        elif len(table) >= 2 * SMALL_SIZE:
             self._indexes[tenant, slot] = SortedKeys(table)
 
     def removed(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
-        if len(table) <= FEW:
+        if len(table) <= SMALL_SIZE:
             self._indexes.pop((tenant, slot), None)
         elif (tenant, slot) in self._indexes:
             self._indexes[tenant, slot].remove(key)

@@ -59,17 +59,17 @@ class Timers(Timed):
     never affects the order or time at which items are returned.
     """
 
-    __slots__ = ("_bounds", "_buckets", "_group", "_number", "_soonest", "quiet_until")
+    __slots__ = ("_bounds", "_buckets", "_group", "_soonest", "_tenant_number", "quiet_until")
 
     def __init__(self, group: Timers | None = None, number: int = 0) -> None:
         """Create the timers of tenant ``number``. This object is itself scheduled as a single item in ``group``, the
         timers of the whole group."""
         self._group = group
-        self._number = number
+        self._tenant_number = number
         self.bucket = None
         self.quiet_until = NEVER
         """A lower bound on the earliest deadline."""
-        self._buckets = [Bucket(_before(-1))]
+        self._buckets = [Bucket(_lower_bound(-1))]
         self._bounds = [self._buckets[0].bound]
         """The lower bound of each bucket. The first bucket also takes the keys below its bound."""
         self._soonest: Timed | None = None
@@ -77,29 +77,29 @@ class Timers(Timed):
         is due at ``quiet_until``."""
 
     def due_key(self) -> Key:
-        return (self.quiet_until, 0, self._number, 0, 0, "")
+        return (self.quiet_until, 0, self._tenant_number, 0, 0, "")
 
-    def add(self, item: Timed, due: int) -> None:
-        """Schedule an item that is not scheduled yet. ``due`` is the first field of its key."""
-        at = len(self._buckets) - 1
-        if at and due <= self._buckets[at].first_due:
-            at = bisect_right(self._bounds, item.due_key(), 1) - 1
-        bucket = self._buckets[at]
+    def add(self, item: Timed, deadline: int) -> None:
+        """Schedule an item that is not scheduled yet. ``deadline`` is the first field of its key."""
+        index = len(self._buckets) - 1
+        if index and deadline <= self._buckets[index].first_due:
+            index = bisect_right(self._bounds, item.due_key(), 1) - 1
+        bucket = self._buckets[index]
         size = len(bucket.items)
         if size >= BUCKET_FULL:
             bucket.shrink_at = size >> 2
-            if due > bucket.last_due:
-                bucket, size = Bucket(_before(due)), 0
-                self._buckets.insert(at + 1, bucket)
-                self._bounds.insert(at + 1, bucket.bound)
+            if deadline > bucket.last_due:
+                bucket, size = Bucket(_lower_bound(deadline)), 0
+                self._buckets.insert(index + 1, bucket)
+                self._bounds.insert(index + 1, bucket.bound)
         bucket.items[item] = None
         item.bucket = bucket
-        if due > bucket.last_due:
-            bucket.last_due = due
+        if deadline > bucket.last_due:
+            bucket.last_due = deadline
         if size >= BUCKET_MAX:
-            self._divide(at, BUCKET_FULL)
-        if due < self.quiet_until:
-            self._note_soonest(item, due)
+            self._split_bucket(index, BUCKET_FULL)
+        if deadline < self.quiet_until:
+            self._set_soonest(item, deadline)
 
     def discard(self, item: Timed) -> None:
         """Cancel the item's timer, if it has one."""
@@ -112,21 +112,21 @@ class Timers(Timed):
         if size > bucket.shrink_at:
             return
         if not size and len(self._buckets) > 1:
-            at = 0 if self._buckets[0] is bucket else bisect_left(self._bounds, bucket.bound, 1)
-            del self._buckets[at]
-            del self._bounds[at]
+            index = 0 if self._buckets[0] is bucket else bisect_left(self._bounds, bucket.bound, 1)
+            del self._buckets[index]
+            del self._bounds[index]
         elif bucket.shrink_at:
             bucket.items = dict.fromkeys(list(bucket.items))
             bucket.shrink_at = size >> 2
 
-    def postpone(self, item: Timed, due: int) -> None:
-        """Reschedule an item whose deadline has moved later, to ``due``.
+    def postpone(self, item: Timed, deadline: int) -> None:
+        """Reschedule an item whose deadline has moved later, to ``deadline``.
 
         Without this call, the item is moved when its old deadline is reached. That is acceptable only if few items can
         reach their old deadline at once.
         """
         self.discard(item)
-        self.add(item, due)
+        self.add(item, deadline)
 
     def next_due(self) -> int | None:
         """Return the earliest deadline, or None if there is none."""
@@ -144,10 +144,10 @@ class Timers(Timed):
     def count(self) -> int:
         """Return the number of items that have a deadline. Items that are scheduled for ``NEVER`` do not count."""
         count = 0
-        for at, bucket in enumerate(self._buckets):
+        for index, bucket in enumerate(self._buckets):
             if bucket.last_due < NEVER:
                 count += len(bucket.items)
-            elif at and bucket.first_due >= NEVER:
+            elif index and bucket.first_due >= NEVER:
                 break
             else:
                 count += sum(item.due_key()[0] < NEVER for item in bucket.items)
@@ -155,42 +155,42 @@ class Timers(Timed):
 
     def take(self, clock: int, limit: int) -> list[tuple[Key, Timed]]:
         """Remove and return up to ``limit`` items that are due at ``clock``, in the order of their keys."""
-        taken: list[tuple[Key, Timed]] = []
+        expired: list[tuple[Key, Timed]] = []
         while self._buckets[0].items:
-            for row in self._divide(0, SCANNED_MAX):
-                due = row[0][0]
-                if due > clock or len(taken) >= limit:
-                    self._note_soonest(row[1], due)
-                    return taken
+            for row in self._split_bucket(0, SCANNED_MAX):
+                deadline = row[0][0]
+                if deadline > clock or len(expired) >= limit:
+                    self._set_soonest(row[1], deadline)
+                    return expired
                 self.discard(row[1])
-                taken.append(row)
-        self._note_soonest(None, NEVER)
-        return taken
+                expired.append(row)
+        self._set_soonest(None, NEVER)
+        return expired
 
-    def _note_soonest(self, item: Timed | None, due: int) -> None:
+    def _set_soonest(self, item: Timed | None, deadline: int) -> None:
         self._soonest = item
-        if due == self.quiet_until:
+        if deadline == self.quiet_until:
             return
-        self.quiet_until = due
+        self.quiet_until = deadline
         if self._group is not None:
             self._group.discard(self)
-            if due < NEVER:
-                self._group.add(self, due)
+            if deadline < NEVER:
+                self._group.add(self, deadline)
 
-    def _divide(self, at: int, size: int) -> list[tuple[Key, Timed]]:
+    def _split_bucket(self, index: int, size: int) -> list[tuple[Key, Timed]]:
         """Split a bucket into buckets of ``size`` items, and return the items of the first one in order.
 
         Items whose keys have grown beyond the bucket's range move to the correct bucket.
         """
-        old = self._buckets[at]
+        old = self._buckets[index]
         rows = [(item.due_key(), item) for item in old.items]
         rows.sort(key=_key_of)
-        end = len(rows) if at + 1 == len(self._bounds) else bisect_left(rows, self._bounds[at + 1], key=_key_of)
+        end = len(rows) if index + 1 == len(self._bounds) else bisect_left(rows, self._bounds[index + 1], key=_key_of)
         if end == len(rows) <= size:
             return rows
-        buckets = [_bucket_of(rows[begin : min(begin + size, end)]) for begin in range(0, end, size)]
-        self._buckets[at : at + 1] = buckets
-        self._bounds[at : at + 1] = [bucket.bound for bucket in buckets]
+        buckets = [_build_bucket(rows[begin : min(begin + size, end)]) for begin in range(0, end, size)]
+        self._buckets[index : index + 1] = buckets
+        self._bounds[index : index + 1] = [bucket.bound for bucket in buckets]
         for key, item in rows[end:]:
             self.add(item, key[0])
         return rows[: min(size, end)]
@@ -203,43 +203,43 @@ class GroupTimers(Timers):
 
     def next_due(self) -> int | None:
         while True:
-            due, first = super().next_due(), self._soonest
+            deadline, first = super().next_due(), self._soonest
             # The tenant may have discarded its earliest item in the meantime.
-            if not isinstance(first, Timers) or first.next_due() == due:
-                return due
+            if not isinstance(first, Timers) or first.next_due() == deadline:
+                return deadline
 
-    def take_of_all(self, clock: int, limit: int) -> list[Timed]:
+    def take_due_fairly(self, clock: int, limit: int) -> list[Timed]:
         """Remove and return items that are due at ``clock``, in key order.
 
         The tenants with due items share ``limit`` equally, and each gets at least one item.
         """
-        tenants = self._with_due(clock)
+        tenants = self._due_tenant_timers(clock)
         rows: list[tuple[Key, Timed]] = []
-        for each in tenants:
-            rows += each.take(clock, max(limit // len(tenants), 1))
+        for timers in tenants:
+            rows += timers.take(clock, max(limit // len(tenants), 1))
         rows.sort(key=_key_of)
         return [item for _, item in rows]
 
     def tenants_with_due(self, clock: int) -> list[int]:
         """Return the numbers of the tenants that have an item that is due at ``clock``."""
-        return [timers._number for timers in self._with_due(clock)]
+        return [timers._tenant_number for timers in self._due_tenant_timers(clock)]
 
-    def _with_due(self, clock: int) -> list[Timers]:
-        found: list[Timers] = []
+    def _due_tenant_timers(self, clock: int) -> list[Timers]:
+        due_timers: list[Timers] = []
         for key, timers in self.take(clock, NEVER):
             assert isinstance(timers, Timers)
             self.add(timers, key[0])
             if timers.has_due(clock):
-                found.append(timers)
-        return found
+                due_timers.append(timers)
+        return due_timers
 
 
-def _before(due: int) -> Key:
-    """Return a bound below the keys of all items that are due at ``due``."""
-    return (due, -1, 0, 0, 0, "")
+def _lower_bound(deadline: int) -> Key:
+    """Return a bound below the keys of all items that are due at ``deadline``."""
+    return (deadline, -1, 0, 0, 0, "")
 
 
-def _bucket_of(rows: list[tuple[Key, Timed]]) -> Bucket:
+def _build_bucket(rows: list[tuple[Key, Timed]]) -> Bucket:
     bucket = Bucket(rows[0][0])
     bucket.last_due, bucket.shrink_at = rows[-1][0][0], len(rows) >> 2
     for _, item in rows:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from holdfast.protocol.names import folders_of
 
-from .name_index import NONE, Entry, NameIndex
+from .name_index import NOT_FOUND, Entry, NameIndex
 
 
 class _Requests:
@@ -32,11 +32,11 @@ class _Requests:
     def remove(self, entry: Entry) -> None:
         name = entry[0]
         self.index.remove(entry)
-        following = self.index.earliest_at(name)
-        if following == NONE:
+        next_order = self.index.earliest_at(name)
+        if next_order == NOT_FOUND:
             del self.earliest[name]
         else:
-            self.earliest[name] = following
+            self.earliest[name] = next_order
 
 
 class Tree:
@@ -51,10 +51,10 @@ class Tree:
 
     def blocks(self, name: str, order: int, exclusive: bool) -> bool:
         """Return whether an earlier request for an ancestor or descendant of ``name`` conflicts with this request."""
-        rivals = self._all if exclusive else self._exclusive
-        if rivals.index.earliest_under(name + "/") < order:
+        conflicting = self._all if exclusive else self._exclusive
+        if conflicting.index.earliest_under(name + "/") < order:
             return True
-        return any(rivals.earliest.get(folder, NONE) < order for folder in folders_of(name))
+        return any(conflicting.earliest.get(folder, NOT_FOUND) < order for folder in folders_of(name))
 
     def add(self, name: str, order: int, exclusive: bool, waits: bool) -> None:
         """Add a request. Its ``order`` must be higher than that of all earlier requests."""
@@ -80,7 +80,7 @@ class Tree:
         self._all.remove((name, order))
         if exclusive:
             self._exclusive.remove((name, order))
-        return (self._exclusive if exclusive else self._all).earliest.get(name, NONE)
+        return (self._exclusive if exclusive else self._all).earliest.get(name, NOT_FOUND)
 
     def awaited_above(self, name: str) -> list[str]:
         """Return the ancestors (folders) of ``name`` for which a request is waiting."""
@@ -88,7 +88,7 @@ class Tree:
         return [folder for folder in folders_of(name) if folder in awaited] if awaited else []
 
     def is_awaited_below(self, name: str) -> bool:
-        return self._waiting.index.earliest_under(name + "/") != NONE
+        return self._waiting.index.earliest_under(name + "/") != NOT_FOUND
 
     def waiting_below(self, name: str, low: int, high: int, limit: int) -> list[int]:
         """Return the first ``limit`` requests that wait for a descendant of ``name`` and have an arrival number between

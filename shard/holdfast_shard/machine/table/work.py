@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from .name_index import NONE
+from .name_index import NOT_FOUND
 from .rows import Tenant
 
 UNLIMITED: Final = 1 << 60
@@ -19,7 +19,7 @@ TREE_STEPS: Final = 4
 """The work that it costs to check whether a tree lock can be granted. The check looks up each ancestor of the lock's
 name."""
 
-PASS_ON: Final = 0
+GRANT_NEXT: Final = 0
 """The task that grants a lock to the waiters at the head of its queue."""
 SWEEP: Final = 1
 """The task that grants the tree locks on a name's descendants once they are no longer blocked."""
@@ -34,35 +34,35 @@ Task = tuple[int, int, str]
 """A deferred task: (kind, slot, name). It refers to its row by name, so it is harmless if the row has been removed."""
 Span = tuple[int, int]
 """The range of arrival numbers that a task examines."""
-EVERYTHING: Final = (0, NONE)
+FULL_SPAN: Final = (0, NOT_FOUND)
 
 
-def widened(old: Span | None, new: Span) -> Span:
+def merge_spans(old: Span | None, new: Span) -> Span:
     """Return the smallest span that covers both of the given spans."""
     return new if old is None else (min(old[0], new[0]), max(old[1], new[1]))
 
 
-class Work:
-    __slots__ = ("_strained", "deferred", "steps_left", "steps_max")
+class WorkBudget:
+    __slots__ = ("_slow_path_tenants", "deferred", "steps_left", "steps_max")
 
     def __init__(self) -> None:
         self.steps_max = self.steps_left = UNLIMITED
         self.deferred: dict[int, OrderedDict[Task, Span]] = {}
         """The deferred tasks of each tenant, with the tenants in turn order. This is part of the replicated state."""
-        self._strained: list[Tenant] = []
+        self._slow_path_tenants: list[Tenant] = []
 
     def begin_entry(self, steps_max: int) -> None:
         self.steps_max = self.steps_left = steps_max
-        while self._strained:
-            tenant = self._strained.pop()
-            tenant.is_strained, tenant.crowd_steps = False, 0
+        while self._slow_path_tenants:
+            tenant = self._slow_path_tenants.pop()
+            tenant.needs_slow_path, tenant.scan_steps = False, 0
 
-    def defer(self, tenant: int, task: Task, span: Span = EVERYTHING) -> None:
+    def defer(self, tenant: int, task: Task, span: Span = FULL_SPAN) -> None:
         """Defer a task to the tenant's next turn. A task that is already deferred keeps its position."""
         tasks = self.deferred.get(tenant)
         if tasks is None:
             tasks = self.deferred[tenant] = OrderedDict()
-        tasks[task] = widened(tasks.get(task), span)
+        tasks[task] = merge_spans(tasks.get(task), span)
 
     def is_deferred(self, tenant: int, task: Task) -> bool:
         return tenant in self.deferred and task in self.deferred[tenant]
@@ -71,16 +71,16 @@ class Work:
         """Return the slots in which a deferred task may still grant a lock."""
         return {slot for tasks in self.deferred.values() for _, slot, name in tasks if name}
 
-    def strain(self, tenant: Tenant) -> None:
+    def require_slow_path(self, tenant: Tenant) -> None:
         """Make the tenant's remaining operations in this log entry take the slow path, which checks deadlines and the
         budget."""
-        if not tenant.is_strained:
-            tenant.is_strained = True
-            self._strained.append(tenant)
+        if not tenant.needs_slow_path:
+            tenant.needs_slow_path = True
+            self._slow_path_tenants.append(tenant)
 
-    def charge_crowd(self, tenant: Tenant, rows: int, rows_per_step: int) -> None:
+    def charge_scan(self, tenant: Tenant, rows: int, rows_per_step: int) -> None:
         """Charge the tenant for the holders or waiters that one indivisible operation iterates over."""
         if rows > CROWD_MAX:
-            tenant.crowd_steps += rows // rows_per_step
+            tenant.scan_steps += rows // rows_per_step
             tenant.work += rows // rows_per_step
-            self.strain(tenant)
+            self.require_slow_path(tenant)

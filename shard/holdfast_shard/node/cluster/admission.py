@@ -13,16 +13,16 @@ from holdfast_shard.formation import Formation
 from .members import Members
 
 
-class Admission:
+class ServerAdmission:
     """Checks a caller's HELLO. A check that fails raises the error that the caller should receive.
 
-    ``requires`` returns the level that callers must support.
+    ``required_level`` returns the level that callers must support.
     """
 
-    def __init__(self, formation: Formation, members: Members, requires: Callable[[], int]) -> None:
+    def __init__(self, formation: Formation, members: Members, required_level: Callable[[], int]) -> None:
         self._formation = formation
         self._members = members
-        self._requires = requires
+        self._required_level = required_level
 
     def check_hello(self, hello: Hello) -> None:
         formation = self._formation
@@ -50,9 +50,9 @@ class Admission:
         return hello.role in (Role.NODE, Role.BALANCER) and self._members.layout.is_removed(hello.node)
 
     def check_levels(self, levels: tuple[int, int]) -> None:
-        if levels[1] < self._requires():
+        if levels[1] < self._required_level():
             raise VersionMismatch(
-                f"this cluster is at level {self._requires()}, but the caller supports at most {levels[1]}:"
+                f"this cluster is at level {self._required_level()}, but the caller supports at most {levels[1]}:"
                 " upgrade the caller to this node's release"
             )
 
@@ -65,5 +65,5 @@ class Admission:
             # A node's certificate is valid for the router role, because nodes announce their addresses in that role.
             allowed = {router_name(cluster), *(node_name(each.node, cluster) for each in self._members.layout.nodes)}
         if not {any_node_name(cluster), *allowed} & names:
-            shown = ", ".join(sorted(names)) or "no name"
-            raise Unauthenticated(f"a certificate for {shown} is not valid for a {role} of cluster {cluster}")
+            names_text = ", ".join(sorted(names)) or "no name"
+            raise Unauthenticated(f"a certificate for {names_text} is not valid for a {role} of cluster {cluster}")

@@ -8,23 +8,23 @@ from contextlib import closing
 
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.tls import LinkTls
-from holdfast.servers.visits import Visit
+from holdfast.servers.visits import BriefConnection
 
 Message = tuple[Msg, int, bytes]
 """The kind, group and body of a message."""
 
 
 async def exchange(
-    address: str, tls: LinkTls | None, messages: Sequence[Message], awaited: Msg, timeout_s: float
+    address: str, tls: LinkTls | None, messages: Sequence[Message], response_kind: Msg, timeout_s: float
 ) -> bytes:
-    """Send the messages, and return the body of the first response of the ``awaited`` kind.
+    """Send the messages, and return the body of the first response of the ``response_kind`` kind.
 
     Raises one of ``visits.FAILURES`` if the node cannot be reached, refuses the request or does not respond in time.
     """
-    node = Visit()
+    link = BriefConnection()
     async with asyncio.timeout(timeout_s):
-        await node.open(address, tls)
-        with closing(node):
-            for request, (kind, group, body) in enumerate(messages):
-                node.connection.send(kind, group, request, body)
-            return await node.receive(awaited)
+        await link.open(address, tls)
+        with closing(link):
+            for request_id, (kind, group, body) in enumerate(messages):
+                link.connection.send(kind, group, request_id, body)
+            return await link.receive(response_kind)

@@ -8,7 +8,7 @@ import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError
 from holdfast.protocol.frames import decoder
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted_repr
 from holdfast.servers.address_book import Addresses
 from holdfast_shard.formation import Formation
 
@@ -24,7 +24,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """The node that has forwarded the request, or 0. A request is forwarded only once."""
 
     def __repr__(self) -> str:
-        return redacted(self, "token")
+        return redacted_repr(self, "token")
 
 
 class Joined(msgspec.Struct, frozen=True):
@@ -35,14 +35,14 @@ class Joined(msgspec.Struct, frozen=True):
     addresses: Addresses
 
 
-_NO_VERDICTS: Final = (
+_RETRYABLE_CODES: Final = (
     Code.NOT_LEADER, Code.UNAVAILABLE, Code.OVERLOADED, Code.OUTCOME_UNKNOWN, Code.WRONG_CLUSTER, Code.BAD_MESSAGE,
 )  # fmt: skip
 
 
-def is_verdict(error: Exception) -> bool:
+def is_final_refusal(error: Exception) -> bool:
     """Return whether the cluster has refused a JOIN, so that another node would give the same response."""
-    return isinstance(error, HoldfastError) and error.code not in _NO_VERDICTS
+    return isinstance(error, HoldfastError) and error.code not in _RETRYABLE_CODES
 
 
 decode_join_request: Final = decoder(JoinRequest)

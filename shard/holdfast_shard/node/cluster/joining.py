@@ -16,19 +16,19 @@ from typing import Final
 
 from holdfast.protocol.errors import BadMessage, Conflict, WrongCluster
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.messages import Msg, NodeRecord
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.formation import FormationError
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import FAILURES
+from holdfast.servers.visits import CONNECTION_ERRORS
 from holdfast_shard.formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
 from holdfast_shard.raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
 
 from .exchange import exchange
-from .join_messages import Joined, JoinRequest, decode_joined, is_verdict
+from .join_messages import Joined, JoinRequest, decode_joined, is_final_refusal
 from .members import MEMBERS_FILE, write_members
 
 RESPONSE_S: Final = 4.0
@@ -61,7 +61,10 @@ class JoinSettings:
 
 
 async def join(
-    disk: Disk, settings: JoinSettings, tls: Certificates | None, draw: Callable[[int], bytes] = secrets.token_bytes
+    disk: Disk,
+    settings: JoinSettings,
+    tls: Certificates | None,
+    random_bytes: Callable[[int], bytes] = secrets.token_bytes,
 ) -> None:
     """Return once the data directory is complete, joining the cluster if it is not.
 
@@ -73,9 +76,9 @@ async def join(
     token = await _await_token(disk, settings)
     if token is None:
         return
-    identity = _identity(disk, draw)
-    request = JoinRequest(token.text, identity, settings.address, KNOWN, settings.zone)
-    joined = await _ask(request, token, settings.addresses, tls)
+    identity = _load_or_create_identity(disk, random_bytes)
+    request = JoinRequest(token.text, identity, settings.address, SUPPORTED_LEVELS, settings.zone)
+    joined = await _request_join(request, token, settings.addresses, tls)
     write_members(disk, joined.formation.cluster, joined.addresses)
     fill_directory(disk, joined.formation, joined.node, joined=NodeRecord(joined.node, settings.address, identity))
     log.info("joined the cluster", extra={"cluster": token.cluster, "node": joined.node})
@@ -90,64 +93,66 @@ async def _await_token(disk: Disk, settings: JoinSettings) -> JoinToken | None:
                 return token
         elif disk.exists(IDENTITY_FILE):
             return None
-        if log_throttle.due("token"):
+        if log_throttle.allow("token"):
             log.warning("waiting for a join token or a data directory", extra={"data": disk.place})
         await asyncio.sleep(RETRY_S)
 
 
-def _identity(disk: Disk, draw: Callable[[int], bytes]) -> str:
+def _load_or_create_identity(disk: Disk, random_bytes: Callable[[int], bytes]) -> str:
     """Return the identity of an earlier attempt, or store a new one."""
-    others = [name for name in disk.names() if name.removesuffix(TEMPORARY_SUFFIX) not in _EXPECTED_FILES]
-    if others:
+    unexpected_files = [name for name in disk.names() if name.removesuffix(TEMPORARY_SUFFIX) not in _EXPECTED_FILES]
+    if unexpected_files:
         raise FormationError(
-            f"{disk.place} has no {FORMATION_FILE}, but it has other files, such as {others[0]}. Restore that file "
+            f"{disk.place} has no {FORMATION_FILE}, but it has other files, such as {unexpected_files[0]}. Restore that file "
             "from another node's copy, or use an empty directory to join as a new node"
         )
-    earlier = disk.read(IDENTITY_FILE).decode(errors="replace").strip() if disk.exists(IDENTITY_FILE) else ""
-    identity = earlier or draw(IDENTITY_BYTES).hex()
+    stored = disk.read(IDENTITY_FILE).decode(errors="replace").strip() if disk.exists(IDENTITY_FILE) else ""
+    identity = stored or random_bytes(IDENTITY_BYTES).hex()
     # Write an earlier identity again, because that attempt may have been killed before it had synced the directory.
     disk.write_atomic(IDENTITY_FILE, identity.encode())
     return identity
 
 
-async def _ask(request: JoinRequest, token: JoinToken, addresses: Sequence[str], tls: Certificates | None) -> Joined:
+async def _request_join(
+    request: JoinRequest, token: JoinToken, addresses: Sequence[str], tls: Certificates | None
+) -> Joined:
     """Send the request to one node after another, until the cluster accepts or refuses it."""
     loop, log_throttle = asyncio.get_running_loop(), LogThrottle()
-    conflict_ends: float | None = None
+    conflict_deadline: float | None = None
     while True:
-        reachable, troubles = await resolve_all(addresses)
-        for address in reachable:
+        resolved, errors = await resolve_all(addresses)
+        for address in resolved:
             # TLS proves that the server is a node of the token's cluster before the token is sent.
-            security = None if tls is None else tls.toward_any_node(token.cluster)
+            link_tls = None if tls is None else tls.for_any_node(token.cluster)
             try:
-                body = await exchange(address, security, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_S)
-                return _checked(decode_joined(body), token)
+                body = await exchange(address, link_tls, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_S)
+                return _validate_response(decode_joined(body), token)
             except Conflict as error:
-                conflict_ends = conflict_ends or loop.time() + CONFLICT_S
-                if loop.time() >= conflict_ends:
+                conflict_deadline = conflict_deadline or loop.time() + CONFLICT_S
+                if loop.time() >= conflict_deadline:
                     raise JoinRefused(f"cannot join: {error}") from None
-                troubles[address] = error
+                errors[address] = error
                 break
-            except FAILURES as error:
-                if is_verdict(error):
+            except CONNECTION_ERRORS as error:
+                if is_final_refusal(error):
                     raise JoinRefused(f"cannot join: {error}") from None
-                troubles[address] = error
-        why = "; ".join(f"{address}: {_explained(error)}" for address, error in troubles.items())
-        if all(isinstance(error, _WRONG_SERVER) for error in troubles.values()):
-            raise JoinRefused(f"cannot join: {why}")
-        if log_throttle.due(tuple(map(type, troubles.values()))):
-            log.warning("cannot join yet; retrying", extra={"why": why})
+                errors[address] = error
+        reason = "; ".join(f"{address}: {_explain_error(error)}" for address, error in errors.items())
+        if all(isinstance(error, _WRONG_SERVER) for error in errors.values()):
+            raise JoinRefused(f"cannot join: {reason}")
+        if log_throttle.allow(tuple(map(type, errors.values()))):
+            log.warning("cannot join yet; retrying", extra={"why": reason})
         await asyncio.sleep(RETRY_S)
 
 
-def _checked(joined: Joined, token: JoinToken) -> Joined:
+def _validate_response(joined: Joined, token: JoinToken) -> Joined:
     joined.formation.check()
     if joined.formation.cluster != token.cluster:
         raise WrongCluster(f"the node belongs to cluster {joined.formation.cluster}")
     return joined
 
 
-def _explained(error: Exception) -> str:
+def _explain_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"{error.verify_message} (check --tls-ca; certificates from before nodes could join must be renewed once "

@@ -21,24 +21,24 @@ from holdfast.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
-from holdfast.protocol.frames import UNREADABLE, Kind, Options, encode
+from holdfast.protocol.frames import DECODE_ERRORS, Kind, Options, encode
 from holdfast.protocol.layout import Layout, NodeLayout
 from holdfast.protocol.messages import Msg, Role, refusal_of
 from holdfast.protocol.security.join_tokens import parse_join_token
-from holdfast.protocol.security.tls import Certificates, any_node_name, names_shown
+from holdfast.protocol.security.tls import Certificates, any_node_name, peer_dns_names
 from holdfast.protocol.stream import Connection
 from holdfast.servers.connections import host_of
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import FAILURES
+from holdfast.servers.visits import CONNECTION_ERRORS
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.joins import Join
 from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.serving.requests import internal_request
 
-from .admission import Admission
+from .admission import ServerAdmission
 from .exchange import exchange
-from .join_messages import Joined, JoinRequest, decode_join_request, is_verdict
+from .join_messages import Joined, JoinRequest, decode_join_request, is_final_refusal
 from .members import Members
 
 JOINS_MAX: Final = 32
@@ -47,7 +47,7 @@ COMMIT_S: Final = 2.0
 """The longest time for which the leader waits for its proposal to be applied."""
 FORWARD_S: Final = 3.0
 """The longest time for which another node waits for the leader."""
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 """The interval at which the leader checks whether its proposal has been applied."""
 RETRY_MS: Final = 1000
 """The time after which a newcomer should ask an overloaded node again."""
@@ -58,30 +58,30 @@ log = logging.getLogger("holdfast.node")
 class JoinServer:
     """Handles the JOIN requests that reach this node.
 
-    ``leading`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
-    ``down`` returns the nodes that seem to be down.
+    ``meta_if_leader`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
+    ``down_nodes`` returns the nodes that seem to be down.
     """
 
     def __init__(
         self,
         formation: Callable[[], Formation],
         members: Members,
-        admission: Admission,
+        admission: ServerAdmission,
         *,
         tls: Certificates | None,
         clocks: Clocks,
-        leading: Callable[[], MetaMachine | None],
+        meta_if_leader: Callable[[], MetaMachine | None],
         propose: Callable[[bytes], None],
-        down: Callable[[], list[int]],
+        down_nodes: Callable[[], list[int]],
     ) -> None:
         self._formation = formation
         self._members = members
         self._admission = admission
         self._tls = tls
         self._clocks = clocks
-        self._leading = leading
+        self._meta_if_leader = meta_if_leader
         self._propose = propose
-        self._down = down
+        self._down_nodes = down_nodes
         self._tasks: dict[Connection, asyncio.Task[None]] = {}
         self._log_throttle = LogThrottle()
 
@@ -100,9 +100,9 @@ class JoinServer:
 
     async def _respond(self, connection: Connection, body: bytes) -> None:
         try:
-            request = self._read(connection, body)
-            join = self._join_of(request)
-            if (meta := self._leading()) is not None:
+            request = self._read_request(connection, body)
+            join = self._build_join(request)
+            if (meta := self._meta_if_leader()) is not None:
                 response = await self._admit(meta, join)
             elif request.via:
                 raise NotLeader("the node does not lead the meta group")
@@ -117,44 +117,44 @@ class JoinServer:
 
     def _refuse(self, connection: Connection, error: HoldfastError) -> None:
         refusal, address = refusal_of(error), host_of(connection)
-        if not isinstance(error, NotLeader) and self._log_throttle.due(address):
+        if not isinstance(error, NotLeader) and self._log_throttle.allow(address):
             log.warning("refused a caller", extra={"address": address, "why": refusal.message})
         connection.send(Msg.REFUSED, 0, 0, encode(refusal))
         connection.close()
 
-    def _read(self, connection: Connection, body: bytes) -> JoinRequest:
+    def _read_request(self, connection: Connection, body: bytes) -> JoinRequest:
         try:
             request = decode_join_request(body)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadMessage(f"invalid JOIN: {error}") from None
         if self._tls is not None:
-            names, shared = names_shown(connection.transport), any_node_name(self._formation().cluster)
+            names, shared_name = peer_dns_names(connection.transport), any_node_name(self._formation().cluster)
             if request.via:
                 self._admission.check_names(Role.NODE, request.via, names)
-            elif shared not in names:
-                raise Unauthenticated(f"the certificate of a newcomer must have the name {shared}: use node.pem")
+            elif shared_name not in names:
+                raise Unauthenticated(f"the certificate of a newcomer must have the name {shared_name}: use node.pem")
         self._admission.check_levels(request.levels)
         return request
 
-    def _join_of(self, request: JoinRequest) -> Join:
+    def _build_join(self, request: JoinRequest) -> Join:
         token, cluster = parse_join_token(request.token, "the request"), self._formation().cluster
         if token.cluster != cluster:
             raise WrongCluster(f"this node belongs to cluster {cluster}, but the token is for cluster {token.cluster}")
         now_ms = int(self._clocks.unix_s() * 1000)
         return Join(
-            token.id, token.digest, now_ms, request.identity, request.address, request.zone, tuple(self._down())
+            token.id, token.digest, now_ms, request.identity, request.address, request.zone, tuple(self._down_nodes())
         )
 
     async def _admit(self, meta: MetaMachine, join: Join) -> bytes:
         meta.check_join(join)
-        if meta.layout.node_with(join.identity) is None:
+        if meta.layout.node_by_identity(join.identity) is None:
             self._propose(internal_request(Kind.JOIN, [Options(change=encode(join))]))
-        for _ in range(round(COMMIT_S / LOOK_S)):
-            if (node := meta.layout.node_with(join.identity)) is not None:
+        for _ in range(round(COMMIT_S / POLL_S)):
+            if (node := meta.layout.node_by_identity(join.identity)) is not None:
                 self._check_unused(node, meta.layout)
                 log.info("a node has joined", extra={"peer": node.node, "address": join.address})
                 return encode(Joined(node.node, self._formation(), self._members.book.addresses))
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         raise Unavailable("the meta group has not recorded the join yet")
 
     def _check_unused(self, node: NodeLayout, layout: Layout) -> None:
@@ -171,7 +171,7 @@ class JoinServer:
         members = self._members
         messages = [(Msg.JOIN, 0, encode(request))]
         attempts = [
-            asyncio.create_task(exchange(address, members.toward(node, self._tls), messages, Msg.JOIN, FORWARD_S))
+            asyncio.create_task(exchange(address, members.tls_for(node, self._tls), messages, Msg.JOIN, FORWARD_S))
             for node, address in members.meta_addresses().items()
             if node != members.record.node
         ]
@@ -179,8 +179,8 @@ class JoinServer:
             for attempt in asyncio.as_completed(attempts):
                 try:
                     return await attempt
-                except FAILURES as error:
-                    if is_verdict(error):
+                except CONNECTION_ERRORS as error:
+                    if is_final_refusal(error):
                         raise
         finally:
             for task in attempts:

@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.layout import Layout, genesis_layout
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.security.tls import Certificates, LinkTls
-from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
+from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, ReportedAddress
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import META_GROUP
 from holdfast_shard.raft.disk import Disk
@@ -37,7 +37,7 @@ RETRY_S: Final = 5.0
 log = logging.getLogger("holdfast.node")
 
 
-class _File(msgspec.Struct):
+class _MembersFile(msgspec.Struct):
     version: int
     cluster: str
     addresses: Addresses
@@ -53,8 +53,8 @@ def read_members(disk: Disk, cluster: str) -> Addresses:
     try:
         if not disk.exists(MEMBERS_FILE):
             return Addresses()
-        file = msgspec.json.decode(disk.read(MEMBERS_FILE), type=_File)
-    except (OSError, DiskError, *UNREADABLE) as error:
+        file = msgspec.json.decode(disk.read(MEMBERS_FILE), type=_MembersFile)
+    except (OSError, DiskError, *DECODE_ERRORS) as error:
         raise ValueError(str(error)) from error
     if file.version != MEMBERS_VERSION:
         raise ValueError(f"its version must be {MEMBERS_VERSION}, got {file.version}")
@@ -66,7 +66,7 @@ def read_members(disk: Disk, cluster: str) -> Addresses:
 
 
 def write_members(disk: Disk, cluster: str, addresses: Addresses) -> None:
-    file = _File(MEMBERS_VERSION, cluster, addresses, _checksum(addresses))
+    file = _MembersFile(MEMBERS_VERSION, cluster, addresses, _checksum(addresses))
     disk.write_atomic(MEMBERS_FILE, msgspec.json.format(msgspec.json.encode(file), indent=1))
 
 
@@ -103,13 +103,13 @@ class Members:
         self._is_running = False
         self._has_failed = False
         self._timer: asyncio.TimerHandle | None = None
-        self._retry: asyncio.TimerHandle | None = None
-        self.own = Reported("", 0)
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self.own_report = ReportedAddress("", 0)
         """This node's report of its address."""
-        self.book = AddressBook(self._changed)
-        self.book.follow({record.node: record.address for record in formation.nodes}, 0)
+        self.book = AddressBook(self._on_book_changed)
+        self.book.merge_logged({record.node: record.address for record in formation.nodes}, 0)
         self.book.merge(self._load())
-        self._passed_version = self.layout.version
+        self._published_version = self.layout.version
 
     @property
     def layout(self) -> Layout:
@@ -135,11 +135,11 @@ class Members:
         meta, addresses = self.layout.groups[META_GROUP], self.book.current
         return {node: addresses[node] for node in (*meta.voters, *meta.newcomers) if node in addresses}
 
-    def toward(self, node: int, tls: Certificates | None) -> LinkTls | None:
+    def tls_for(self, node: int, tls: Certificates | None) -> LinkTls | None:
         """Return the TLS settings for connecting to a node."""
-        return None if tls is None else tls.toward_node(node, self._cluster, joined=self._genesis.node(node) is None)
+        return None if tls is None else tls.for_node(node, self._cluster, joined=self._genesis.node(node) is None)
 
-    def follow(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
+    def merge_record(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
         """Adopt what is newer in this version of the meta group's record."""
         self.book.merge(Addresses({}, addresses, version, layout))
 
@@ -147,46 +147,48 @@ class Members:
         """Report ``address`` as this node's address.
 
         The version is at least the Unix time, so that it exceeds those of earlier starts even if the file is lost or
-        old. If the clock is wrong too, :meth:`learn` corrects the version.
+        old. If the clock is wrong too, :meth:`merge` corrects the version.
         """
-        stored = self.book.addresses.reported.get(self._node, self.own)
+        stored = self.book.addresses.reported.get(self._node, self.own_report)
         self._is_running = True
-        self._report(address, max(stored.version + 1, wall_ms))
+        self._set_own_address(address, max(stored.version + 1, wall_ms))
 
-    def _report(self, address: str, version: int) -> None:
-        self.own = Reported(address, min(version, VERSION_MAX))
-        self.book.merge(Addresses({self._node: self.own}))
+    def _set_own_address(self, address: str, version: int) -> None:
+        self.own_report = ReportedAddress(address, min(version, VERSION_MAX))
+        self.book.merge(Addresses({self._node: self.own_report}))
 
-    def learn(self, news: Addresses) -> None:
+    def merge(self, update: Addresses) -> None:
         """Adopt what is newer in a peer's addresses. If they contradict this node's own report, supersede them."""
-        others = dict(news.reported)
-        mine = others.pop(self._node, self.own)
-        if mine != self.own and mine.version >= self.own.version:
-            self._report(self.own.address, mine.version + 1)
+        others = dict(update.reported)
+        echoed_report = others.pop(self._node, self.own_report)
+        if echoed_report != self.own_report and echoed_report.version >= self.own_report.version:
+            self._set_own_address(self.own_report.address, echoed_report.version + 1)
         # The book ignores this node's own report until it has heard that the node has joined.
-        self.book.merge(replace(news, reported=others | {self._node: self.own} if self._is_running else others))
+        self.book.merge(
+            replace(update, reported=others | {self._node: self.own_report} if self._is_running else others)
+        )
 
-    def encoded(self) -> bytes:
+    def encode_addresses(self) -> bytes:
         """Return the body of a MEMBERS message."""
         return encode(self.book.addresses)
 
-    def _changed(self, moved: list[int]) -> None:
+    def _on_book_changed(self, moved: list[int]) -> None:
         if not self._is_running:
             return
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._pass_on)
+            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._publish_and_store)
         for node in moved:
             if node != self._node:
                 log.info("a node has a new address", extra={"peer": node, "address": self.book.address_of(node)})
                 self._on_moved(node)
         self._on_nodes()
 
-    def _pass_on(self) -> None:
+    def _publish_and_store(self) -> None:
         self._timer = None
-        self._publish(self.encoded())
+        self._publish(self.encode_addresses())
         self._store()
-        if self.layout.version > self._passed_version:
-            self._passed_version = self.layout.version
+        if self.layout.version > self._published_version:
+            self._published_version = self.layout.version
             self._on_layout(self.layout)
 
     def _load(self) -> Addresses:
@@ -197,8 +199,8 @@ class Members:
             return Addresses()
 
     def _store(self) -> None:
-        if self._retry is not None:
-            self._retry.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
         try:
             write_members(self._disk, self._cluster, self.book.addresses)
         except (OSError, DiskError) as error:
@@ -206,15 +208,15 @@ class Members:
                 log.warning("cannot write members.json; retrying", extra={"why": str(error)})
             self._has_failed = True
             if self._is_running:
-                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._store)
+                self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._store)
         else:
             self._has_failed = False
 
     def close(self) -> None:
         """Stop passing on changes, and store those that are still being collected."""
         self._is_running = False
-        if self._retry is not None:
-            self._retry.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -19,7 +19,7 @@ from typing import Annotated, Final
 import msgspec
 
 from holdfast.protocol.errors import BadMessage, WrongCluster
-from holdfast.protocol.frames import UNREADABLE, decoder, encode
+from holdfast.protocol.frames import DECODE_ERRORS, decoder, encode
 from holdfast.servers.formation import FormationError
 from holdfast_shard.raft.disk import Disk
 from holdfast_shard.raft.disk_errors import DiskError
@@ -70,21 +70,21 @@ class WriteNumbers:
     ) -> None:
         self._identity = identity
         self._disk = disk
-        self._synced = synced
+        self._own_write_number = synced
         self._identities = identities
         self._is_enabled = is_enabled
         self._publish = publish
         self._on_old_copy = on_old_copy
         self._timer: asyncio.TimerHandle | None = None
-        self._numbers = self._load()
-        self._stored = dict(self._numbers)
+        self._write_numbers = self._load()
+        self._stored = dict(self._write_numbers)
         self._published = b""
 
     def check(self) -> None:
         """Raise :class:`OldCopy` if this node's journal is known to be too short. Call this before the first write."""
-        synced = self._synced()
+        synced = self._own_write_number()
         if self.is_behind(self._identity, synced):
-            raise OldCopy(self._disk.place, synced, self._numbers[self._identity])
+            raise OldCopy(self._disk.place, synced, self._write_numbers[self._identity])
 
     def start(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(EXCHANGE_S, self._exchange)
@@ -98,35 +98,37 @@ class WriteNumbers:
     def for_handshake(self, peer: int) -> bytes:
         """Return the numbers for a HELLO or WELCOME, which must be short: the peer's and this node's own."""
         identity = self._identities().get(peer)
-        return self._encoded({identity: self._numbers[identity]} if identity in self._numbers else {})
+        return self._encode({identity: self._write_numbers[identity]} if identity in self._write_numbers else {})
 
-    def _encoded(self, numbers: dict[str, int]) -> bytes:
-        return encode({**numbers, self._identity: self._synced()}) if self._is_enabled() else b""
+    def _encode(self, numbers: dict[str, int]) -> bytes:
+        return encode({**numbers, self._identity: self._own_write_number()}) if self._is_enabled() else b""
 
     def admit(self, peer: int, identity: str, body: bytes) -> None:
         """Learn the numbers in a peer's HELLO or WELCOME, and raise :class:`WrongCluster` if the peer is behind.
 
         The peer may only seem so, because a later number has overtaken its message. It then just connects again.
         """
-        shown = self.learn(body).get(identity, 0)
-        if self.is_behind(identity, shown):
+        reported = self.merge(body).get(identity, 0)
+        if self.is_behind(identity, reported):
             raise WrongCluster(
-                f"node {peer} seems to run on an older copy of its data directory: it is at write {shown}, but had "
-                f"reached write {self._numbers[identity]}"
+                f"node {peer} seems to run on an older copy of its data directory: it is at write {reported}, but had "
+                f"reached write {self._write_numbers[identity]}"
             )
 
-    def learn(self, body: bytes) -> dict[str, int]:
+    def merge(self, body: bytes) -> dict[str, int]:
         """Adopt the higher numbers in a peer's message, and return all of its numbers.
 
         Raises :class:`BadMessage`, or :class:`WrongCluster` if the message shows that this node is an old copy.
         """
         try:
             # A copy from before the upgrade to level 5 shows no numbers.
-            told = _decode_numbers(body) if body else {}
-        except UNREADABLE as error:
+            received = _decode_numbers(body) if body else {}
+        except DECODE_ERRORS as error:
             raise BadMessage(f"the peer sent invalid write numbers: {error}") from None
-        highest = {each: max(self._numbers.get(each, 0), told.get(each, 0)) for each in self._identities().values()}
-        self._numbers = {each: number for each, number in highest.items() if number}
+        highest = {
+            each: max(self._write_numbers.get(each, 0), received.get(each, 0)) for each in self._identities().values()
+        }
+        self._write_numbers = {each: number for each, number in highest.items() if number}
         try:
             self.check()
         except OldCopy as failure:
@@ -134,15 +136,15 @@ class WriteNumbers:
             self._store()
             self._on_old_copy(failure)
             raise WrongCluster("this node runs on an older copy of its data directory") from None
-        return told
+        return received
 
     def is_behind(self, identity: str, number: int) -> bool:
-        return number < self._numbers.get(identity, 0)
+        return number < self._write_numbers.get(identity, 0)
 
     def _exchange(self) -> None:
         self.start()
         self._store()
-        body = self._encoded(self._numbers)
+        body = self._encode(self._write_numbers)
         if body != self._published:
             self._published = body
             self._publish(body)
@@ -154,19 +156,19 @@ class WriteNumbers:
             content = self._disk.read(WRITES_FILE)
             if content[:_CRC_BYTES] == _checksum(content[_CRC_BYTES:]):
                 return _decode_numbers(content[_CRC_BYTES:])
-            why = "its checksum is wrong"
-        except (OSError, DiskError, *UNREADABLE) as error:
-            why = str(error)
-        log.warning("ignored the file of write numbers; they will come from other nodes", extra={"why": why})
+            reason = "its checksum is wrong"
+        except (OSError, DiskError, *DECODE_ERRORS) as error:
+            reason = str(error)
+        log.warning("ignored the file of write numbers; they will come from other nodes", extra={"why": reason})
         return {}
 
     def _store(self) -> None:
-        if self._numbers == self._stored:
+        if self._write_numbers == self._stored:
             return
-        body = encode(self._numbers)
+        body = encode(self._write_numbers)
         try:
             self._disk.write_atomic(WRITES_FILE, _checksum(body) + body)
         except (OSError, DiskError) as error:
             log.warning("cannot write the file of write numbers; retrying", extra={"why": str(error)})
         else:
-            self._stored = dict(self._numbers)
+            self._stored = dict(self._write_numbers)

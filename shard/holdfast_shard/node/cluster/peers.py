@@ -14,27 +14,27 @@ from functools import partial
 from typing import Final
 
 from holdfast.protocol.errors import BadMessage, HoldfastError, VersionMismatch, WrongCluster
-from holdfast.protocol.frames import UNREADABLE
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.frames import DECODE_ERRORS
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
-from holdfast.servers.address_book import VERSION_MAX, Addresses, Reported, decode_addresses
+from holdfast.servers.address_book import VERSION_MAX, Addresses, ReportedAddress, decode_addresses
 from holdfast.servers.links import Dialer, resolve_all
-from holdfast.servers.visits import FAILURES, visit
+from holdfast.servers.visits import CONNECTION_ERRORS, connect_to_node
 from holdfast_shard.formation import Formation
 from holdfast_shard.node.environment import Clocks
 
 from .members import Members
 from .old_copies import WriteNumbers
 
-YIELD_S: Final = 0.5
+DIAL_DELAY_S: Final = 0.5
 """The time for which the node with the lower number waits before it dials. Two connections that cross replace each
 other, so one node must go first."""
 DOWN_S: Final = 2.0
 """The time without a connection after which a peer counts as down. It covers the wait before dialling."""
-SEEK_S: Final = 2.0
+DISCOVERY_S: Final = 2.0
 """The pause between two searches at the addresses of ``--join`` while no peer is connected."""
 
 _PEER: Final = int(Msg.PEER)
@@ -51,7 +51,7 @@ class Peers:
         tls: Certificates | None,
         members: Members,
         writes: WriteNumbers,
-        requires: Callable[[], int],
+        required_level: Callable[[], int],
         clocks: Clocks,
         on_connected: Callable[[int], None],
         on_disconnected: Callable[[int], None],
@@ -59,7 +59,7 @@ class Peers:
         on_unfinished: Callable[[int], None] = lambda _: None,
         silence_s_min: float = 0.0,
     ) -> None:
-        """Create the connection set. ``requires`` returns the level that every peer must support.
+        """Create the connection set. ``required_level`` returns the level that every peer must support.
 
         ``on_message`` receives the peer's node number, followed by the arguments of a :attr:`Connection.receivers`
         callback. It may also be assigned later, but before the first connection. ``on_unfinished`` receives the
@@ -70,8 +70,8 @@ class Peers:
         self._node = node
         self._tls = tls
         self._members = members
-        self._writes = writes
-        self._requires = requires
+        self._write_numbers = writes
+        self._required_level = required_level
         self._clocks = clocks
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
@@ -80,86 +80,86 @@ class Peers:
         self._silence_s_min = silence_s_min
         self.on_link: Callable[[int, Connection, int], None] | None = None
         """The callback for each new connection, with the peer's node number and the newest level that it supports."""
-        self._live: dict[int, Connection] = {}
-        self._informed: set[int] = set()
+        self._connections: dict[int, Connection] = {}
+        self._gossip_peers: set[int] = set()
         """The connected peers that accept MEMBERS and WRITES messages."""
-        self._dialing: dict[int, asyncio.Task[None]] = {}
+        self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self._unreached: set[int] = set()
         """The peers for which a failure to connect has been logged since their last connection."""
-        self._absent_at: dict[int, float] = {}
+        self._absent_since: dict[int, float] = {}
         """The time since which each peer without a connection has been dialled."""
         self._is_running = False
 
     def start(self) -> None:
         self._is_running = True
-        self.follow_nodes()
+        self.sync_nodes()
 
-    def follow_nodes(self) -> None:
+    def sync_nodes(self) -> None:
         """Dial the nodes that have joined, and disconnect from those that have been removed."""
         members = self._members
-        for peer in [peer for peer in self._dialing if peer not in members.book.current]:
+        for peer in [peer for peer in self._dial_tasks if peer not in members.book.current]:
             self._stop_dialing(peer)
-            self._absent_at.pop(peer, None)
+            self._absent_since.pop(peer, None)
             self._clocks.forget(peer)
-        for peer, connection in list(self._live.items()):
+        for peer, connection in list(self._connections.items()):
             if members.layout.is_removed(peer):
                 self._clocks.forget(peer)
                 connection.abort()
         for peer in members.book.current:
-            if peer != self._node and peer not in self._dialing:
+            if peer != self._node and peer not in self._dial_tasks:
                 self.redial(peer)
 
-    def down(self) -> list[int]:
+    def down_nodes(self) -> list[int]:
         """Return the nodes that this node has been dialling for ``DOWN_S`` without success."""
         now = asyncio.get_running_loop().time()
-        return sorted(peer for peer, at in self._absent_at.items() if now - at >= DOWN_S)
+        return sorted(peer for peer, since in self._absent_since.items() if now - since >= DOWN_S)
 
     def redial(self, peer: int) -> None:
         """Start dialling a peer from the beginning, unless it is connected."""
-        if self._is_running and peer not in self._live and self._may_dial(peer):
-            self._absent_at.setdefault(peer, asyncio.get_running_loop().time())
+        if self._is_running and peer not in self._connections and self._may_dial(peer):
+            self._absent_since.setdefault(peer, asyncio.get_running_loop().time())
             self._stop_dialing(peer)
-            self._dialing[peer] = asyncio.create_task(self._dial(peer), name=f"dial node {peer}")
+            self._dial_tasks[peer] = asyncio.create_task(self._dial(peer), name=f"dial node {peer}")
 
     def _may_dial(self, peer: int) -> bool:
         """Return whether the peer's address is known, unless this node has replaced the peer at that address."""
         members = self._members
         address = members.book.current.get(peer)
-        return address is not None and (address != members.own.address or peer in members.layout.staying)
+        return address is not None and (address != members.own_report.address or peer in members.layout.remaining_nodes)
 
     def _stop_dialing(self, peer: int) -> None:
-        task = self._dialing.pop(peer, None)
+        task = self._dial_tasks.pop(peer, None)
         if task is not None:
             task.cancel()
 
     async def _dial(self, peer: int) -> None:
-        await self._dialer(peer).run()
+        await self._create_dialer(peer).run()
 
-    async def seek(self, hints: Sequence[str]) -> None:
+    async def discover(self, seeds: Sequence[str]) -> None:
         """Ask the servers at these addresses where the other nodes are, whenever no peer is connected."""
-        limit_s = LINK_DIAL_S
-        while hints:
-            await asyncio.sleep(SEEK_S)
-            if self._live:
-                limit_s = LINK_DIAL_S
+        timeout_s = LINK_DIAL_S
+        while seeds:
+            await asyncio.sleep(DISCOVERY_S)
+            if self._connections:
+                timeout_s = LINK_DIAL_S
                 continue
-            for address in (await resolve_all(hints, limit_s))[0]:
-                with suppress(*FAILURES):
-                    async with asyncio.timeout(limit_s):
-                        with closing(await visit(self._formation, address, self._tls)) as node:
+            for address in (await resolve_all(seeds, timeout_s))[0]:
+                with suppress(*CONNECTION_ERRORS):
+                    async with asyncio.timeout(timeout_s):
+                        with closing(await connect_to_node(self._formation, address, self._tls)) as node:
                             welcome = node.welcome
                     if welcome.members and self._members.is_member(welcome.node, welcome.identity):
-                        self._members.learn(decode_addresses(welcome.members))
-            limit_s = min(2 * limit_s, LINK_DIAL_S_MAX)
+                        self._members.merge(decode_addresses(welcome.members))
+            timeout_s = min(2 * timeout_s, LINK_DIAL_S_MAX)
 
     def publish(self, kind: Msg, body: bytes) -> None:
         """Send a MEMBERS or WRITES message to the peers that accept it."""
-        for peer in sorted(self._informed):
-            self._live[peer].send(kind, 0, 0, body)
+        for peer in sorted(self._gossip_peers):
+            self._connections[peer].send(kind, 0, 0, body)
 
     def send(self, messages: dict[int, list[bytes]]) -> None:
         for peer, bundles in messages.items():
-            connection = self._live.get(peer)
+            connection = self._connections.get(peer)
             if connection is not None:
                 for bundle in bundles[:-1]:
                     connection.send(_PEER, 0, 0, bundle)
@@ -168,27 +168,27 @@ class Peers:
 
     @property
     def connections(self) -> set[Connection]:
-        return set(self._live.values())
+        return set(self._connections.values())
 
-    def accepted(self, hello: Hello, connection: Connection) -> None:
+    def on_accepted(self, hello: Hello, connection: Connection) -> None:
         """Learn a peer's address from its HELLO, and use its connection unless it wanted to reach another node."""
         peer = hello.node
         if hello.to in (0, self._node):
             self._stop_dialing(peer)
             if peer in self._unreached:
                 log.info("connected again", extra={"peer": peer})
-            self._use(peer, connection, bool(hello.address), hello.levels[1])
+            self._adopt_connection(peer, connection, bool(hello.address), hello.levels[1])
         if not hello.address:
-            self._members.book.met_earlier_release(peer)
+            self._members.book.record_legacy_node(peer)
         elif 0 <= hello.address_version <= VERSION_MAX:
-            self._members.learn(Addresses({peer: Reported(hello.address, hello.address_version)}))
+            self._members.merge(Addresses({peer: ReportedAddress(hello.address, hello.address_version)}))
 
-    def _use(self, peer: int, connection: Connection, is_informed: bool, level: int) -> None:
+    def _adopt_connection(self, peer: int, connection: Connection, accepts_gossip: bool, level: int) -> None:
         assert self.on_message is not None
-        old = self._live.get(peer)
-        self._live[peer] = connection
+        old = self._connections.get(peer)
+        self._connections[peer] = connection
         self._unreached.discard(peer)
-        self._absent_at.pop(peer, None)
+        self._absent_since.pop(peer, None)
         connection.silence_s_min = self._silence_s_min
         connection.on_unfinished = partial(self._on_unfinished, peer)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
@@ -196,72 +196,72 @@ class Peers:
         connection.receivers[Msg.WRITES] = partial(self._on_writes, connection)
         if self.on_link is not None:
             self.on_link(peer, connection, level)
-        if is_informed:
-            self._informed.add(peer)
+        if accepts_gossip:
+            self._gossip_peers.add(peer)
         else:
-            self._informed.discard(peer)
+            self._gossip_peers.discard(peer)
         self._on_connected(peer)
         if old is not None and old is not connection:
             old.abort()
 
-    def _on_members(self, connection: Connection, group: int, request: int, body: bytes) -> None:
+    def _on_members(self, connection: Connection, group: int, request_id: int, body: bytes) -> None:
         try:
-            news = decode_addresses(body)
-        except UNREADABLE as error:
+            update = decode_addresses(body)
+        except DECODE_ERRORS as error:
             connection.abort(BadMessage(f"the peer sent invalid addresses: {error}"))
         else:
-            self._members.learn(news)
+            self._members.merge(update)
 
-    def _on_writes(self, connection: Connection, group: int, request: int, body: bytes) -> None:
+    def _on_writes(self, connection: Connection, group: int, request_id: int, body: bytes) -> None:
         try:
-            self._writes.learn(body)
+            self._write_numbers.merge(body)
         except HoldfastError as error:
             connection.abort(error)
 
-    def closed(self, peer: int, connection: Connection) -> None:
-        if self._live.get(peer) is connection:
-            del self._live[peer]
-            self._informed.discard(peer)
+    def on_closed(self, peer: int, connection: Connection) -> None:
+        if self._connections.get(peer) is connection:
+            del self._connections[peer]
+            self._gossip_peers.discard(peer)
             self._on_disconnected(peer)
-            if peer in self._dialing:
-                self._absent_at[peer] = asyncio.get_running_loop().time()
+            if peer in self._dial_tasks:
+                self._absent_since[peer] = asyncio.get_running_loop().time()
             else:
                 self.redial(peer)
 
-    def _dialer(self, peer: int) -> Dialer:
+    def _create_dialer(self, peer: int) -> Dialer:
         formation, members = self._formation, self._members
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             if welcome.cluster != formation.cluster or not members.is_member(welcome.node, welcome.identity):
                 raise WrongCluster("a different node is listening at this address")
-            if welcome.levels[1] < self._requires():
+            if welcome.levels[1] < self._required_level():
                 # The peer would skip the entries that it does not understand and diverge from the other replicas.
                 raise VersionMismatch(
-                    f"this cluster is at level {self._requires()}, but the peer supports at most {welcome.levels[1]}:"
+                    f"this cluster is at level {self._required_level()}, but the peer supports at most {welcome.levels[1]}:"
                     " upgrade the peer to this node's release"
                 )
-            members.book.welcomed(peer, dialer.address, welcome, members.learn)
-            self._writes.admit(peer, welcome.identity, welcome.writes)
-            if self._dialing.get(peer) is not task:
+            members.book.on_welcome(peer, dialer.address, welcome, members.merge)
+            self._write_numbers.admit(peer, welcome.identity, welcome.writes)
+            if self._dial_tasks.get(peer) is not task:
                 # The WELCOME changed the peer's address, or the peer's own connection arrived first.
                 connection.abort()
                 return
-            self._clocks.heard(peer, welcome.wall_ms)
-            self._use(peer, connection, bool(welcome.members), welcome.levels[1])
+            self._clocks.record_peer_time(peer, welcome.wall_ms)
+            self._adopt_connection(peer, connection, bool(welcome.members), welcome.levels[1])
             if welcome.members:
-                connection.send(Msg.MEMBERS, 0, 0, members.encoded())
+                connection.send(Msg.MEMBERS, 0, 0, members.encode_addresses())
 
-        def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
+        def on_message(connection: Connection, kind: int, group: int, request_id: int, body: bytes) -> None:
             if kind == Msg.REFUSED:
                 connection.abort(decode_refusal(body).error())
 
-        def on_trouble(why: str) -> None:
+        def on_error(reason: str) -> None:
             self._unreached.add(peer)
-            log.warning("cannot connect to node", extra={"peer": peer, "why": why})
+            log.warning("cannot connect to node", extra={"peer": peer, "why": reason})
 
-        task = self._dialing[peer]
+        task = self._dial_tasks[peer]
         dialer: Dialer = Dialer(
-            lambda: members.book.next_attempt(peer, [self._node, *self._live]),
+            lambda: members.book.next_attempt(peer, [self._node, *self._connections]),
             lambda: Hello(
                 PROTOCOL_VERSION,
                 Role.NODE,
@@ -269,28 +269,28 @@ class Peers:
                 formation.cluster,
                 self._node,
                 members.record.identity,
-                levels=KNOWN,
+                levels=SUPPORTED_LEVELS,
                 wall_ms=self._clocks.wall_ms,
                 to=peer,
-                address=members.own.address,
-                address_version=members.own.version,
-                writes=self._writes.for_handshake(peer),
+                address=members.own_report.address,
+                address_version=members.own_report.version,
+                writes=self._write_numbers.for_handshake(peer),
             ),
-            tls=lambda: members.toward(peer, self._tls),
+            tls=lambda: members.tls_for(peer, self._tls),
             on_welcome=on_welcome,
             on_message=on_message,
-            on_closed=lambda connection: self.closed(peer, connection),
-            on_trouble=on_trouble,
-            on_wrong_server=lambda: members.book.displaced(peer),
-            delay_s=YIELD_S if peer > self._node else 0.0,
+            on_closed=lambda connection: self.on_closed(peer, connection),
+            on_error=on_error,
+            on_wrong_server=lambda: members.book.record_wrong_server(peer),
+            delay_s=DIAL_DELAY_S if peer > self._node else 0.0,
         )
         return dialer
 
     async def close(self) -> None:
         self._is_running = False
-        tasks = list(self._dialing.values())
+        tasks = list(self._dial_tasks.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for connection in list(self._live.values()):
+        for connection in list(self._connections.values()):
             connection.close()

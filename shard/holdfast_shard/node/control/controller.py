@@ -18,9 +18,9 @@ from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
-from holdfast.protocol.messages import Msg, Welcome, owners_of
+from holdfast.protocol.messages import Msg, Welcome, slot_owners
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.zones import nodes_in, zone_warnings
+from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.layout import Arrangement
 from holdfast_shard.node.serving.requests import internal_request
@@ -34,7 +34,7 @@ from .voter_plan import MembershipPlan
 
 ROUND_S: Final = 1.0
 """The time between two regular rounds."""
-QUICK_S: Final = 0.02
+EXTRA_ROUND_S: Final = 0.02
 """The time from progress in a membership change to an extra round. It doubles with each round without progress."""
 RESPONSE_S: Final = 1.0
 """The longest time for which a round waits for reports."""
@@ -46,7 +46,7 @@ CONNECT_S: Final = 3.0
 """The longest time for which the first round waits for connections. A node without one would count as down."""
 EXPORT_S: Final = 60.0
 """The time limit for a message with the export of a move, which may have 1 MiB, while its connection stays open."""
-REPORT_KEPT_S: Final = 2.5
+REPORT_MAX_AGE_S: Final = 2.5
 """The age up to which a report is used. A slow node may respond to every survey too late for its round."""
 
 log = logging.getLogger("holdfast.node")
@@ -62,18 +62,18 @@ class Controller:
         self, node: int, local: StepExecutor, now: Callable[[], float], *, propose: Callable[[bytes], None]
     ) -> None:
         self._node = node
-        self._local = local
+        self._executor = local
         self._now = now
         self._propose = propose
         self._loop = asyncio.get_running_loop()
         self._meta: MetaMachine | None = None
         self._layout: Layout | None = None
-        """The layout at the last call of :meth:`follow`."""
+        """The layout at the last call of :meth:`on_meta_state`."""
         self._timer: asyncio.TimerHandle | None = None
-        self._links: dict[int, Connection] = {}
+        self._connections: dict[int, Connection] = {}
         self._reports: dict[int, tuple[float, NodeReport]] = {}
         """The last report of each node, with the time of its arrival."""
-        self._welcomed: set[int] = set()
+        self._connected_nodes: set[int] = set()
         """The nodes that have accepted a connection of this controller, whatever their release."""
         self._round_trips_s: dict[int, float] = {}
         """The shortest time in which each connected node has responded to a survey."""
@@ -82,22 +82,22 @@ class Controller:
         self._round = 0
         self._is_regular = True
         """Whether the open round is a regular one. Only those move leaders for balance."""
-        self._regular_at = 0.0
+        self._regular_round_at = 0.0
         """The time of the next regular round."""
-        self._quick_s = QUICK_S
-        self._awaited: set[int] = set()
+        self._extra_round_s = EXTRA_ROUND_S
+        self._pending_nodes: set[int] = set()
         """The nodes that have not responded in the open round. The set is empty between rounds."""
-        self._late: set[int] = set()
+        self._late_nodes: set[int] = set()
         """The nodes that have missed a round and not responded in time since. Extra rounds do not wait for them."""
-        self._balance = Steps()
+        self._leader_steps = Steps()
         """The leadership transfers of the last regular round."""
         self._mover: SlotMover | None = None
-        self._replies: dict[int, tuple[Connection, asyncio.Future[MoveReply | None]]] = {}
+        self._move_replies: dict[int, tuple[Connection, asyncio.Future[MoveReply | None]]] = {}
         """The mover's open requests, by number."""
-        self._request = 0
+        self._last_request_id = 0
         self._is_placed = False
         """Whether the last round found the voters of all groups as wanted."""
-        self._awaiting: tuple[Waiting, ...] | None = None
+        self._last_waiting: tuple[Waiting, ...] | None = None
         """The changes that the last round waited for, apart from the moves that the mover is carrying out."""
         self.view: ControllerView | None = None
         """The state of the cluster in the last round, or None if this node has not finished one as the controller."""
@@ -110,9 +110,9 @@ class Controller:
     def waiting(self) -> tuple[str, ...]:
         """The changes that the controller could not make, because a node is down, slow or not ready to lead."""
         blocked = [each.detail for each in self.view.waiting if each.reason != "catching_up"] if self.view else []
-        return *blocked, *self._balance.waiting
+        return *blocked, *self._leader_steps.waiting
 
-    def follow(self, meta: MetaMachine | None) -> None:
+    def on_meta_state(self, meta: MetaMachine | None) -> None:
         """Take note of the meta group's state after a turn. ``meta`` is None unless this node leads that group."""
         previous, self._meta = self._layout, meta
         self._layout = None if meta is None else meta.layout
@@ -121,14 +121,20 @@ class Controller:
         if meta is None:
             self._stop()
         elif previous is None:
-            self._mover = SlotMover(meta, ask=self._ask, propose=self._propose, on_rest=self._hurry, now=self._now)
+            self._mover = SlotMover(
+                meta,
+                send=self._send_move_request,
+                propose=self._propose,
+                on_idle=self._request_extra_round,
+                now=self._now,
+            )
             self._started_at, self._faults = self._now(), FaultWatch()
-            self._regular_at = self._started_at + PAUSE_S
-            self._schedule(ROUND_S)
+            self._regular_round_at = self._started_at + PAUSE_S
+            self._schedule_round(ROUND_S)
         elif previous is not meta.layout:
             _log_groups(previous, meta.layout)
             _log_nodes(previous, meta.layout)
-            self._hurry()
+            self._request_extra_round()
         elif self.view is not None and self.view.layout is meta.layout and self.view.record_version != meta.version:
             self.view = replace(self.view, record_version=meta.version, join_tokens=meta.join_tokens)
         if meta is not None and self.view is not None and self.view.level != meta.level:
@@ -140,89 +146,98 @@ class Controller:
         if self._mover is not None:
             self._mover.held_until = self._now() + seconds
 
-    def _hurry(self) -> None:
+    def _request_extra_round(self) -> None:
         """Start an extra round as soon as the open one has ended."""
-        self._quick_s = QUICK_S
-        if self.view is not None and not self._awaited:
-            self._schedule(0.0)
+        self._extra_round_s = EXTRA_ROUND_S
+        if self.view is not None and not self._pending_nodes:
+            self._schedule_round(0.0)
 
     def _stop(self) -> None:
         if self._timer is not None and self._mover is not None:
             self._timer.cancel()
             self._mover.close()
-            self._timer, self._mover, self.view, self._balance = None, None, None, Steps()
-            for memory in (self._links, self._reports, self._awaited, self._late, self._welcomed, self._round_trips_s):
-                memory.clear()
+            self._timer, self._mover, self.view, self._leader_steps = None, None, None, Steps()
+            for collection in (
+                self._connections,
+                self._reports,
+                self._pending_nodes,
+                self._late_nodes,
+                self._connected_nodes,
+                self._round_trips_s,
+            ):
+                collection.clear()
 
-    def linked(self, node: int, connection: Connection, welcome: Welcome) -> None:
+    def on_connected(self, node: int, connection: Connection, welcome: Welcome) -> None:
         """Use a new connection, unless the node runs a release that has no controller."""
-        self._links.pop(node, None)
-        self._welcomed.add(node)
+        self._connections.pop(node, None)
+        self._connected_nodes.add(node)
         if welcome.levels[1] >= HARDENED:
-            self._links[node] = connection
+            self._connections[node] = connection
             connection.receivers[Msg.SURVEY] = partial(self._on_report, node, connection)
             connection.receivers[Msg.MOVE] = self._on_move_reply
 
-    async def _ask(self, node: int, request: MoveRequest) -> MoveReply | None:
+    async def _send_move_request(self, node: int, request: MoveRequest) -> MoveReply | None:
         """Send one of the mover's requests to a node. Return None if it does not respond in time."""
         if node == self._node:
-            return self._local.serve_move(request)
-        connection = self._links.get(node)
+            return self._executor.serve_move(request)
+        connection = self._connections.get(node)
         if connection is None or connection.closed or connection.paused:
             return None
-        number = self._request = self._request % 0xFFFFFFFF + 1
+        request_id = self._last_request_id = self._last_request_id % 0xFFFFFFFF + 1
         reply: asyncio.Future[MoveReply | None] = self._loop.create_future()
-        self._replies[number] = connection, reply
-        connection.send(Msg.MOVE, 0, number, encode(request))
+        self._move_replies[request_id] = connection, reply
+        connection.send(Msg.MOVE, 0, request_id, encode(request))
         try:
-            async with asyncio.timeout(EXPORT_S if request.step or request.wants_export else REPORT_KEPT_S):
+            async with asyncio.timeout(EXPORT_S if request.step or request.wants_export else REPORT_MAX_AGE_S):
                 return await reply
         except TimeoutError:
             return None
         finally:
-            del self._replies[number]
+            del self._move_replies[request_id]
 
-    def _on_move_reply(self, _group: int, request: int, body: bytes) -> None:
-        _, reply = self._replies.get(request, (None, None))
+    def _on_move_reply(self, _group: int, request_id: int, body: bytes) -> None:
+        _, reply = self._move_replies.get(request_id, (None, None))
         if reply is not None and not reply.done():
             reply.set_result(decode_move_reply(body))
 
-    def _after(self, delay_s: float, call: Callable[[], None]) -> None:
+    def _set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, call)
+        self._timer = self._loop.call_later(delay_s, callback)
 
-    def _schedule(self, extra_in_s: float) -> None:
+    def _schedule_round(self, extra_in_s: float) -> None:
         """Start an extra round after this time, unless a regular one is due first."""
-        regular_in_s = max(self._regular_at - self._now(), 0.0)
-        self._after(min(regular_in_s, extra_in_s), partial(self._survey, is_regular=regular_in_s <= extra_in_s))
+        regular_in_s = max(self._regular_round_at - self._now(), 0.0)
+        self._set_timer(
+            min(regular_in_s, extra_in_s), partial(self._start_round, is_regular=regular_in_s <= extra_in_s)
+        )
 
-    def _survey(self, *, is_regular: bool) -> None:
+    def _start_round(self, *, is_regular: bool) -> None:
         now = self._now()
         if self._is_connecting(now):
-            self._after(QUICK_S, partial(self._survey, is_regular=is_regular))
+            self._set_timer(EXTRA_ROUND_S, partial(self._start_round, is_regular=is_regular))
             return
         self._surveyed_at = now
         self._round = self._round % 0xFFFFFFFF + 1
         self._is_regular = is_regular
         if is_regular:
-            self._regular_at = now + ROUND_S
+            self._regular_round_at = now + ROUND_S
         self._drop_closed_links()
-        self._reports[self._node] = now, self._local.report()
-        self._awaited = set(self._links) if is_regular else self._links.keys() - self._late
-        self._send(Msg.SURVEY, lambda _: b"")
-        self._after(RESPONSE_S if self._awaited else 0.0, self._decide)
+        self._reports[self._node] = now, self._executor.report()
+        self._pending_nodes = set(self._connections) if is_regular else self._connections.keys() - self._late_nodes
+        self._broadcast(Msg.SURVEY, lambda _: b"")
+        self._set_timer(RESPONSE_S if self._pending_nodes else 0.0, self._finish_round)
 
     def _is_connecting(self, now: float) -> bool:
         """Return whether the first round should still wait for a connection to one of this node's peers."""
         is_early = self.view is None and now - self._started_at < CONNECT_S
-        return is_early and not self._welcomed.issuperset(self._local.connected_at)
+        return is_early and not self._connected_nodes.issuperset(self._executor.connected_at)
 
     def _drop_closed_links(self) -> None:
-        for node in [node for node, connection in self._links.items() if connection.closed]:
-            for by_node in (self._links, self._reports, self._round_trips_s):
+        for node in [node for node, connection in self._connections.items() if connection.closed]:
+            for by_node in (self._connections, self._reports, self._round_trips_s):
                 by_node.pop(node, None)
-        for connection, reply in self._replies.values():
+        for connection, reply in self._move_replies.values():
             if connection.closed and not reply.done():
                 reply.set_result(None)
 
@@ -231,30 +246,34 @@ class Controller:
         """The round trip to the farthest node."""
         return max(self._round_trips_s.values(), default=0.0)
 
-    def _on_report(self, node: int, connection: Connection, _group: int, request: int, body: bytes) -> None:
-        if self._links.get(node) is not connection:
+    def _on_report(self, node: int, connection: Connection, _group: int, request_id: int, body: bytes) -> None:
+        if self._connections.get(node) is not connection:
             return
         self._reports[node] = self._now(), decode_node_report(body)
-        if request == self._round and node in self._awaited:
+        if request_id == self._round and node in self._pending_nodes:
             self._round_trips_s[node] = min(self._round_trips_s.get(node, RESPONSE_S), self._now() - self._surveyed_at)
-            self._awaited.remove(node)
-            self._late.discard(node)
-            if not self._awaited:
-                self._decide()
+            self._pending_nodes.remove(node)
+            self._late_nodes.discard(node)
+            if not self._pending_nodes:
+                self._finish_round()
 
-    def _decide(self) -> None:
+    def _finish_round(self) -> None:
         meta, mover, now = self._meta, self._mover, self._now()
         assert meta is not None
         assert mover is not None
-        self._late |= self._awaited
-        self._awaited = set()
-        reports = {node: report for node, (at, report) in self._reports.items() if now - at < REPORT_KEPT_S}
-        plan = MembershipPlan(meta.layout, reports, self._balance.slow)
+        self._late_nodes |= self._pending_nodes
+        self._pending_nodes = set()
+        reports = {
+            node: report
+            for node, (received_at, report) in self._reports.items()
+            if now - received_at < REPORT_MAX_AGE_S
+        }
+        plan = MembershipPlan(meta.layout, reports, self._leader_steps.slow)
         if meta.level >= HARDENED:
             plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
         self._is_placed = meta.level >= HARDENED and not plan.waiting
         slots_waiting = mover.review(plan.leaders, plan.move_statuses(), self._round_trip_s)
-        silent = {node for node in meta.layout.staying if node not in reports or node in self._late}
+        silent = {node for node in meta.layout.remaining_nodes if node not in reports or node in self._late_nodes}
         self._faults.observe(silent, plan.leaders, now)
         steps = self._choose_transfers(meta.layout, reports, plan.changing)
         steps = replace(
@@ -266,13 +285,13 @@ class Controller:
             claims_to_end=mover.claims_to_end(),
         )
         self._faults.expect(steps.transfers)
-        self._publish(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))
+        self._update_view(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))
         self._schedule_next((*plan.waiting, *([] if mover.is_moving else slots_waiting)))
         if plan.records:
             arrangement = Arrangement(meta.layout.version, tuple(plan.records))
             self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
-        self._send(Msg.STEPS, partial(_encode_for, steps))
-        self._local.execute(steps)
+        self._broadcast(Msg.STEPS, partial(_encode_for, steps))
+        self._executor.execute(steps)
 
     def _was_placed(self, layout: Layout, up: Collection[int]) -> bool:
         view = self.view
@@ -280,32 +299,34 @@ class Controller:
 
     def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
         if not self._is_regular:
-            return replace(self._balance, transfers=(), history=self._local.history())
-        preferred = nodes_in(layout, layout.leader_zone)
+            return replace(self._leader_steps, transfers=(), history=self._executor.history())
+        preferred = nodes_in_zone(layout, layout.leader_zone)
         drained = range(layout.lock_groups + 1, len(layout.groups))
-        history, since_fault_s = self._local.history(), self._now() - self._faults.fault_at
-        self._balance = choose_steps(reports, history, self._late, changing, preferred, drained, since_fault_s)
-        transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._balance.transfers else 0.0
-        self._regular_at = max(self._regular_at, self._now() + PAUSE_S + transfer_s)
-        return self._balance
+        history, since_fault_s = self._executor.history(), self._now() - self._faults.fault_at
+        self._leader_steps = choose_steps(
+            reports, history, self._late_nodes, changing, preferred, drained, since_fault_s
+        )
+        transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._leader_steps.transfers else 0.0
+        self._regular_round_at = max(self._regular_round_at, self._now() + PAUSE_S + transfer_s)
+        return self._leader_steps
 
-    def _publish(
+    def _update_view(
         self, meta: MetaMachine, up: Collection[int], leaders: dict[int, int], waiting: tuple[Waiting, ...]
     ) -> None:
         self.view = ControllerView(
-            meta.layout, meta.version, meta.level, tuple(sorted(up)), tuple(sorted(self._balance.slow)), leaders,
+            meta.layout, meta.version, meta.level, tuple(sorted(up)), tuple(sorted(self._leader_steps.slow)), leaders,
             waiting, settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
-            slots=dict(Counter(owners_of(meta.table))), moves=meta.last_move,
+            slots=dict(Counter(slot_owners(meta.table))), moves=meta.last_move,
         )  # fmt: skip
 
-    def _schedule_next(self, awaiting: tuple[Waiting, ...]) -> None:
-        if awaiting != self._awaiting:
-            self._awaiting, self._quick_s = awaiting, QUICK_S
-        self._schedule(self._quick_s if awaiting else 2 * ROUND_S)
-        self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
+    def _schedule_next(self, waiting: tuple[Waiting, ...]) -> None:
+        if waiting != self._last_waiting:
+            self._last_waiting, self._extra_round_s = waiting, EXTRA_ROUND_S
+        self._schedule_round(self._extra_round_s if waiting else 2 * ROUND_S)
+        self._extra_round_s = min(2 * self._extra_round_s, 2 * ROUND_S)
 
-    def _send(self, kind: Msg, body_for: Callable[[int], bytes]) -> None:
-        for node, connection in self._links.items():
+    def _broadcast(self, kind: Msg, body_for: Callable[[int], bytes]) -> None:
+        for node, connection in self._connections.items():
             if not connection.paused:
                 connection.send(kind, 0, self._round, body_for(node))
 

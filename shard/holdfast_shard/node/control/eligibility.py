@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.errors import BadMessage
-from holdfast.protocol.frames import UNREADABLE, decoder, encode
+from holdfast.protocol.frames import DECODE_ERRORS, decoder, encode
 from holdfast.protocol.levels import DISTRIBUTED
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
@@ -53,16 +53,18 @@ class PeerState(msgspec.Struct, frozen=True):
 _decode_peer_state: Final = decoder(PeerState)
 
 
-def why_unreached(own: Collection[str], peers: Collection[Collection[str]], *, is_starting: bool) -> str:
+def why_unreached(own_routers: Collection[str], peers: Collection[Collection[str]], *, is_starting: bool) -> str:
     """Compare a node's routers with those of each peer. Return why they are too few, or an empty string.
 
     Half as many as any peer has are enough, because a router can send through another node. A node that is starting
     also waits for a router that has only one node left, which a rolling restart would stop next.
     """
-    most = max(map(len, peers), default=0)
-    if 2 * len(own) < most:
-        return f"is reached by {len(own)} of {most} routers"
-    if is_starting and any(nodes == 1 and router not in own for router, nodes in Counter(chain(*peers)).items()):
+    max_routers = max(map(len, peers), default=0)
+    if 2 * len(own_routers) < max_routers:
+        return f"is reached by {len(own_routers)} of {max_routers} routers"
+    if is_starting and any(
+        nodes == 1 and router not in own_routers for router, nodes in Counter(chain(*peers)).items()
+    ):
         return "is waiting for a router that reaches only one other node"
     return ""
 
@@ -99,9 +101,9 @@ class Eligibility:
         self._started_at = self._reached_at = now()
         self._recent_routers: dict[str, float] = {}
         """The time at which each router was last seen connected, for ``LOST_ROUTER_S``."""
-        self._links: dict[int, Connection] = {}
-        self._sent: dict[int, PeerState] = {}
-        self._peers: dict[int, PeerState] = {}
+        self._connections: dict[int, Connection] = {}
+        self._sent_states: dict[int, PeerState] = {}
+        self._peer_states: dict[int, PeerState] = {}
         self.must_hand_over = False
         """Whether this node has lacked most routers for ``UNREACHED_S``."""
 
@@ -111,8 +113,8 @@ class Eligibility:
 
     def why_unreached(self) -> str:
         """Return why too few routers reach this node, or an empty string."""
-        own = {*self._routers(), *self._recent_routers}
-        return self._compare_routers(own, is_starting=self.uptime_s < STALE_DNS_S)
+        own_routers = {*self._routers(), *self._recent_routers}
+        return self._compare_routers(own_routers, is_starting=self.uptime_s < STALE_DNS_S)
 
     def obstacles(self) -> dict[int, str]:
         """Return for each group why this node may not lead it, or an empty string if it may."""
@@ -120,42 +122,44 @@ class Eligibility:
         return {group: unreached or _why_behind(replica) for group, replica in self._replicas.items()}
 
     def peer_may_lead(self, peer: int, group: int) -> bool:
-        return peer not in self._peers or group in self._peers[peer].may_lead
+        return peer not in self._peer_states or group in self._peer_states[peer].may_lead
 
     def groups_with_leader(self) -> set[int]:
         """Return the groups in which this node or one of its peers is in contact with a leader."""
-        return {group for state in (self._own_state(), *self._peers.values()) for group in state.with_leader}
+        return {group for state in (self._own_state(), *self._peer_states.values()) for group in state.with_leader}
 
     def add_peer(self, peer: int, connection: Connection, level: int) -> None:
         """Use a new connection. The state precedes all Raft messages, so a peer that has caught up has received it."""
         self.remove_peer(peer)
         if level >= DISTRIBUTED:
-            self._links[peer] = connection
+            self._connections[peer] = connection
             connection.receivers[Msg.ELIGIBILITY] = partial(self._on_state, peer, connection)
             self._publish()
 
     def remove_peer(self, peer: int) -> None:
-        for by_peer in (self._links, self._sent, self._peers):
+        for by_peer in (self._connections, self._sent_states, self._peer_states):
             by_peer.pop(peer, None)
 
     async def run(self) -> None:
         """Keep the peers and ``must_hand_over`` up to date until the task is cancelled."""
         while True:
             now, routers = self._now(), self._routers()
-            recent = {router: at for router, at in self._recent_routers.items() if now - at < LOST_ROUTER_S}
+            recent = {
+                router: seen_at for router, seen_at in self._recent_routers.items() if now - seen_at < LOST_ROUTER_S
+            }
             self._recent_routers = recent | dict.fromkeys(routers, now)
-            why = self._compare_routers(routers, is_starting=False)
-            if not why:
+            reason = self._compare_routers(routers, is_starting=False)
+            if not reason:
                 self._reached_at, self.must_hand_over = now, False
             elif not self.must_hand_over and now - self._reached_at >= UNREACHED_S:
                 self.must_hand_over = True
-                log.warning("routers do not reach this node", extra={"why": f"the node {why}"})
+                log.warning("routers do not reach this node", extra={"why": f"the node {reason}"})
             self._publish()
             await asyncio.sleep(REFRESH_S)
 
-    def _compare_routers(self, own: Collection[str], *, is_starting: bool) -> str:
-        peers = [state.routers for state in self._peers.values()]
-        return why_unreached(own, peers, is_starting=is_starting)
+    def _compare_routers(self, own_routers: Collection[str], *, is_starting: bool) -> str:
+        peers = [state.routers for state in self._peer_states.values()]
+        return why_unreached(own_routers, peers, is_starting=is_starting)
 
     def _own_state(self) -> PeerState:
         return PeerState(
@@ -166,16 +170,16 @@ class Eligibility:
 
     def _publish(self) -> None:
         state = self._own_state()
-        for peer, connection in self._links.items():
-            if self._sent.get(peer) != state:
-                self._sent[peer] = state
+        for peer, connection in self._connections.items():
+            if self._sent_states.get(peer) != state:
+                self._sent_states[peer] = state
                 connection.send(Msg.ELIGIBILITY, 0, 0, encode(state))
 
     def _on_state(self, peer: int, connection: Connection, _group: int, _request: int, body: bytes) -> None:
-        if self._links.get(peer) is connection:
+        if self._connections.get(peer) is connection:
             try:
-                self._peers[peer] = _decode_peer_state(body)
-            except UNREADABLE as error:
+                self._peer_states[peer] = _decode_peer_state(body)
+            except DECODE_ERRORS as error:
                 connection.abort(BadMessage(f"the peer sent an invalid ELIGIBILITY message: {error}"))
 
 

@@ -20,7 +20,7 @@ from holdfast.protocol.stream import Connection
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.move_records import EndOldClaims, MoveResult, MoveStatus
 from holdfast_shard.node.engine_loop import EngineLoop
-from holdfast_shard.node.keeper import ReplicaKeeper
+from holdfast_shard.node.keeper import ReplicaManager
 from holdfast_shard.node.serving.requests import GroupRequest, internal_request
 from holdfast_shard.raft import Replica
 
@@ -45,7 +45,7 @@ SLACK_S: Final = 0.5
 """The amount by which the window may be shorter, because it begins and ends at a survey."""
 SAMPLES_MIN: Final = 3
 """The number of samples that a median needs, so that one slow sync of an idle node means nothing."""
-VERDICT_KEPT_S: Final = 5.0
+SLOW_STATUS_TTL_S: Final = 5.0
 """The time for which a node still counts as slow if it receives nothing from a controller."""
 
 log = logging.getLogger("holdfast.node")
@@ -84,7 +84,7 @@ class StepExecutor:
         self,
         node: int,
         engine: EngineLoop,
-        keeper: ReplicaKeeper,
+        replica_manager: ReplicaManager,
         now: Callable[[], float],
         *,
         keeps_leaders: bool,
@@ -93,7 +93,7 @@ class StepExecutor:
     ) -> None:
         self._node = node
         self._engine = engine
-        self._keeper = keeper
+        self._replica_manager = replica_manager
         self._eligibility = eligibility or Eligibility(engine.host.replicas, set, now)
         self._zone = zone
         self._now = now
@@ -102,18 +102,18 @@ class StepExecutor:
         self._lateness = RecentMedian(engine.recent_lateness)
         self.connected_at: dict[int, float] = {}
         """The time at which each connected peer connected. The node maintains it."""
-        self._slow = ""
+        self._slow_reason = ""
         self._history = History()
-        self._heard_at = -inf
+        self._steps_received_at = -inf
         self.knows_layout = False
         """Whether the node has acted on a layout as new as a controller's, at some time since it started."""
         self.transfers: dict[Reason, int] = dict.fromkeys(get_args(Reason), 0)
         """The number of transfers that this node has started for the controller."""
 
     @property
-    def slow(self) -> str:
+    def slow_reason(self) -> str:
         """The measurement for which the controller counts this node as slow, or an empty string."""
-        return self._slow if self._now() - self._heard_at < VERDICT_KEPT_S else ""
+        return self._slow_reason if self._now() - self._steps_received_at < SLOW_STATUS_TTL_S else ""
 
     def serve(self, connection: Connection) -> None:
         """Handle the controller's messages on a connection from the meta group's leader."""
@@ -121,14 +121,14 @@ class StepExecutor:
         connection.receivers[Msg.STEPS] = self._on_steps
         connection.receivers[Msg.MOVE] = partial(self._on_move, connection)
 
-    def _on_survey(self, connection: Connection, _group: int, request: int, _body: bytes) -> None:
-        connection.send(Msg.SURVEY, 0, request, encode(self.report()))
+    def _on_survey(self, connection: Connection, _group: int, request_id: int, _body: bytes) -> None:
+        connection.send(Msg.SURVEY, 0, request_id, encode(self.report()))
 
     def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
         self.execute(decode_steps(body))
 
-    def _on_move(self, connection: Connection, _group: int, request: int, body: bytes) -> None:
-        connection.send(Msg.MOVE, 0, request, encode(self.serve_move(decode_move_request(body))))
+    def _on_move(self, connection: Connection, _group: int, request_id: int, body: bytes) -> None:
+        connection.send(Msg.MOVE, 0, request_id, encode(self.serve_move(decode_move_request(body))))
 
     def serve_move(self, request: MoveRequest) -> MoveReply:
         """Propose the step of a move, if there is one, and return the group's status before it."""
@@ -142,45 +142,45 @@ class StepExecutor:
         return MoveReply(status, machine.exported if request.wants_export else b"")
 
     def _move_status(self, group: int) -> MoveStatus | None:
-        replica, machine = self._changeable(group), self._engine.machines.get(group)
+        replica, machine = self._reconfigurable_leader(group), self._engine.machines.get(group)
         if replica is None or not isinstance(machine, LockMachine):
             return None
-        return machine.move_status(machine.reading_ms(replica.elapsed_ms(self._now())))
+        return machine.move_status(machine.clock_at(replica.elapsed_ms(self._now())))
 
     def report(self) -> NodeReport:
         now, engine, obstacles = self._now(), self._engine, self._eligibility.obstacles()
         return NodeReport(
             tuple(
-                _report_of(
+                _replica_report(
                     replica, self._move_status(group), obstacles[group], may_always_vote=engine.may_always_vote(replica)
                 )
                 for group, replica in engine.host.replicas.items()
             ),
-            {peer: now - at for peer, at in self.connected_at.items()},
+            {peer: now - since for peer, since in self.connected_at.items()},
             self._syncs.read(sum(engine.syncs.counts), now),
             self._lateness.read(engine.timer_calls, now),
             self.keeps_leaders,
-            self._keeper.version,
+            self._replica_manager.version,
             zone=self._zone,
-            identity=self._keeper.identity,
+            identity=self._replica_manager.identity,
             unreached=self._eligibility.why_unreached(),
             must_hand_over=self._eligibility.must_hand_over,
         )
 
     def history(self) -> History:
         """Return the history as of now."""
-        passed_s = self._now() - self._heard_at
+        elapsed_s = self._now() - self._steps_received_at
         return History(
-            {node: age_s + passed_s for node, age_s in self._history.slow_s.items()},
-            {group: age_s + passed_s for group, age_s in self._history.moved_s.items()},
+            {node: age_s + elapsed_s for node, age_s in self._history.slow_s.items()},
+            {group: age_s + elapsed_s for group, age_s in self._history.moved_s.items()},
         )
 
     def execute(self, steps: Steps) -> None:
-        slow = steps.slow.get(self._node, "")
-        if slow and self._node not in self._history.slow_s:
-            log.warning("this node is slow", extra={"why": slow})
-        self._slow, self._history, self._heard_at = slow, steps.history, self._now()
-        if not self.knows_layout and self._keeper.version >= steps.layout_version:
+        slow_reason = steps.slow.get(self._node, "")
+        if slow_reason and self._node not in self._history.slow_s:
+            log.warning("this node is slow", extra={"why": slow_reason})
+        self._slow_reason, self._history, self._steps_received_at = slow_reason, steps.history, self._now()
+        if not self.knows_layout and self._replica_manager.version >= steps.layout_version:
             self.knows_layout = True
             self._engine.wake()
         for group, nodes in steps.learners.items():
@@ -197,7 +197,7 @@ class StepExecutor:
                 self._engine.transfer(transfer.group, transfer.target)
 
     def _set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
-        replica = self._changeable(group)
+        replica = self._reconfigurable_leader(group)
         if replica is not None:
             before = set(replica.learners)
             self._engine.set_learners(group, nodes)
@@ -206,14 +206,14 @@ class StepExecutor:
 
     def _configure(self, step: Configure) -> None:
         """Append a CONFIG entry if that is possible now. Otherwise the controller sees no change and asks again."""
-        if self._changeable(step.group) is not None:
+        if self._reconfigurable_leader(step.group) is not None:
             extra = {"group": step.group, "voters": list(step.voters), "layout": step.version}
-            if why := self._engine.configure(step.group, step.present_index, step.voters, step.version):
-                log.debug("cannot change the voters now", extra={**extra, "why": why})
+            if reason := self._engine.configure(step.group, step.present_index, step.voters, step.version):
+                log.debug("cannot change the voters now", extra={**extra, "why": reason})
             else:
                 log.info("changing the voters", extra=extra)
 
-    def _changeable(self, group: int) -> Replica | None:
+    def _reconfigurable_leader(self, group: int) -> Replica | None:
         """Return the group's replica if it leads, and the group is at a level at which members and slots may change."""
         replica = self._engine.host.replicas.get(group)
         if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED:
@@ -225,10 +225,16 @@ class StepExecutor:
         replica = self._engine.host.replicas.get(transfer.group)
         if replica is None or transfer.source != self._node or (self.keeps_leaders and transfer.reason != "membership"):
             return False
-        return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
+        return (
+            replica.accepts_proposals
+            and replica.term == transfer.term
+            and transfer.target in _streaming_followers(replica)
+        )
 
 
-def _report_of(replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool) -> ReplicaReport:
+def _replica_report(
+    replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool
+) -> ReplicaReport:
     return ReplicaReport(
         replica.group,
         replica.term,
@@ -236,7 +242,7 @@ def _report_of(replica: Replica, moves: MoveStatus | None, obstacle: str, *, may
         replica.applied_index,
         replica.may_vote and replica.is_voter,
         replica.ready,
-        _streaming(replica),
+        _streaming_followers(replica),
         replica.config_index,
         replica.committed_config if replica.has_state else None,
         dict(replica.learners),
@@ -246,7 +252,7 @@ def _report_of(replica: Replica, moves: MoveStatus | None, obstacle: str, *, may
     )
 
 
-def _streaming(replica: Replica) -> tuple[int, ...]:
+def _streaming_followers(replica: Replica) -> tuple[int, ...]:
     replication = replica.replication
     return tuple(
         peer for peer in replica.peers if replica.leading and replica.reachable(peer) and replication.sent(peer)

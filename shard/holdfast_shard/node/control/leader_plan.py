@@ -43,13 +43,13 @@ def choose_steps(
     slow = find_slow(reports)
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
     moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
-    plan = _Plan(reports, slow_s, moved_s, late, changing, preferred)
-    plan.leave_unreached()
-    plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
-    is_calm = since_fault_s >= CONNECTED_S
-    if is_calm and not plan.transfers:
-        plan.attract()
-    if is_calm and not plan.transfers:
+    plan = _LeaderPlan(reports, slow_s, moved_s, late, changing, preferred)
+    plan.move_off_unreached()
+    plan.move_off_slow(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
+    is_stable = since_fault_s >= CONNECTED_S
+    if is_stable and not plan.transfers:
+        plan.move_into_leader_zone()
+    if is_stable and not plan.transfers:
         plan.balance(drained)
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
     return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
@@ -71,12 +71,12 @@ def find_leaders(replicas: Mapping[int, Mapping[int, ReplicaReport]]) -> dict[in
     of that term only once the controller has made that node a learner.
     """
     leaders = {}
-    for group, of_group in sorted(replicas.items()):
-        term, node = max(((each.term, node) for node, each in of_group.items() if each.leads), default=(0, 0))
+    for group, by_node in sorted(replicas.items()):
+        term, node = max(((each.term, node) for node, each in by_node.items() if each.leads), default=(0, 0))
         if node:
-            committed = of_group[node].committed
-            voters = of_group.keys() & committed.voters if committed else of_group.keys()
-            if all(of_group[voter].term <= term for voter in voters):
+            committed = by_node[node].committed
+            voters = by_node.keys() & committed.voters if committed else by_node.keys()
+            if all(by_node[voter].term <= term for voter in voters):
                 leaders[group] = node
     return leaders
 
@@ -90,22 +90,22 @@ def find_slow(reports: Mapping[int, NodeReport]) -> dict[int, str]:
     slow = {}
     # A slow sync also delays the event loop, so the text about syncs takes precedence.
     for text, values in measures.items():
-        for node, (own, usual) in _outliers(values).items():
-            slow[node] = f"{text.format(1000 * own)}, against {1000 * usual:.1f} ms on the other nodes"
+        for node, (measured, baseline) in _outliers(values).items():
+            slow[node] = f"{text.format(1000 * measured)}, against {1000 * baseline:.1f} ms on the other nodes"
     return slow
 
 
 def _outliers(values: Mapping[int, float | None]) -> dict[int, tuple[float, float]]:
     """Return the nodes that are slow by one measurement, each with its value and the median of the other nodes."""
-    found = {}
-    for node, own in sorted(values.items()):
+    outliers = {}
+    for node, measured in sorted(values.items()):
         others = [value for other, value in values.items() if other != node and value is not None]
-        if own is not None and others and own > max(SLOW_S, SLOW_FACTOR * median(others)):
-            found[node] = own, median(others)
-    return found
+        if measured is not None and others and measured > max(SLOW_S, SLOW_FACTOR * median(others)):
+            outliers[node] = measured, median(others)
+    return outliers
 
 
-class _Plan:
+class _LeaderPlan:
     """The leaders as they will be after the transfers that have been chosen so far."""
 
     def __init__(
@@ -118,28 +118,28 @@ class _Plan:
         preferred: Collection[int],
     ) -> None:
         self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
-        self._slow_s = slow_s
-        self._moved_s = moved_s
-        self._late = late
-        self._changing = changing
-        self._preferred = preferred
+        self._since_slow_s = slow_s
+        self._since_moved_s = moved_s
+        self._late_nodes = late
+        self._changing_groups = changing
+        self._preferred_nodes = preferred
         self._replicas = replicas_by_group(self._reports)
-        self._led: dict[int, list[int]] = {node: [] for node in self._reports}
+        self._groups_by_leader: dict[int, list[int]] = {node: [] for node in self._reports}
         for group, leader in find_leaders(self._replicas).items():
-            self._led[leader].append(group)
+            self._groups_by_leader[leader].append(group)
         self.transfers: list[Transfer] = []
         self.waiting: list[str] = []
 
-    def leave_unreached(self) -> None:
+    def move_off_unreached(self) -> None:
         """Move all groups off the nodes that the routers do not reach."""
         for source, report in self._reports.items():
-            for group in list(self._led[source]) if report.must_hand_over else ():
+            for group in list(self._groups_by_leader[source]) if report.must_hand_over else ():
                 self._hand_over(group, source, "unreached")
 
-    def relieve(self, slow: Collection[int], slow_disks: Collection[int]) -> None:
+    def move_off_slow(self, slow: Collection[int], slow_disks: Collection[int]) -> None:
         """Move all groups off the slow nodes. The meta group has the lowest number, so it moves first."""
-        for source in sorted(self._led.keys() & set(slow)):
-            for group in list(self._led[source]):
+        for source in sorted(self._groups_by_leader.keys() & set(slow)):
+            for group in list(self._groups_by_leader[source]):
                 if source not in slow_disks and self.is_overloaded(group):
                     self.waiting.append(
                         f"group {group} stays on the slow node {source}, because most of its nodes have been slow"
@@ -152,11 +152,11 @@ class _Plan:
         obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
         targets = [node for node, obstacle in obstacles.items() if not obstacle]
         if targets:
-            inside = [node for node in targets if node in self._preferred]
-            self._move(group, source, min(inside or targets, key=self._load), reason)
+            in_zone = [node for node in targets if node in self._preferred_nodes]
+            self._move(group, source, min(in_zone or targets, key=self._leader_count), reason)
         else:
-            why = ", and ".join(obstacles.values()) or "no other node can take it over"
-            self.waiting.append(f"group {group} should leave the {reason} node {source}, but {why}")
+            explanation = ", and ".join(obstacles.values()) or "no other node can take it over"
+            self.waiting.append(f"group {group} should leave the {reason} node {source}, but {explanation}")
 
     def is_overloaded(self, group: int) -> bool:
         """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
@@ -164,53 +164,55 @@ class _Plan:
         Further moves would then gather all groups on the one node that has not been slow yet.
         """
         nodes = self._replicas[group].keys()
-        return 2 * len(nodes & self._slow_s.keys()) > len(nodes)
+        return 2 * len(nodes & self._since_slow_s.keys()) > len(nodes)
 
-    def attract(self) -> None:
+    def move_into_leader_zone(self) -> None:
         """Move groups into the leader zone. Each node takes part in at most one transfer."""
         busy: set[int] = set()
-        for source in sorted(self._led.keys() - self._preferred) if self._preferred else ():
-            for group in self._movable(source):
-                inside = [node for node in self._followers(group, source) if node in self._preferred]
-                obstacles = {node: self.obstacle(group, source, node) for node in inside}
-                targets = [node for node in inside if not obstacles[node] and node not in busy]
+        for source in sorted(self._groups_by_leader.keys() - self._preferred_nodes) if self._preferred_nodes else ():
+            for group in self._movable_groups(source):
+                in_zone = [node for node in self._followers(group, source) if node in self._preferred_nodes]
+                obstacles = {node: self.obstacle(group, source, node) for node in in_zone}
+                targets = [node for node in in_zone if not obstacles[node] and node not in busy]
                 if targets:
-                    target = min(targets, key=self._load)
+                    target = min(targets, key=self._leader_count)
                     self._move(group, source, target, "zone")
                     busy.add(target)
                     break
-                if inside and all(obstacles.values()):
-                    why = ", and ".join(obstacles.values())
-                    self.waiting.append(f"group {group} should move into the leader zone, but {why}")
+                if in_zone and all(obstacles.values()):
+                    explanation = ", and ".join(obstacles.values())
+                    self.waiting.append(f"group {group} should move into the leader zone, but {explanation}")
 
     def balance(self, ignored: Collection[int]) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
-        self._led = {node: [group for group in led if group not in ignored] for node, led in self._led.items()}
+        self._groups_by_leader = {
+            node: [group for group in groups if group not in ignored] for node, groups in self._groups_by_leader.items()
+        }
         # A group that moved now could not move again when a node that has just connected becomes eligible.
-        newcomer = next(self._newcomers(), "")
+        new_node_obstacle = next(self._new_node_obstacles(), "")
         busy: set[int] = set()
-        for source in sorted(self._led, key=self._load, reverse=True):
-            step = None if newcomer or source in busy else self._step_from(source, busy)
+        for source in sorted(self._groups_by_leader, key=self._leader_count, reverse=True):
+            step = None if new_node_obstacle or source in busy else self._find_balancing_move(source, busy)
             if step is not None:
                 self._move(*step, "balance")
                 busy.update(step[1:])
         if not self.transfers:
-            for source in self._led:
-                self._explain(source, newcomer)
+            for source in self._groups_by_leader:
+                self._explain_imbalance(source, new_node_obstacle)
 
     def obstacle(self, group: int, source: int, target: int) -> str:
         """Return why ``target`` cannot take the group over from ``source``, or an empty string if it can."""
         leader, follower = self._replicas[group][source], self._replicas[group][target]
         connected_s = self._reports[source].connected_s.get(target)
-        if target in self._slow_s:
+        if target in self._since_slow_s:
             return f"node {target} has been slow within the last {RECOVERED_S:.0f} s"
-        if connected_s is None or target in self._late:
+        if connected_s is None or target in self._late_nodes:
             return f"node {target} does not respond"
         if connected_s < CONNECTED_S:
-            return _just_connected(target)
+            return _describe_new_node(target)
         return why_not_successor(target, follower, leader)
 
-    def _step_from(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:
+    def _find_balancing_move(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:
         """Return the next (group, source, target) that helps to relieve ``source`` of one group.
 
         If the nodes with few groups share none with ``source``, a chain of transfers is needed. The search finds the
@@ -221,57 +223,59 @@ class _Plan:
             node = queue.popleft()
             moves = [
                 (group, target)
-                for group in self._movable(node)
-                if group not in self._moved_s
-                for target in self._alternatives(group, node)
+                for group in self._movable_groups(node)
+                if group not in self._since_moved_s
+                for target in self._balance_targets(group, node)
                 if target not in seen and not self.obstacle(group, node, target)
             ]
-            for group, target in sorted(moves, key=lambda move: self._load(move[1])):
-                if self._load(target) <= self._load(source) - 2:
+            for group, target in sorted(moves, key=lambda move: self._leader_count(move[1])):
+                if self._leader_count(target) <= self._leader_count(source) - 2:
                     return group, node, target
                 if target not in seen:
                     seen.add(target)
                     queue.append(target)
         return None
 
-    def _explain(self, source: int, newcomer: str) -> None:
+    def _explain_imbalance(self, source: int, new_node_obstacle: str) -> None:
         """Note why ``source`` keeps its groups although another member of one of them leads at least two fewer."""
-        for group in self._movable(source):
-            for target in self._alternatives(group, source):
-                if self._load(target) <= self._load(source) - 2:
+        for group in self._movable_groups(source):
+            for target in self._balance_targets(group, source):
+                if self._leader_count(target) <= self._leader_count(source) - 2:
                     moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
-                    why = self.obstacle(group, source, target) or newcomer or moved
-                    self.waiting.append(f"group {group} should move from node {source} to node {target}, but {why}")
+                    explanation = self.obstacle(group, source, target) or new_node_obstacle or moved
+                    self.waiting.append(
+                        f"group {group} should move from node {source} to node {target}, but {explanation}"
+                    )
                     return
 
-    def _newcomers(self) -> Iterator[str]:
+    def _new_node_obstacles(self) -> Iterator[str]:
         """Yield a text for each node whose connections are all new. One unstable link does not make a newcomer."""
         for node, report in self._reports.items():
             if report.connected_s and max(report.connected_s.values()) < CONNECTED_S:
-                yield _just_connected(node)
+                yield _describe_new_node(node)
 
-    def _movable(self, node: int) -> list[int]:
+    def _movable_groups(self, node: int) -> list[int]:
         """Return the node's groups that balance may consider.
 
         The meta group comes last, because moving it takes little load away and restarts the controller.
         """
-        return [group for group in reversed(self._led[node]) if group not in self._changing]
+        return [group for group in reversed(self._groups_by_leader[node]) if group not in self._changing_groups]
 
-    def _alternatives(self, group: int, leader: int) -> list[int]:
+    def _balance_targets(self, group: int, leader: int) -> list[int]:
         """Return the followers to which balance may move a group. It never takes one out of the leader zone."""
-        is_inside = leader in self._preferred
-        return [node for node in self._followers(group, leader) if node in self._preferred or not is_inside]
+        is_in_zone = leader in self._preferred_nodes
+        return [node for node in self._followers(group, leader) if node in self._preferred_nodes or not is_in_zone]
 
     def _followers(self, group: int, leader: int) -> list[int]:
         return [node for node in self._replicas[group] if node != leader]
 
-    def _load(self, node: int) -> int:
-        return len(self._led[node])
+    def _leader_count(self, node: int) -> int:
+        return len(self._groups_by_leader[node])
 
     def _move(self, group: int, source: int, target: int, reason: Reason) -> None:
         self.transfers.append(Transfer(group, self._replicas[group][source].term, source, target, reason))
-        self._led[source].remove(group)
-        self._led[target].append(group)
+        self._groups_by_leader[source].remove(group)
+        self._groups_by_leader[target].append(group)
 
 
 def why_not_successor(node: int, follower: ReplicaReport, leader: ReplicaReport) -> str:
@@ -289,5 +293,5 @@ def has_caught_up(follower: ReplicaReport, leader: ReplicaReport) -> bool:
     return follower.votes and follower.term == leader.term and leader.commit - follower.applied <= LAGGING_ENTRIES
 
 
-def _just_connected(node: int) -> str:
+def _describe_new_node(node: int) -> str:
     return f"node {node} has been connected for less than {CONNECTED_S:.0f} s"

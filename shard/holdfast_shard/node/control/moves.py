@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
-from holdfast.protocol.messages import owners_of
+from holdfast.protocol.messages import slot_owners
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import MoveStatus, Obstacle
@@ -53,30 +53,30 @@ log = logging.getLogger("holdfast.node")
 class SlotMover:
     """Moves slots while this node leads the meta group. Create one for each such period.
 
-    ``ask`` sends a request to a node and returns its reply, or None if there is none. ``propose`` writes a group
-    request to the meta group. ``on_rest`` is called when no further move is possible for now.
+    ``send`` sends a request to a node and returns its reply, or None if there is none. ``propose`` writes a group
+    request to the meta group. ``on_idle`` is called when no further move is possible for now.
     """
 
     def __init__(
         self,
         meta: MetaMachine,
         *,
-        ask: Callable[[int, MoveRequest], Awaitable[MoveReply | None]],
+        send: Callable[[int, MoveRequest], Awaitable[MoveReply | None]],
         propose: Callable[[bytes], None],
-        on_rest: Callable[[], None],
+        on_idle: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
         self._meta = meta
-        self._ask_node = ask
+        self._send_to_node = send
         self._propose = propose
-        self._on_rest = on_rest
+        self._on_idle = on_idle
         self._now = now
         self._task: asyncio.Task[None] | None = None
         self._applied = asyncio.Event()
         self._leaders: Mapping[int, int] = {}
         self._statuses: dict[int, MoveStatus] = {}
         """The last status of each group whose leader is reached."""
-        self._stayed: dict[int, tuple[float, Obstacle]] = {}
+        self._stuck_slots: dict[int, tuple[float, Obstacle]] = {}
         """The slots that could not move, each with the time of the attempt."""
         self._claims_seen: dict[tuple[int, int], float] = {}
         """The time at which each (group, finished move) was first seen to have old claims to end."""
@@ -109,60 +109,64 @@ class SlotMover:
         self._leaders, self._statuses, self._round_trip_s = leaders, dict(statuses), round_trip_s
         if not self._meta.layout.wanted_groups:
             return []
-        plan, move = self._plan(), self._meta.move
-        if self._task is None and (move or self._choose(plan)):
+        plan, move = self._build_plan(), self._meta.move
+        if self._task is None and (move or self._choose_move(plan)):
             self._task = asyncio.create_task(self._run(), name="move slots")
-            self._task.add_done_callback(self._finished)
-        return self._explain(move, plan.waiting())
+            self._task.add_done_callback(self._on_task_done)
+        return self._explain_waiting(move, plan.waiting())
 
-    def _explain(self, move: Move | None, waiting: list[Waiting]) -> list[Waiting]:
+    def _explain_waiting(self, move: Move | None, waiting: list[Waiting]) -> list[Waiting]:
         if move is None:
             held = [Waiting(each.group, "catching_up", "slots wait for a backup to finish") for each in waiting[:1]]
             return held if self.is_held else waiting
-        what = f"the move of slots from group {move.source} to group {move.target}"
+        description = f"the move of slots from group {move.source} to group {move.target}"
         for group in (move.source, move.target):
             if group not in self._statuses:
-                return [Waiting(group, "no_leader", f"group {group} needs a leader to finish {what}")]
-        return waiting or [Waiting(move.source, "catching_up", f"{what} is not finished yet")]
+                return [Waiting(group, "no_leader", f"group {group} needs a leader to finish {description}")]
+        return waiting or [Waiting(move.source, "catching_up", f"{description} is not finished yet")]
 
     def claims_to_end(self) -> dict[int, int]:
         """Return the groups that should now end their old claims, each with the finished move that requires it."""
         now, move = self._now(), self._meta.move
-        due = [(group, each.claims_to_end) for group, each in self._statuses.items() if each.claims_to_end]
-        finished = [pair for pair in due if move is None or pair[1] < move.number]
+        pending = [(group, each.claims_to_end) for group, each in self._statuses.items() if each.claims_to_end]
+        finished = [pair for pair in pending if move is None or pair[1] < move.number]
         self._claims_seen = {pair: self._claims_seen.get(pair, now) for pair in finished}
         return dict(pair for pair, seen_at in self._claims_seen.items() if now - seen_at >= TABLE_SPREAD_S)
 
-    def _plan(self) -> SlotPlan:
+    def _build_plan(self) -> SlotPlan:
         meta, now = self._meta, self._now()
-        self._stayed = {slot: tried for slot, tried in self._stayed.items() if now - tried[0] < RETRY_SLOT_S}
-        stayed = {slot: obstacle for slot, (_, obstacle) in self._stayed.items()}
-        return SlotPlan(meta.layout, owners_of(meta.table), self._statuses, stayed, meta.quota_shares.is_supplied)
+        self._stuck_slots = {
+            slot: attempt for slot, attempt in self._stuck_slots.items() if now - attempt[0] < RETRY_SLOT_S
+        }
+        stuck_slots = {slot: obstacle for slot, (_, obstacle) in self._stuck_slots.items()}
+        return SlotPlan(
+            meta.layout, slot_owners(meta.table), self._statuses, stuck_slots, meta.quota_shares.has_initial_shares
+        )
 
-    def _choose(self, plan: SlotPlan) -> Move | None:
+    def _choose_move(self, plan: SlotPlan) -> Move | None:
         return None if self.is_held else plan.choose(self._meta.last_move + 1)
 
     async def _run(self) -> None:
         meta = self._meta
-        while move := meta.move or self._choose(self._plan()):
+        while move := meta.move or self._choose_move(self._build_plan()):
             if meta.move is None:
-                await self._record(move)
+                await self._propose_record(move)
                 continue
-            began = self._now()
-            _log("moving slots", move, move.slots)
-            end = await self._carry_out(move)
+            started_at = self._now()
+            _log_move("moving slots", move, move.slots)
+            end = await self._execute_move(move)
             while meta.move == move:
-                await self._record(end)
-            _log("moved slots", move, end.slots)
-            await asyncio.sleep(min(REST_FACTOR * (self._now() - began), REST_MAX_S))
+                await self._propose_record(end)
+            _log_move("moved slots", move, end.slots)
+            await asyncio.sleep(min(REST_FACTOR * (self._now() - started_at), REST_MAX_S))
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._task = None
         if not task.cancelled():
             task.result()  # An error goes to the event loop's handler, and the next review continues the move.
-            self._on_rest()
+            self._on_idle()
 
-    async def _record(self, record: Move | MoveEnd) -> None:
+    async def _propose_record(self, record: Move | MoveEnd) -> None:
         """Propose a record to the meta group, and wait for some time until the open move has changed."""
         before = self._meta.move
         self._propose(internal_request(Kind.MOVE, [Options(change=encode(record))]))
@@ -172,24 +176,32 @@ class SlotMover:
                     self._applied.clear()
                     await self._applied.wait()
 
-    async def _carry_out(self, move: Move) -> MoveEnd:
+    async def _execute_move(self, move: Move) -> MoveEnd:
         """Send the steps of the open move to its groups, and return the record that ends it."""
-        sent: tuple[Step, int | None] | None = None
+        last_sent: tuple[Step, int | None] | None = None
         repeat_at, delay_s = -inf, POLL_S
         logged: set[str] = set()
         while True:
-            source, target = await asyncio.gather(self._status_of(move.source), self._status_of(move.target))
+            source, target = await asyncio.gather(self._fetch_status(move.source), self._fetch_status(move.target))
             self._note_progress(move, source, target, logged)
             step = self._next_step(move, source, target)
             if isinstance(step, MoveEnd):
                 return step
             group = move.target if step == "import" else move.source
             leader = self._leaders.get(group)
-            if step is not None and group in self._statuses and ((step, leader) != sent or self._now() >= repeat_at):
-                body = await self._export_of(move) if step == "import" else encode(step)
-                is_proposed = (await self._ask(MoveRequest(group, body))).status is not None
+            if (
+                step is not None
+                and group in self._statuses
+                and ((step, leader) != last_sent or self._now() >= repeat_at)
+            ):
+                body = await self._fetch_export(move) if step == "import" else encode(step)
+                is_proposed = (await self._send_to_leader(MoveRequest(group, body))).status is not None
                 copy_s = len(body) // IMPORT_BYTES_PER_S if is_proposed else 0
-                sent, repeat_at, delay_s = (step, leader), self._now() + REPEAT_S + self._round_trip_s + copy_s, POLL_S
+                last_sent, repeat_at, delay_s = (
+                    (step, leader),
+                    self._now() + REPEAT_S + self._round_trip_s + copy_s,
+                    POLL_S,
+                )
             await asyncio.sleep(delay_s)
             delay_s = min(1.5 * delay_s, POLL_MAX_S if source and target else UNREACHED_POLL_MAX_S)
 
@@ -206,36 +218,36 @@ class SlotMover:
         self, move: Move, source: MoveStatus | None, target: MoveStatus | None, logged: set[str]
     ) -> None:
         """Log each step once when its result shows, and remember the slots that have stayed."""
-        reached = {}
+        milestones = {}
         if source is not None and source.paused == move.number:
-            reached["paused slots"] = move.slots
+            milestones["paused slots"] = move.slots
         if source is not None and source.last.move == move.number:
-            reached["exported slots"] = source.last.slots
+            milestones["exported slots"] = source.last.slots
             for slot, obstacle in source.last.stayed.items():
                 if obstacle in ("pinned", "too_large"):
-                    self._stayed[slot] = self._now(), obstacle
+                    self._stuck_slots[slot] = self._now(), obstacle
         if target is not None and target.last.move == move.number:
-            reached["imported slots"] = target.last.slots
-        for event, slots in reached.items():
+            milestones["imported slots"] = target.last.slots
+        for event, slots in milestones.items():
             if event not in logged:
                 logged.add(event)
-                _log(event, move, slots)
+                _log_move(event, move, slots)
 
-    async def _export_of(self, move: Move) -> bytes:
+    async def _fetch_export(self, move: Move) -> bytes:
         """Fetch the move's export once, and return it. Return no bytes if the source does not respond."""
         if self._export[0] != move.number:
-            reply = await self._ask(MoveRequest(move.source, wants_export=True))
+            reply = await self._send_to_leader(MoveRequest(move.source, wants_export=True))
             if reply.status is None or reply.status.last.move != move.number:
                 return b""
             self._export = move.number, reply.exported
         return self._export[1]
 
-    async def _status_of(self, group: int) -> MoveStatus | None:
-        return (await self._ask(MoveRequest(group))).status
+    async def _fetch_status(self, group: int) -> MoveStatus | None:
+        return (await self._send_to_leader(MoveRequest(group))).status
 
-    async def _ask(self, request: MoveRequest) -> MoveReply:
+    async def _send_to_leader(self, request: MoveRequest) -> MoveReply:
         leader = self._leaders.get(request.group)
-        reply = (None if leader is None else await self._ask_node(leader, request)) or MoveReply()
+        reply = (None if leader is None else await self._send_to_node(leader, request)) or MoveReply()
         if reply.status is None:
             self._statuses.pop(request.group, None)
         else:
@@ -243,5 +255,5 @@ class SlotMover:
         return reply
 
 
-def _log(event: str, move: Move, slots: tuple[int, ...]) -> None:
+def _log_move(event: str, move: Move, slots: tuple[int, ...]) -> None:
     log.info(event, extra={"move": move.number, "source": move.source, "target": move.target, "slots": list(slots)})

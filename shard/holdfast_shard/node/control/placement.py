@@ -28,32 +28,36 @@ _Move = tuple[GroupLayout, int, int]
 
 def wanted_size(layout: Layout, group: int) -> int:
     """Return the number of voters that a group should have."""
-    return meta_replicas(len(layout.staying)) if group == META_GROUP else layout.replicas
+    return meta_replicas(len(layout.remaining_nodes)) if group == META_GROUP else layout.replicas
 
 
-def place(
-    layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int], new: Iterable[int] = ()
+def place_replicas(
+    layout: Layout,
+    up: Collection[int],
+    down: Collection[int],
+    leaders: Mapping[int, int],
+    new_groups: Iterable[int] = (),
 ) -> dict[int, set[int]]:
     """Return the voters that each group should have. A group gets fewer than it wants if too few nodes are up.
 
     Only a node that is ``up`` becomes a newcomer, and only for one that is ``down`` is a choice taken back. A node that
-    is in neither collection has not responded yet, although other nodes are connected to it. ``new``
+    is in neither collection has not responded yet, although other nodes are connected to it. ``new_groups``
     names the groups that are about to be added.
     """
-    layout = replace(layout, groups=(*layout.groups, *(GroupLayout(group, ()) for group in new)))
+    layout = replace(layout, groups=(*layout.groups, *(GroupLayout(group, ()) for group in new_groups)))
     placement = _Placement(layout, up, down, leaders)
     for group in layout.groups:
         placement.resize(group, wanted_size(layout, group.group))
     placement.spread_out()
-    if all(node in up for node in layout.staying):
-        placement.even_out()
+    if all(node in up for node in layout.remaining_nodes):
+        placement.balance_load()
     return placement.wanted
 
 
 class _Placement:
     def __init__(self, layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int]) -> None:
         self._groups = layout.groups
-        self._staying = set(layout.staying)
+        self._remaining_nodes = set(layout.remaining_nodes)
         self._zones = {each.node: each.zone or f"node {each.node}" for each in layout.nodes}
         self._regions = {node: region_of(zone) for node, zone in self._zones.items()}
         self._up = up
@@ -62,11 +66,11 @@ class _Placement:
         self.wanted: dict[int, set[int]] = {}
         self._load: Counter[int] = Counter()
         """The number of working groups that want each node."""
-        self._working = range(META_GROUP + 1, layout.lock_groups + 1)
+        self._active_groups = range(META_GROUP + 1, layout.lock_groups + 1)
         """The groups that should have slots. The meta group and drained groups cause little work."""
         for group in layout.groups:
             self.wanted[group.group] = set()
-            for node in group.wanted & self._staying:
+            for node in group.wanted_voters & self._remaining_nodes:
                 if node in group.voters or node not in down:
                     self._add(group, node)
 
@@ -87,18 +91,22 @@ class _Placement:
 
     def spread_out(self) -> None:
         """Move replicas away from regions and zones in which their groups have too many."""
-        room = self._room_for_moves()
-        least = {size: self._least_crowding(size) for size in set(map(len, self.wanted.values()))}
+        moves_left = self._moves_left()
+        best_crowding = {size: self._least_crowding(size) for size in set(map(len, self.wanted.values()))}
         for group in self._groups:
             wanted = self.wanted[group.group]
-            while room > 0 and self._crowding(wanted) > least[len(wanted)] and (move := self._spreading_move(group)):
+            while (
+                moves_left > 0
+                and self._crowding(wanted) > best_crowding[len(wanted)]
+                and (move := self._spreading_move(group))
+            ):
                 self._move(*move)
-                room -= 1
+                moves_left -= 1
 
     def _least_crowding(self, size: int) -> _Crowding:
         """Return the best crowding that this many of the nodes that are up can have."""
         chosen: set[int] = set()
-        while len(chosen) < size and (others := self._staying.intersection(self._up) - chosen):
+        while len(chosen) < size and (others := self._remaining_nodes.intersection(self._up) - chosen):
             chosen.add(min(sorted(others), key=lambda node: self._crowding([*chosen, node])))
         return self._crowding(chosen)
 
@@ -115,33 +123,35 @@ class _Placement:
             )
             for source in wanted
             if all(node in self._up for node in wanted - {source})
-            for target in self._staying.intersection(self._up) - wanted
+            for target in self._remaining_nodes.intersection(self._up) - wanted
         ]
         best = min(options, default=None)
         return (group, best[-2], best[-1]) if best is not None and best[0] < self._crowding(wanted) else None
 
-    def even_out(self) -> None:
+    def balance_load(self) -> None:
         """Move replicas of lock groups to nodes that have at least two fewer, unless that adds to their crowding."""
-        for _ in range(self._room_for_moves()):
-            move = self._evening_move()
+        for _ in range(self._moves_left()):
+            move = self._balancing_move()
             if move is None:
                 return
             self._move(*move)
 
-    def _room_for_moves(self) -> int:
+    def _moves_left(self) -> int:
         return MOVES_MAX - sum(self.wanted[group.group] != set(group.voters) for group in self._groups)
 
-    def _evening_move(self) -> _Move | None:
-        nodes = sorted(self._staying, key=lambda node: (self._load[node], node))
-        for source in takewhile(lambda node: self._has_room(node, nodes[0]), reversed(nodes)):
-            held = [each for each in self._groups if each.group in self._working and source in self.wanted[each.group]]
-            for target in takewhile(partial(self._has_room, source), nodes):
-                groups = [each for each in held if self._may_move(each, source, target)]
+    def _balancing_move(self) -> _Move | None:
+        nodes = sorted(self._remaining_nodes, key=lambda node: (self._load[node], node))
+        for source in takewhile(lambda node: self._is_imbalanced(node, nodes[0]), reversed(nodes)):
+            hosted = [
+                each for each in self._groups if each.group in self._active_groups and source in self.wanted[each.group]
+            ]
+            for target in takewhile(partial(self._is_imbalanced, source), nodes):
+                groups = [each for each in hosted if self._may_move(each, source, target)]
                 if groups:
                     return min(groups, key=partial(self._cost_of_moving, source, target)), source, target
         return None
 
-    def _has_room(self, source: int, target: int) -> bool:
+    def _is_imbalanced(self, source: int, target: int) -> bool:
         return self._load[target] <= self._load[source] - 2
 
     def _may_move(self, group: GroupLayout, source: int, target: int) -> bool:
@@ -163,15 +173,17 @@ class _Placement:
         return copies, changes, source == self._leaders.get(group.group)
 
     def _candidates(self, group: GroupLayout) -> list[int]:
-        others = self._staying - self.wanted[group.group]
+        others = self._remaining_nodes - self.wanted[group.group]
         return [node for node in others if node in self._up or node in group.voters]
 
     def _replace_unreachable(self, group: GroupLayout) -> None:
         """Keep a voter that was to be removed, if another one has gone down since. That one is removed instead."""
         wanted = self.wanted[group.group]
-        spare = [node for node in group.voters if node not in wanted and node in self._staying and node in self._up]
-        for kept, dropped in zip(spare, sorted(wanted.intersection(self._down)), strict=False):
-            self._move(group, dropped, kept)
+        spare = [
+            node for node in group.voters if node not in wanted and node in self._remaining_nodes and node in self._up
+        ]
+        for replacement, dropped in zip(spare, sorted(wanted.intersection(self._down)), strict=False):
+            self._move(group, dropped, replacement)
 
     def _cost_of_adding(self, group: GroupLayout, node: int) -> tuple[int, ...]:
         crowding = self._crowding([*self.wanted[group.group], node])
@@ -186,7 +198,7 @@ class _Placement:
 
     def _gain_of_dropping(self, group: GroupLayout, node: int) -> tuple[int, ...]:
         is_follower = node != self._leaders.get(group.group)
-        is_new = node not in group.wanted
+        is_new = node not in group.wanted_voters
         relief = [-pairs for pairs in self._crowding(self.wanted[group.group] - {node})]
         return node not in self._up, node not in group.voters, is_new, *relief, self._load[node], is_follower, node
 
@@ -196,8 +208,8 @@ class _Placement:
 
     def _add(self, group: GroupLayout, node: int) -> None:
         self.wanted[group.group].add(node)
-        self._load[node] += group.group in self._working
+        self._load[node] += group.group in self._active_groups
 
     def _drop(self, group: GroupLayout, node: int) -> None:
         self.wanted[group.group].remove(node)
-        self._load[node] -= group.group in self._working
+        self._load[node] -= group.group in self._active_groups

@@ -42,15 +42,15 @@ def next_step(move: Move, layout: Layout, source: MoveStatus | None, target: Mov
 
 
 @lru_cache(maxsize=1)
-def _suggestions(groups: int) -> Sequence[int]:
+def _ring_owners(groups: int) -> Sequence[int]:
     return place_slots(range(1, groups + 1)) if groups <= SUGGESTED_GROUPS_MAX else ()
 
 
 class SlotPlan:
     """The moves that are possible now.
 
-    ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stayed`` has the
-    slots that must not be tried again yet. ``is_supplied`` tells whether a group without slots has its quota shares.
+    ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stuck_slots`` has the
+    slots that must not be tried again yet. ``has_initial_shares`` tells whether a group without slots has its quota shares.
     """
 
     def __init__(
@@ -58,65 +58,71 @@ class SlotPlan:
         layout: Layout,
         owners: Sequence[int],
         statuses: Mapping[int, MoveStatus],
-        stayed: Mapping[int, Obstacle],
-        is_supplied: Callable[[int], bool],
+        stuck_slots: Mapping[int, Obstacle],
+        has_initial_shares: Callable[[int], bool],
     ) -> None:
         self._layout = layout
         self._owners = owners
         self._statuses = statuses
-        self._stayed = stayed
+        self._stuck_slots = stuck_slots
         slots = Counter(owners)
         wanted = layout.wanted_slots(slots)
         self._surplus = {group: slots[group] - count for group, count in wanted.items() if slots[group] > count}
-        self._lack = {group: count - slots[group] for group, count in wanted.items() if slots[group] < count}
-        self._unready = dict(self._find_unready(slots, is_supplied))
+        self._deficit = {group: count - slots[group] for group, count in wanted.items() if slots[group] < count}
+        self._unready = dict(self._find_unready(slots, has_initial_shares))
         """The groups that lack slots but cannot take any yet."""
 
-    def _find_unready(self, slots: Counter[int], is_supplied: Callable[[int], bool]) -> Iterator[tuple[int, Waiting]]:
+    def _find_unready(
+        self, slots: Counter[int], has_initial_shares: Callable[[int], bool]
+    ) -> Iterator[tuple[int, Waiting]]:
         """Yield each group that cannot take slots, with the reason.
 
         A group gets its first slot only when all lower ones are ready, because a router that sees a group in the
         slot table opens sessions in all lower ones.
         """
-        lower: Waiting | None = None
-        for group in sorted(self._lack):
-            if lower is not None and not slots[group]:
-                yield group, lower
+        lower_obstacle: Waiting | None = None
+        for group in sorted(self._deficit):
+            if lower_obstacle is not None and not slots[group]:
+                yield group, lower_obstacle
                 continue
             if group >= len(self._layout.groups):
-                own = Waiting(group, "catching_up", f"group {group} has not been added yet")
+                obstacle = Waiting(group, "catching_up", f"group {group} has not been added yet")
             elif group not in self._statuses:
-                own = Waiting(group, "no_leader", f"group {group} needs a leader to take slots")
-            elif not slots[group] and not is_supplied(group):
-                own = Waiting(group, "catching_up", f"group {group} is getting its quota shares")
+                obstacle = Waiting(group, "no_leader", f"group {group} needs a leader to take slots")
+            elif not slots[group] and not has_initial_shares(group):
+                obstacle = Waiting(group, "catching_up", f"group {group} is getting its quota shares")
             else:
                 continue
-            yield group, own
+            yield group, obstacle
             if not slots[group]:
-                lower = own
+                lower_obstacle = obstacle
 
     def choose(self, number: int) -> Move | None:
         """Return the next move. Slots that the hash ring gives to a group that lacks some go first."""
         sources = {group for group in self._surplus if self._obstacle(group) is None}
-        targets = self._lack.keys() - self._unready.keys()
+        targets = self._deficit.keys() - self._unready.keys()
         if not sources or not targets:
             return None
-        ring = _suggestions(self._layout.wanted_groups) or self._owners
-        free = [slot for slot, owner in enumerate(self._owners) if owner in sources and slot not in self._stayed]
-        pairs = Counter((self._owners[slot], ring[slot]) for slot in free if ring[slot] in targets)
+        ring = _ring_owners(self._layout.wanted_groups) or self._owners
+        movable = [
+            slot for slot, owner in enumerate(self._owners) if owner in sources and slot not in self._stuck_slots
+        ]
+        pairs = Counter((self._owners[slot], ring[slot]) for slot in movable if ring[slot] in targets)
         if pairs:
-            source, target = max(pairs, key=lambda pair: (min(pairs[pair], self._room(*pair)), pairs[pair]))
-            slots = [slot for slot in free if (self._owners[slot], ring[slot]) == (source, target)]
-        elif free:
-            source = max(sorted({self._owners[slot] for slot in free}), key=self._surplus.__getitem__)
-            target = max(sorted(targets), key=self._lack.__getitem__)
-            slots = sorted((slot for slot in free if self._owners[slot] == source), key=lambda at: ring[at] == source)
+            source, target = max(pairs, key=lambda pair: (min(pairs[pair], self._move_size(*pair)), pairs[pair]))
+            slots = [slot for slot in movable if (self._owners[slot], ring[slot]) == (source, target)]
+        elif movable:
+            source = max(sorted({self._owners[slot] for slot in movable}), key=self._surplus.__getitem__)
+            target = max(sorted(targets), key=self._deficit.__getitem__)
+            slots = sorted(
+                (slot for slot in movable if self._owners[slot] == source), key=lambda slot: ring[slot] == source
+            )
         else:
             return None
-        return Move(number, source, target, tuple(slots[: self._room(source, target)]))
+        return Move(number, source, target, tuple(slots[: self._move_size(source, target)]))
 
-    def _room(self, source: int, target: int) -> int:
-        return min(self._surplus[source], self._lack[target], MOVE_SLOTS_MAX)
+    def _move_size(self, source: int, target: int) -> int:
+        return min(self._surplus[source], self._deficit[target], MOVE_SLOTS_MAX)
 
     def _obstacle(self, group: int) -> Waiting | None:
         """Return why a group cannot give up any slot, or None if it can."""
@@ -138,15 +144,15 @@ class SlotPlan:
     def waiting(self) -> list[Waiting]:
         """Return the reasons why the slots are not as wanted. There are none if they are."""
         unready = [each for group, each in self._unready.items() if each.group == group]
-        return [*(self._obstacle(group) or self._progress(group) for group in sorted(self._surplus)), *unready]
+        return [*(self._obstacle(group) or self._explain_surplus(group) for group in sorted(self._surplus)), *unready]
 
-    def _progress(self, group: int) -> Waiting:
+    def _explain_surplus(self, group: int) -> Waiting:
         surplus = self._surplus[group]
-        need = f"group {group} has {surplus} {'slot' if surplus == 1 else 'slots'} left to give up"
-        reasons = {self._stayed.get(slot) for slot, owner in enumerate(self._owners) if owner == group}
+        summary = f"group {group} has {surplus} {'slot' if surplus == 1 else 'slots'} left to give up"
+        reasons = {self._stuck_slots.get(slot) for slot, owner in enumerate(self._owners) if owner == group}
         if None in reasons:
-            return Waiting(group, "catching_up", need)
+            return Waiting(group, "catching_up", summary)
         if "pinned" in reasons:
-            return Waiting(group, "pinned", f"{need}, but locks are held or awaited there; it retries every minute")
+            return Waiting(group, "pinned", f"{summary}, but locks are held or awaited there; it retries every minute")
         limit = f"{MOVE_SLOT_ROWS_MAX:,} marks and locks, or {MOVE_BYTES_MAX >> 20} MiB of them"
-        return Waiting(group, "too_large", f"{need}, but each has more than {limit}: remove some")
+        return Waiting(group, "too_large", f"{summary}, but each has more than {limit}: remove some")

@@ -11,14 +11,14 @@ from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
-from holdfast.protocol.zones import nodes_in
+from holdfast.protocol.zones import nodes_in_zone
 from holdfast_shard.machine import META_GROUP
 from holdfast_shard.machine.meta_state.layout import Added, Committed, Joined, Record, Wanted, Zoned
 from holdfast_shard.machine.move_records import MoveStatus
 
 from .leader_plan import find_leaders, replicas_by_group, why_not_successor
 from .messages import Configure, NodeReport, ReplicaReport, Transfer
-from .placement import place, wanted_size
+from .placement import place_replicas, wanted_size
 
 
 class MembershipPlan:
@@ -30,7 +30,7 @@ class MembershipPlan:
         self._slow = slow
         self._replicas = replicas_by_group(reports)
         self.leaders = find_leaders(self._replicas)
-        self._led = Counter(self.leaders.values())
+        self._leader_counts = Counter(self.leaders.values())
         self._receiving = {
             node: group
             for group, leader in self.leaders.items()
@@ -56,11 +56,11 @@ class MembershipPlan:
         self._record_zones()
         if self.records:
             return  # The placement must take the new zones into account.
-        new = self._next_groups() if may_add else []
-        placement = self._place(new, keep=is_placed and not new)
-        self._add_groups({group: placement[group] for group in new})
+        new_groups = self._next_groups() if may_add else []
+        placement = self._place(new_groups, keep=is_placed and not new_groups)
+        self._add_groups({group: placement[group] for group in new_groups})
         for group in self._layout.groups:
-            obstacle = self._record(group, placement[group.group]) or self._advance(group)
+            obstacle = self._record_voters(group, placement[group.group]) or self._advance(group)
             if obstacle is not None:
                 self.waiting.append(obstacle)
         for node in self._layout.nodes:
@@ -89,45 +89,47 @@ class MembershipPlan:
                 self.records.append(Zoned(node.node, report.zone))
                 self.waiting.append(Waiting(META_GROUP, "catching_up", f"node {node.node} has a new zone"))
 
-    def _place(self, new: Iterable[int], *, keep: bool) -> dict[int, set[int]]:
+    def _place(self, new_groups: Iterable[int], *, keep: bool) -> dict[int, set[int]]:
         if keep:
-            return {group.group: group.wanted for group in self._layout.groups}
+            return {group.group: group.wanted_voters for group in self._layout.groups}
         connected = {peer for report in self._reports.values() for peer in report.connected_s}
         down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
-        return place(self._layout, self._reports.keys(), down, self.leaders, new)
+        return place_replicas(self._layout, self._reports.keys(), down, self.leaders, new_groups)
 
     def _add_groups(self, placement: Mapping[int, set[int]]) -> None:
         """Record new groups. A group is added only with all its replicas, because it gets slots at once."""
         layout = self._layout
         for group, nodes in placement.items():
             if len(nodes) < layout.replicas:
-                need = f"group {group} needs {layout.replicas} nodes to be added{self._silent(layout.staying)}"
-                self.waiting.append(Waiting(group, "node_down", need))
+                summary = f"group {group} needs {layout.replicas} nodes to be added{self._unresponsive_clause(layout.remaining_nodes)}"
+                self.waiting.append(Waiting(group, "node_down", summary))
                 return
             self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
         """Record that a node has joined, once the routers reach it and it votes wherever it is wanted."""
         if node not in self._reports:
-            cure = f"start it, or run 'holdfast node remove {node}'"
-            return Waiting(META_GROUP, "node_down", f"node {node} is joining, but does not respond: {cure}")
+            advice = f"start it, or run 'holdfast node remove {node}'"
+            return Waiting(META_GROUP, "node_down", f"node {node} is joining, but does not respond: {advice}")
         if unreached := self._reports[node].unreached:
-            cure = "check its --advertise address and the firewall"
-            return Waiting(META_GROUP, "unreached", f"node {node} is joining, but {unreached}: {cure}")
+            advice = "check its --advertise address and the firewall"
+            return Waiting(META_GROUP, "unreached", f"node {node} is joining, but {unreached}: {advice}")
         if all(node in group.voters for group in self._layout.groups if node in placement[group.group]):
             self.records.append(Joined(node))
         return Waiting(META_GROUP, "catching_up", f"node {node} is joining")
 
-    def _record(self, group: GroupLayout, wanted: set[int]) -> Waiting | None:
+    def _record_voters(self, group: GroupLayout, wanted: set[int]) -> Waiting | None:
         """Record a newly committed list of voters or a new placement. Return None if the layout is up to date."""
-        lists = [each.committed for each in self._replicas.get(group.group, {}).values() if each.committed is not None]
-        newest = max(lists, key=lambda each: each.index, default=None)
+        voter_lists = [
+            each.committed for each in self._replicas.get(group.group, {}).values() if each.committed is not None
+        ]
+        newest = max(voter_lists, key=lambda each: each.index, default=None)
         if newest is not None and newest.index > group.index:
             self.records.append(Committed(group.group, newest.voters, newest.index, newest.version))
-            return _waits(group, "catching_up", f"has changed its voters to {_nodes(newest.voters)}")
-        if wanted != group.wanted:
+            return _waiting(group, "catching_up", f"has changed its voters to {_format_nodes(newest.voters)}")
+        if wanted != group.wanted_voters:
             self.records.append(Wanted(group.group, tuple(sorted(wanted))))
-            return _waits(group, "catching_up", f"begins to change its voters to {_nodes(wanted)}")
+            return _waiting(group, "catching_up", f"begins to change its voters to {_format_nodes(wanted)}")
         return None
 
     def _advance(self, group: GroupLayout) -> Waiting | None:
@@ -137,14 +139,16 @@ class MembershipPlan:
         leader = self.leaders.get(group.group)
         if leader is None:
             if has_work:
-                return _waits(group, "no_leader", f"needs a leader to change its voters{self._silent(group.voters)}")
-            return self._shortage(group, size)
+                return _waiting(
+                    group, "no_leader", f"needs a leader to change its voters{self._unresponsive_clause(group.voters)}"
+                )
+            return self._explain_shortage(group, size)
         report = self._replicas[group.group][leader]
         if report.config_index != group.index:
-            return _waits(group, "catching_up", "is committing a change of its voters")
+            return _waiting(group, "catching_up", "is committing a change of its voters")
         self._choose_learners(group, leader)
         if _has_surplus(group, size):
-            return self._remove(group, leader)
+            return self._remove_voter(group, leader)
         ready = [node for node in group.newcomers if self.can_promote(group, report, node)]
         dead = self.dead_outgoing(group, leader)
         if group.outgoing and not dead:
@@ -153,67 +157,69 @@ class MembershipPlan:
         if ready and dead and len(group.voters) % 2 == 1:
             # Adding first would raise the majority, which the group might then reach only with the newcomer.
             return self._configure(group, leader, set(group.voters) - {dead[0]}, f"remove node {dead[0]}")
-        if len(ready) >= _needed_together(group):
+        if len(ready) >= _ready_newcomers_needed(group):
             return self._configure(group, leader, {*group.voters, ready[0]}, f"add node {ready[0]}")
         if group.withdrawing:
             # The unchanged list voids any command that is still on its way to promote these nodes.
-            return self._configure(group, leader, set(group.voters), f"withdraw {_nodes(group.withdrawing)}")
+            return self._configure(group, leader, set(group.voters), f"withdraw {_format_nodes(group.withdrawing)}")
         if group.newcomers:
             return self._explain_newcomer(group, leader, next(node for node in group.newcomers if node not in ready))
-        return self._shortage(group, size)
+        return self._explain_shortage(group, size)
 
     # Adding.
 
-    def knows_its_replica(self, group: GroupLayout, node: int) -> bool:
+    def has_synced_layout(self, group: GroupLayout, node: int) -> bool:
         """Return whether a newcomer has synced a layout that wants it, so that no earlier one can delete its
         replica."""
         report = self._reports.get(node)
         return report is not None and report.layout_version >= group.newcomers[node]
 
     def can_promote(self, group: GroupLayout, leader: ReplicaReport, node: int) -> bool:
-        return self.may_vote(group, node) and leader.learners.get(node, False) and self.knows_its_replica(group, node)
+        return self.may_vote(group, node) and leader.learners.get(node, False) and self.has_synced_layout(group, node)
 
     def may_vote(self, group: GroupLayout, node: int) -> bool:
         """Return whether a newcomer would vote even after a power loss. A group of two elects no leader without it."""
-        own = self._replicas[group.group].get(node)
-        return own is not None and own.may_always_vote
+        report = self._replicas[group.group].get(node)
+        return report is not None and report.may_always_vote
 
     def _choose_learners(self, group: GroupLayout, leader: int) -> None:
-        present = self._replicas[group.group][leader].learners
+        current_learners = self._replicas[group.group][leader].learners
         learners = []
         for node in group.newcomers:
-            if node in present:
+            if node in current_learners:
                 learners.append(node)
             elif self._can_receive(group, leader, node):
                 self._receiving[node] = group.group
                 learners.append(node)
-        if set(learners) != present.keys():
+        if set(learners) != current_learners.keys():
             self.learners[group.group] = tuple(learners)
 
     def _can_receive(self, group: GroupLayout, leader: int, node: int) -> bool:
         is_connected = node in self._reports[leader].connected_s
-        return is_connected and node not in self._receiving and self.knows_its_replica(group, node)
+        return is_connected and node not in self._receiving and self.has_synced_layout(group, node)
 
     def _explain_newcomer(self, group: GroupLayout, leader: int, node: int) -> Waiting:
         if node not in self._reports or node not in self._reports[leader].connected_s:
-            return _waits(group, "node_down", f"should add node {node}, which does not respond")
-        if not self.knows_its_replica(group, node):
-            return _waits(group, "catching_up", f"should add node {node}, which has not stored the new layout yet")
+            return _waiting(group, "node_down", f"should add node {node}, which does not respond")
+        if not self.has_synced_layout(group, node):
+            return _waiting(group, "catching_up", f"should add node {node}, which has not stored the new layout yet")
         if self._replicas[group.group][leader].learners.get(node) and (unreached := self._reports[node].unreached):
-            return _waits(group, "unreached", f"should add node {node}, which {unreached}")
+            return _waiting(group, "unreached", f"should add node {node}, which {unreached}")
         busy_with = self._receiving.get(node, group.group)
         if busy_with != group.group:
-            return _waits(group, "catching_up", f"should add node {node}, which is copying group {busy_with} first")
-        return _waits(group, "catching_up", f"is being copied to node {node}")
+            return _waiting(group, "catching_up", f"should add node {node}, which is copying group {busy_with} first")
+        return _waiting(group, "catching_up", f"is being copied to node {node}")
 
-    def _shortage(self, group: GroupLayout, size: int) -> Waiting | None:
+    def _explain_shortage(self, group: GroupLayout, size: int) -> Waiting | None:
         """Explain why a group that has no step to take is not as wanted. Return None if it is."""
-        staying = self._layout.staying
+        staying = self._layout.remaining_nodes
         count = sum(node in staying for node in group.voters)
         if count == size:
             return None
         others = [node for node in staying if node not in group.voters]
-        return _waits(group, "node_down", f"needs {size - count} more of {size} voters{self._silent(others)}")
+        return _waiting(
+            group, "node_down", f"needs {size - count} more of {size} voters{self._unresponsive_clause(others)}"
+        )
 
     # Removing.
 
@@ -221,50 +227,52 @@ class MembershipPlan:
         """Return the outgoing voters that are not connected to the leader."""
         return [node for node in group.outgoing if node != leader and node not in self._reports[leader].connected_s]
 
-    def _remove(self, group: GroupLayout, leader: int) -> Waiting:
+    def _remove_voter(self, group: GroupLayout, leader: int) -> Waiting:
         """Remove one outgoing voter, beginning with those that do not follow the leader. The leader comes last."""
         report = self._replicas[group.group][leader]
         node = min(group.outgoing, key=lambda each: (each == leader, each in report.streaming, each in self._reports))
         if node != leader:
             return self._configure(group, leader, set(group.voters) - {node}, f"remove node {node}")
-        followers = [each for each in self._following(group, leader) if each not in group.outgoing]
+        followers = [each for each in self._streaming_voters(group, leader) if each not in group.outgoing]
         targets = [each for each in followers if not why_not_successor(each, self._replicas[group.group][each], report)]
         if not targets:
-            need = f"needs another leader to remove node {leader}"
+            summary = f"needs another leader to remove node {leader}"
             for each in followers:
                 if unreached := self._reports[each].unreached:
-                    return _waits(group, "unreached", f"{need}, but node {each} {unreached}")
-            return self._lagging(group, need, set(group.voters) - {leader})
-        preferred = nodes_in(self._layout, self._layout.leader_zone)
-        target = min(targets, key=lambda each: (each in self._slow, each not in preferred, self._led[each], each))
-        self._led[target] += 1
+                    return _waiting(group, "unreached", f"{summary}, but node {each} {unreached}")
+            return self._explain_lagging(group, summary, set(group.voters) - {leader})
+        preferred = nodes_in_zone(self._layout, self._layout.leader_zone)
+        target = min(
+            targets, key=lambda each: (each in self._slow, each not in preferred, self._leader_counts[each], each)
+        )
+        self._leader_counts[target] += 1
         self.transfers.append(Transfer(group.group, report.term, leader, target, "membership"))
-        return _waits(group, "catching_up", f"is changing its leader to node {target} to remove node {leader}")
+        return _waiting(group, "catching_up", f"is changing its leader to node {target} to remove node {leader}")
 
     # Both.
 
     def _configure(self, group: GroupLayout, leader: int, voters: set[int], change: str) -> Waiting:
         """Ask the leader for a new CONFIG entry. The leader itself decides whether enough voters have caught up."""
         self.configures.append(Configure(group.group, group.index, tuple(sorted(voters)), self._layout.version))
-        lagging = voters.intersection(group.voters) - {leader, *self._following(group, leader)}
+        lagging = voters.intersection(group.voters) - {leader, *self._streaming_voters(group, leader)}
         if 2 * len(lagging) >= len(voters):
-            return self._lagging(group, f"needs a majority of {_nodes(voters)} to {change}", lagging)
-        return _waits(group, "catching_up", f"is about to {change}")
+            return self._explain_lagging(group, f"needs a majority of {_format_nodes(voters)} to {change}", lagging)
+        return _waiting(group, "catching_up", f"is about to {change}")
 
-    def _following(self, group: GroupLayout, leader: int) -> list[int]:
+    def _streaming_voters(self, group: GroupLayout, leader: int) -> list[int]:
         """Return the voters that have reported and to which the leader streams its log."""
         replicas = self._replicas[group.group]
         return [node for node in group.voters if node in replicas[leader].streaming and node in replicas]
 
-    def _lagging(self, group: GroupLayout, need: str, nodes: Collection[int]) -> Waiting:
-        if silent := self._silent(nodes):
-            return _waits(group, "node_down", need + silent)
-        return _waits(group, "catching_up", f"{need}, and waits for {_nodes(nodes)} to catch up")
+    def _explain_lagging(self, group: GroupLayout, summary: str, nodes: Collection[int]) -> Waiting:
+        if silent := self._unresponsive_clause(nodes):
+            return _waiting(group, "node_down", summary + silent)
+        return _waiting(group, "catching_up", f"{summary}, and waits for {_format_nodes(nodes)} to catch up")
 
-    def _silent(self, nodes: Iterable[int]) -> str:
+    def _unresponsive_clause(self, nodes: Iterable[int]) -> str:
         """Return a clause that names those of the nodes that do not respond, or an empty string."""
         silent = [node for node in nodes if node not in self._reports]
-        return f", but {_nodes(silent)} {'does' if len(silent) == 1 else 'do'} not respond" if silent else ""
+        return f", but {_format_nodes(silent)} {'does' if len(silent) == 1 else 'do'} not respond" if silent else ""
 
 
 def _has_surplus(group: GroupLayout, size: int) -> bool:
@@ -273,16 +281,16 @@ def _has_surplus(group: GroupLayout, size: int) -> bool:
     return bool(group.outgoing) and (len(group.voters) > size or is_stuck_at_even_size)
 
 
-def _needed_together(group: GroupLayout) -> int:
+def _ready_newcomers_needed(group: GroupLayout) -> int:
     """Return how many newcomers must be ready before one is promoted, so that an even size lasts only a moment."""
     grows_by_two = len(group.voters) % 2 == 1 and len(group.newcomers) > 1 and not group.outgoing
     return 2 if grows_by_two else 1
 
 
-def _waits(group: GroupLayout, reason: str, predicate: str) -> Waiting:
-    return Waiting(group.group, reason, f"group {group.group} {predicate}")
+def _waiting(group: GroupLayout, reason: str, detail: str) -> Waiting:
+    return Waiting(group.group, reason, f"group {group.group} {detail}")
 
 
-def _nodes(nodes: Iterable[int]) -> str:
+def _format_nodes(nodes: Iterable[int]) -> str:
     *first, last = map(str, sorted(nodes))
     return f"nodes {', '.join(first)} and {last}" if first else f"node {last}"

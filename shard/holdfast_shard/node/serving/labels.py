@@ -10,10 +10,10 @@ from contextlib import suppress
 
 from holdfast.protocol.changes import decode_change
 from holdfast.protocol.errors import Code, InvalidArgument
-from holdfast.protocol.frames import UNREADABLE, decode_attributed
+from holdfast.protocol.frames import DECODE_ERRORS, decode_attributed
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Refusal
-from holdfast.protocol.text.labels import check_undisputed
+from holdfast.protocol.text.labels import check_portable_labels
 
 
 def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
@@ -22,13 +22,13 @@ def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
         return None
     try:
         batches = decode_attributed(group_request)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return None
     try:
         for stamped in batches:
             for options in stamped.batch.options.values():
-                with suppress(*UNREADABLE):  # not a tenant change, or invalid data that the state machine rejects
-                    check_undisputed(decode_change(options.change).action)
+                with suppress(*DECODE_ERRORS):  # not a tenant change, or invalid data that the state machine rejects
+                    check_portable_labels(decode_change(options.change).action)
     except InvalidArgument as error:
         return Refusal(Code.INVALID, str(error))
     return None

@@ -20,7 +20,7 @@ class GroupRequest:
     def __init__(
         self,
         caller: object,
-        request: int,
+        request_id: int,
         body: bytes,
         arrived: float = 0.0,
         time_left_ms: Sequence[int] = (),
@@ -30,59 +30,59 @@ class GroupRequest:
         timing: Timing | None = None,
     ) -> None:
         self.caller: Final = caller
-        self.request: Final = request
+        self.request: Final = request_id
         self.body: Final = body
-        self.arrived: Final = arrived
+        self.arrived_at: Final = arrived
         """The arrival time in seconds, on the engine loop's clock."""
         self.time_left_ms: Final = time_left_ms
         """The time limit of each original batch, counted from ``arrived``. Zero or an empty list means no limit."""
-        self.late_at: Final = late_at
+        self.deadline: Final = late_at
         """The earliest deadline of any batch in ``body``."""
-        self.kept: Final = kept
+        self.live_positions: Final = kept
         """The original positions of the batches that remain in ``body``, or None if no batch was dropped."""
         self.traceparent: Final = traceparent
         self.timing = timing
         """The timestamps for tracing. The listener sets this if the request has a ``traceparent``."""
 
-    def awaited(self, now: float) -> GroupRequest:
+    def without_expired(self, now: float) -> GroupRequest:
         """Return this request without the batches whose deadlines have passed."""
-        if now < self.late_at:
+        if now < self.deadline:
             return self
         batches: list[msgspec.Raw] = []
-        kept: list[int] = []
-        before: Sequence[int] = range(len(self.time_left_ms)) if self.kept is None else self.kept
-        for at, batch in zip(before, decode_raw_list(self.body), strict=True):
-            time_left_ms = self.time_left_ms[at]
-            if not time_left_ms or now < self.arrived + time_left_ms / 1000:
+        live_positions: list[int] = []
+        positions: Sequence[int] = range(len(self.time_left_ms)) if self.live_positions is None else self.live_positions
+        for position, batch in zip(positions, decode_raw_list(self.body), strict=True):
+            time_left_ms = self.time_left_ms[position]
+            if not time_left_ms or now < self.arrived_at + time_left_ms / 1000:
                 batches.append(batch)
-                kept.append(at)
-        late_at = self.arrived + shortest_wait_s([self.time_left_ms[at] for at in kept])
+                live_positions.append(position)
+        deadline = self.arrived_at + shortest_wait_s([self.time_left_ms[position] for position in live_positions])
         return GroupRequest(
-            self.caller, self.request, encode(batches), self.arrived, self.time_left_ms, late_at, tuple(kept),
+            self.caller, self.request, encode(batches), self.arrived_at, self.time_left_ms, deadline, tuple(live_positions),
             self.traceparent, self.timing,
         )  # fmt: skip
 
     @property
-    def is_void(self) -> bool:
+    def is_expired(self) -> bool:
         """Whether all batches have been dropped because their deadlines passed."""
-        return self.kept == ()
+        return self.live_positions == ()
 
-    def complete(self, answers: bytes) -> bytes:
+    def pad_answers(self, answers: bytes) -> bytes:
         """Map the results for ``body`` back to the original batches, with ``DROPPED`` for each dropped batch."""
-        if self.kept is None:
+        if self.live_positions is None:
             return answers
-        told: list[msgspec.Raw | None] = [None] * len(self.time_left_ms)
-        for at, answer in zip(self.kept, decode_raw_list(answers), strict=True):
-            told[at] = answer
-        return encode(told)
+        padded: list[msgspec.Raw | None] = [None] * len(self.time_left_ms)
+        for position, answer in zip(self.live_positions, decode_raw_list(answers), strict=True):
+            padded[position] = answer
+        return encode(padded)
 
 
 def internal_request(kind: Kind, options: list[Options]) -> bytes:
     """Build a group request of the cluster itself, with one batch that has an operation for each of ``options``."""
     count = len(options)
-    nothing = [0] * count
+    zeros = [0] * count
     batch = OperationBatch(
-        0, 0, bytes([kind]) * count, nothing, [""] * count, nothing, nothing, nothing, nothing, dict(enumerate(options))
+        0, 0, bytes([kind]) * count, zeros, [""] * count, zeros, zeros, zeros, zeros, dict(enumerate(options))
     )
     return encode([Stamped(0, b"\xff\xff" * count, batch)])
 
@@ -102,13 +102,13 @@ class Reply:
     def __init__(
         self,
         caller: object,
-        request: int,
+        request_id: int,
         answers: bytes | None,
         refusal: Refusal | None = None,
         timing: Timing | None = None,
     ) -> None:
         self.caller: Final = caller
-        self.request: Final = request
+        self.request: Final = request_id
         self.answers: Final = answers
         self.refusal: Final = refusal
         self.timing: Final = timing

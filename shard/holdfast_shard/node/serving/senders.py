@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class _ClientOf(msgspec.Struct, array_like=True, gc=False):
+class _BatchHeader(msgspec.Struct, array_like=True, gc=False):
     """The client number, which is the first field of a batch. The other fields are not decoded."""
 
     client: int
@@ -16,4 +16,4 @@ class Sender(msgspec.Struct, array_like=True, gc=False):
 
     tenant: int
     slots: bytes
-    batch: _ClientOf
+    batch: _BatchHeader

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from holdfast.protocol._distance import Distance
 from holdfast.protocol.errors import BadMessage, Code, TooLarge
-from holdfast.protocol.frames import UNREADABLE, Event, decoder, encode
+from holdfast.protocol.frames import DECODE_ERRORS, Event, decoder, encode
 from holdfast.protocol.levels import REVOKING
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
@@ -58,7 +58,7 @@ TICK_GAP_MIN_S: Final = 0.1
 READ_RETRY_MS: Final = 100
 _NO_ANSWERS: Final = encode([])
 
-Told = Callable[[Refusal | None], None]
+LevelCallback = Callable[[Refusal | None], None]
 
 log = logging.getLogger("holdfast.node")
 
@@ -71,36 +71,36 @@ def _tick_in_ms(machine: Machine, reading_ms: int, now: float) -> int:
     is_early = machine.base_ms > 0 and machine.clock_ms - machine.base_ms < EARLY_MS
     interval_s = EARLY_TICK_S if is_early else TICK_S
     last_entry_at = now - (reading_ms - machine.clock_ms) / 1000
-    at = ceil((last_entry_at + TICK_GAP_MIN_S) / interval_s) * interval_s
-    return max(ceil((at - now) * 1000), 0)
+    tick_at = ceil((last_entry_at + TICK_GAP_MIN_S) / interval_s) * interval_s
+    return max(ceil((tick_at - now) * 1000), 0)
 
 
 _decode_senders: Final = decoder(list[Sender])
 
 
-def read_group_request(caller: object, request: int, body: bytes, now: float) -> tuple[GroupRequest, list[Sender]]:
+def read_group_request(caller: object, request_id: int, body: bytes, now: float) -> tuple[GroupRequest, list[Sender]]:
     """Decode and validate a group request from a router. Raises ``BadMessage`` or ``TooLarge``."""
     try:
-        asked = decode_traced_group_request(body)
-        batches, time_left_ms = bytes(asked.batches), asked.time_left_ms
+        message = decode_traced_group_request(body)
+        batches, time_left_ms = bytes(message.batches), message.time_left_ms
         if len(batches) > GROUP_REQUEST_BYTES_MAX:
             raise TooLarge(f"a group request must be at most {GROUP_REQUEST_BYTES_MAX} bytes, got {len(batches)}")
         senders = _decode_senders(batches)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise BadMessage(f"invalid group request: {error}") from None
     if len(senders) > BATCHES_PER_GROUP_REQUEST_MAX:
         raise TooLarge(f"a group request must have at most {BATCHES_PER_GROUP_REQUEST_MAX} batches, got {len(senders)}")
     if time_left_ms and len(time_left_ms) != len(senders):
         raise BadMessage("a group request must have a time limit either for every batch or for none")
-    late_at = now + shortest_wait_s(time_left_ms) if time_left_ms else inf
-    return GroupRequest(caller, request, batches, now, time_left_ms, late_at, None, asked.traceparent), senders
+    deadline = now + shortest_wait_s(time_left_ms) if time_left_ms else inf
+    return GroupRequest(caller, request_id, batches, now, time_left_ms, deadline, None, message.traceparent), senders
 
 
 class Replica(Protocol):
     @property
     def ready(self) -> bool: ...
     @property
-    def proposes(self) -> bool: ...
+    def accepts_proposals(self) -> bool: ...
     @property
     def leader(self) -> int | None: ...
     @property
@@ -147,14 +147,14 @@ class GroupService:
         self._stamped_term = 0
         """The last term in which this replica proposed a log entry. A leader's first entry in each term carries a
         timestamp."""
-        self._rising: list[tuple[int, Told]] = []
+        self._level_requests: list[tuple[int, LevelCallback]] = []
         """The pending requests to raise the group's level, as (level, result callback)."""
         self.watches = Watches(group, machine) if isinstance(machine, LockMachine) else None
-        self._pending: deque[GroupRequest] = deque()
-        self._pending_bytes = 0
+        self._writes: deque[GroupRequest] = deque()
+        self._writes_bytes = 0
         self._reads: deque[GroupRequest] = deque()
         self._reads_bytes = 0
-        self._readable: deque[GroupRequest] = deque()
+        self._ready_reads: deque[GroupRequest] = deque()
         """The reads that can now be served from the current state, because a log entry proposed after their arrival has
         been applied."""
         self._in_flight: dict[int, _ProposedEntry] = {}
@@ -168,7 +168,7 @@ class GroupService:
         self.due_at = 0.0
         """The time of this group's next turn, in seconds on the engine loop's clock. A change in the replica's state
         makes the turn due earlier."""
-        self._quiet_until = (0, 0.0)
+        self._idle_until = (0, 0.0)
         """A cached lower bound for the next expiry or tick, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
@@ -177,9 +177,9 @@ class GroupService:
         """Whether this service is in ``active``. The engine loop resets this when it removes the service."""
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this replica currently accepts writes."""
-        return self._replica.proposes
+        return self._replica.accepts_proposals
 
     @property
     def leading_term(self) -> int | None:
@@ -189,7 +189,7 @@ class GroupService:
     @property
     def has_output(self) -> bool:
         """Whether there may be replies, events or watch notices to send."""
-        return bool(self.replies) or bool(self.events) or (self.watches is not None and self.watches.busy)
+        return bool(self.replies) or bool(self.events) or (self.watches is not None and self.watches.is_active)
 
     def wake(self) -> None:
         """Make this group's next turn due now."""
@@ -204,46 +204,46 @@ class GroupService:
 
     # Input.
 
-    def rise(self, level: int, told: Told) -> None:
-        """Raise the group to ``level``. ``told`` is called once, either with None after the change is applied or with
+    def raise_level(self, level: int, respond: LevelCallback) -> None:
+        """Raise the group to ``level``. ``respond`` is called once, either with None after the change is applied or with
         the reason for rejecting it."""
         if self.machine.level >= level:
-            told(None)
-        elif self._replica.proposes:
-            self._rising.append((level, told))
+            respond(None)
+        elif self._replica.accepts_proposals:
+            self._level_requests.append((level, respond))
             self.wake()
         else:
-            told(self._not_leader())
+            respond(self._not_leader())
 
     def write(self, group_request: GroupRequest) -> None:
-        if not self._replica.proposes:
-            self._refuse(group_request)
+        if not self._replica.accepts_proposals:
+            self._refuse_not_leader(group_request)
         elif (
-            self._pending_bytes + len(group_request.body) > PENDING_BYTES_MAX
-            or len(self._pending) >= PENDING_REQUESTS_MAX
+            self._writes_bytes + len(group_request.body) > PENDING_BYTES_MAX
+            or len(self._writes) >= PENDING_REQUESTS_MAX
         ):
-            self._reply(group_request, self._overloaded())
+            self._send_refusal(group_request, self._overloaded())
         elif self.group == META_GROUP and (refusal := refusal_of_labels(group_request.body, self.machine.level)):
-            self._reply(group_request, refusal)
+            self._send_refusal(group_request, refusal)
         else:
-            self._pending.append(group_request)
-            self._pending_bytes += len(group_request.body)
+            self._writes.append(group_request)
+            self._writes_bytes += len(group_request.body)
             self.wake()
 
     def read(self, group_request: GroupRequest) -> None:
-        if not self._replica.proposes:
-            self._refuse(group_request)
+        if not self._replica.accepts_proposals:
+            self._refuse_not_leader(group_request)
         elif (
             self._reads_bytes + len(group_request.body) > PENDING_BYTES_MAX
-            or len(self._reads) + len(self._readable) >= PENDING_REQUESTS_MAX
+            or len(self._reads) + len(self._ready_reads) >= PENDING_REQUESTS_MAX
         ):
-            self._reply(group_request, self._overloaded())
+            self._send_refusal(group_request, self._overloaded())
         else:
             self._reads.append(group_request)
             self._reads_bytes += len(group_request.body)
             self.wake()
 
-    def applied(self, entry: Applied, now: float) -> bool:
+    def on_applied(self, entry: Applied, now: float) -> bool:
         """Handle the next applied entry. Return whether any queued requests or reads can now proceed."""
         proposed = self._in_flight.pop(entry.index, None)
         result = entry.result
@@ -253,77 +253,77 @@ class GroupService:
             self.wake()
             if result.events:
                 self.events += result.events
-        if self._rising:
+        if self._level_requests:
             self._confirm_level_changes()
         if proposed is not None and (proposed.term != entry.term or result.refused):
             # Another term has overwritten this index, so it is certain that this proposal had no effect and never will.
             for group_request in (*proposed.group_requests, *proposed.reads):
-                self._refuse(group_request)
+                self._refuse_not_leader(group_request)
         elif proposed is not None:
             self.activate()
             if result.events and ready:
                 # Use the proposal time if there is no arrival time, as for expiries and the node's own requests.
-                arrived = proposed.group_requests[0].arrived if proposed.group_requests else 0.0
-                self.handovers.add(result.events, now - (arrived or proposed.proposed_at))
+                arrived_at = proposed.group_requests[0].arrived_at if proposed.group_requests else 0.0
+                self.handovers.add(result.events, now - (arrived_at or proposed.proposed_at))
             self.recent_commits.append(now - proposed.proposed_at)
             self.commits.add(now - proposed.proposed_at)
             self._distance.add(now, now - proposed.proposed_at, 0)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
                 if group_request.caller is not None:
-                    if group_request.kept is not None:
-                        answers = group_request.complete(answers)
+                    if group_request.live_positions is not None:
+                        answers = group_request.pad_answers(answers)
                     timing = group_request.timing
                     if timing is not None:
-                        timing.applied(entry, proposed.proposed_at, now, self.commits)
+                        timing.on_applied(entry, proposed.proposed_at, now, self.commits)
                     self.replies.append(Reply(group_request.caller, group_request.request, answers, None, timing))
             if ready and proposed.reads:
                 for group_request in proposed.reads:
                     if group_request.timing is not None:
-                        group_request.timing.applied(entry, proposed.proposed_at, now, self.commits)
-                self._readable += proposed.reads
+                        group_request.timing.on_applied(entry, proposed.proposed_at, now, self.commits)
+                self._ready_reads += proposed.reads
             else:
                 for group_request in proposed.reads:
-                    self._refuse(group_request)
-        return bool(self._pending or self._reads or self._readable)
+                    self._refuse_not_leader(group_request)
+        return bool(self._writes or self._reads or self._ready_reads)
 
     # Work.
 
-    def turn(self, now: float) -> None:
+    def run_turn(self, now: float) -> None:
         """Serve some of the ready reads, then propose the queued requests, or reject them if this is not the leader.
 
-        After all groups have had their turn, :meth:`rest` computes when the next one is due.
+        After all groups have had their turn, :meth:`schedule_next_turn` computes when the next one is due.
         """
         self.due_at = now
-        if self._readable:
+        if self._ready_reads:
             self._serve_reads(now)
         if self._in_flight:
-            self._skip_covered()
+            self._abandon_skipped()
         try:
-            if self._replica.proposes:
+            if self._replica.accepts_proposals:
                 while self._next_entry_in_ms(now) == 0:
-                    self._close_entry(now)
-                    if not self._pending:
+                    self._propose_entry(now)
+                    if not self._writes:
                         break
             else:
                 self._refuse_pending()
         except NotLeader:
             self._refuse_pending()
 
-    def rest(self, now: float) -> None:
+    def schedule_next_turn(self, now: float) -> None:
         """Set ``due_at`` to the time of the next turn. Set it to infinity if no turn is needed until new input arrives
         or a log entry is applied."""
         wait_ms: int | None = None
-        if self._readable or (self.watches is not None and self.watches.busy and self.watches.pending):
+        if self._ready_reads or (self.watches is not None and self.watches.is_active and self.watches.has_pending):
             wait_ms = 0
-        elif self._replica.proposes:
+        elif self._replica.accepts_proposals:
             wait_ms = self._next_entry_in_ms(now)
-        elif self._pending or self._reads or (self._rising and not self._in_flight):
+        elif self._writes or self._reads or (self._level_requests and not self._in_flight):
             wait_ms = 0
         self.due_at = inf if wait_ms is None else now + wait_ms / 1000
 
     def _next_entry_in_ms(self, now: float) -> int | None:
         """Return the milliseconds until the leader must propose an entry, or None if it has to wait for an event."""
-        if self._pending or self._reads or (self._rising and not self._in_flight):
+        if self._writes or self._reads or (self._level_requests and not self._in_flight):
             return 0 if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX else self._next_pipelined_in_ms(now)
         if self._in_flight:
             return None
@@ -344,134 +344,138 @@ class GroupService:
     def _serve_reads(self, now: float) -> None:
         """Serve one large read request or several small ones, so that reads cannot delay lock operations for long."""
         rows = 0
-        while self._readable and rows < READ_ROWS_PER_GROUP_REQUEST_MAX:
-            group_request = self._awaited(self._readable.popleft(), now)
+        while self._ready_reads and rows < READ_ROWS_PER_GROUP_REQUEST_MAX:
+            group_request = self._drop_expired(self._ready_reads.popleft(), now)
             if group_request is None:
                 continue
             budget = ReadBudget()
             try:
-                answers = group_request.complete(self.machine.read(group_request.body, budget))
+                answers = group_request.pad_answers(self.machine.read(group_request.body, budget))
                 self.replies.append(
                     Reply(group_request.caller, group_request.request, answers, None, group_request.timing)
                 )
             except Exception:
                 # A read changes no state and would fail on any other leader too, so it must not crash the node.
                 log.exception("a read failed", extra={"group": self.group})
-                self._reply(group_request, Refusal(Code.UNAVAILABLE, "the read failed: try again", READ_RETRY_MS))
+                self._send_refusal(
+                    group_request, Refusal(Code.UNAVAILABLE, "the read failed: try again", READ_RETRY_MS)
+                )
             rows += budget.rows_used
-        self._recall()
+        self._queue_recalls()
 
-    def _recall(self) -> None:
+    def _queue_recalls(self) -> None:
         """Queue recalls for the delegated holds that reads have encountered. A recall makes the hold's client report
         who is using the lock."""
         if isinstance(self.machine, LockMachine):
             for body in self.machine.take_recalls():
                 self.write(GroupRequest(None, 0, body))
 
-    def take_notices(self, watches: Watches, listens: Callable[[object], bool]) -> list[Notice]:
+    def take_notices(self, watches: Watches, is_reading: Callable[[object], bool]) -> list[Notice]:
         """Return the pending watch notices. Those that exceed this turn's read budget are left for the next turn."""
-        notices = watches.take(self.leading_term, listens)
-        self._recall()
-        if watches.pending:
+        notices = watches.take_notices(self.leading_term, is_reading)
+        self._queue_recalls()
+        if watches.has_pending:
             self.wake()
         return notices
 
     def due_in_ms(self, now: float) -> int | None:
         """Return the milliseconds until the group's next deadline or tick, or None if it has neither."""
-        reading, moment = self._quiet_until
+        clock_ms, idle_until = self._idle_until
         machine = self.machine
-        if now < moment and reading <= machine.timers.quiet_until:
+        if now < idle_until and clock_ms <= machine.timers.quiet_until:
             # Use the cached bound. Most new deadlines are later than the earliest existing one.
-            return ceil((moment - now) * 1000)
-        due = machine.due_ms()
-        if due is None and not machine.is_timing:
+            return ceil((idle_until - now) * 1000)
+        due_ms = machine.due_ms()
+        if due_ms is None and not machine.is_timing:
             return None
-        reading = machine.reading_ms(self._replica.elapsed_ms(now))
-        wait_ms = _tick_in_ms(machine, reading, now)
-        if due is not None:
+        clock_ms = machine.clock_at(self._replica.elapsed_ms(now))
+        wait_ms = _tick_in_ms(machine, clock_ms, now)
+        if due_ms is not None:
             # This check visits the tenants, so it waits until a tick is due. Its result holds only until the next
             # entry and is not cached.
             if not wait_ms and not machine.is_timing:
-                return max(due - reading, 0)
-            wait_ms = min(wait_ms, max(due - reading, 0))
-        self._quiet_until = reading + wait_ms, now + wait_ms / 1000
+                return max(due_ms - clock_ms, 0)
+            wait_ms = min(wait_ms, max(due_ms - clock_ms, 0))
+        self._idle_until = clock_ms + wait_ms, now + wait_ms / 1000
         return wait_ms
 
     def tick(self, now: float) -> None:
         """Propose an entry now if this replica leads a group with deadlines, so that the next leader loses no time."""
-        if self._replica.proposes and not self._in_flight and self.machine.is_timing:
-            self._close_entry(now)
+        if self._replica.accepts_proposals and not self._in_flight and self.machine.is_timing:
+            self._propose_entry(now)
             self.activate()
 
-    def _awaited(self, group_request: GroupRequest, now: float) -> GroupRequest | None:
+    def _drop_expired(self, group_request: GroupRequest, now: float) -> GroupRequest | None:
         """Drop the expired batches of a request and return the rest. If none remain, reply and return None."""
-        group_request = group_request.awaited(now)
-        if not group_request.is_void:
+        group_request = group_request.without_expired(now)
+        if not group_request.is_expired:
             return group_request
-        self.replies.append(Reply(group_request.caller, group_request.request, group_request.complete(_NO_ANSWERS)))
+        self.replies.append(Reply(group_request.caller, group_request.request, group_request.pad_answers(_NO_ANSWERS)))
         return None
 
-    def _gather(self, now: float) -> list[GroupRequest]:
+    def _take_writes(self, now: float) -> list[GroupRequest]:
         """Take the group requests for the next log entry from the queue."""
         group_requests: list[GroupRequest] = []
         size = 0
-        pending = self._pending
+        pending = self._writes
         while pending and (not group_requests or size + len(pending[0].body) <= ENTRY_BYTES_MAX):
-            came = pending.popleft()
-            self._pending_bytes -= len(came.body)
-            group_request = came if now < came.late_at else self._awaited(came, now)
+            queued = pending.popleft()
+            self._writes_bytes -= len(queued.body)
+            group_request = queued if now < queued.deadline else self._drop_expired(queued, now)
             if group_request is not None:
                 size += len(group_request.body)
                 group_requests.append(group_request)
         return group_requests
 
-    def _close_entry(self, now: float) -> None:
-        asked = bool(self._pending or self._reads) and not self._rising
-        group_requests = self._gather(now)
+    def _propose_entry(self, now: float) -> None:
+        had_requests = bool(self._writes or self._reads) and not self._level_requests
+        group_requests = self._take_writes(now)
         reads: list[GroupRequest] = []
         if self._reads:
-            reads = [kept for group_request in self._reads if (kept := self._awaited(group_request, now)) is not None]
+            reads = [
+                live for group_request in self._reads if (live := self._drop_expired(group_request, now)) is not None
+            ]
             self._reads, self._reads_bytes = deque(), 0
-        if asked and not group_requests and not reads:
+        if had_requests and not group_requests and not reads:
             return
         # Read the stopwatch here, after the entry's last operation has arrived (see "Group clock" in
         # docs/internals/locks.md).
         term, elapsed_ms = self._replica.term, self._replica.elapsed_ms(now)
-        control = self._control() if self._rising or self._stamped_term != term else None
+        control = self._build_control() if self._level_requests or self._stamped_term != term else None
         entry = build_entry(term, elapsed_ms, [request.body for request in group_requests], control)
         try:
             proposal = self._propose(self.group, entry, now)
         except NotLeader:
             for group_request in (*group_requests, *reads):
-                self._refuse(group_request)
+                self._refuse_not_leader(group_request)
             raise
         self._stamped_term, self._proposed_at = proposal.term, now
         stale = self._in_flight.pop(proposal.index, None)
         if stale is not None:
             # This index was also proposed in an earlier term. That entry is in no log that could still win an election.
             for group_request in (*stale.group_requests, *stale.reads):
-                self._refuse(group_request)
+                self._refuse_not_leader(group_request)
         self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, len(entry), group_requests, reads)
 
-    def _control(self) -> Control | None:
+    def _build_control(self) -> Control | None:
         """Return the ``Control`` record for a leader's first log entry, or for an entry that raises the level.
 
         The first entry carries a timestamp because the state may have been restored from an older copy. Tokens that
         were issued after that copy was made must not be issued again.
         """
-        level = max(level for level, _ in self._rising) if self._rising else 0
+        level = max(level for level, _ in self._level_requests) if self._level_requests else 0
         if not level and self.machine.level < REVOKING:
             return None
         stamp = self._stamp()
         return Control(level, stamp) if level or stamp else None
 
     def _confirm_level_changes(self) -> None:
-        done = [told for level, told in self._rising if level <= self.machine.level]
-        self._rising = [entry for entry in self._rising if entry[0] > self.machine.level]
-        for told in done:
-            told(None)
+        callbacks = [respond for level, respond in self._level_requests if level <= self.machine.level]
+        self._level_requests = [entry for entry in self._level_requests if entry[0] > self.machine.level]
+        for respond in callbacks:
+            respond(None)
 
-    def _skip_covered(self) -> None:
+    def _abandon_skipped(self) -> None:
         """Reply with OUTCOME_UNKNOWN for the proposals whose indices were skipped by installing a snapshot."""
         while self._in_flight:
             index = next(iter(self._in_flight))
@@ -481,22 +485,22 @@ class GroupService:
 
     def _abandon(self, proposed: _ProposedEntry) -> None:
         for group_request in (*proposed.group_requests, *proposed.reads):
-            self._reply(group_request, Refusal(Code.OUTCOME_UNKNOWN, f"group {self.group} changed its leader"))
+            self._send_refusal(group_request, Refusal(Code.OUTCOME_UNKNOWN, f"group {self.group} changed its leader"))
 
     def _refuse_pending(self) -> None:
-        for group_request in (*self._pending, *self._reads):
-            self._refuse(group_request)
-        self._pending.clear()
-        self._pending_bytes = 0
+        for group_request in (*self._writes, *self._reads):
+            self._refuse_not_leader(group_request)
+        self._writes.clear()
+        self._writes_bytes = 0
         self._reads.clear()
         self._reads_bytes = 0
-        self._quiet_until = (0, 0.0)
-        rising, self._rising = self._rising, []
-        for _, told in rising:
-            told(self._not_leader())
+        self._idle_until = (0, 0.0)
+        level_requests, self._level_requests = self._level_requests, []
+        for _, respond in level_requests:
+            respond(self._not_leader())
 
-    def _refuse(self, group_request: GroupRequest) -> None:
-        self._reply(group_request, self._not_leader())
+    def _refuse_not_leader(self, group_request: GroupRequest) -> None:
+        self._send_refusal(group_request, self._not_leader())
 
     def _overloaded(self) -> Refusal:
         text = f"group {self.group} is overloaded: too many requests are waiting"
@@ -506,7 +510,7 @@ class GroupService:
         leader = self._replica.leader or 0
         return Refusal(Code.NOT_LEADER, f"this node does not lead group {self.group}", 0, leader)
 
-    def _reply(self, group_request: GroupRequest, refusal: Refusal) -> None:
+    def _send_refusal(self, group_request: GroupRequest, refusal: Refusal) -> None:
         if group_request.caller is not None:
             self.replies.append(Reply(group_request.caller, group_request.request, None, refusal))
             self.activate()
@@ -516,19 +520,21 @@ class GroupService:
         for proposed in self._in_flight.values():
             self._abandon(proposed)
         self._in_flight.clear()
-        self._reads += self._readable
-        self._readable.clear()
+        self._reads += self._ready_reads
+        self._ready_reads.clear()
         self._refuse_pending()
         if self.watches is not None:
-            self.watches.led_in(None)
+            self.watches.set_leader_term(None)
 
     def drop_caller(self, caller: object) -> None:
         """Discard the queued requests and the watches of a caller that has disconnected."""
-        kept = [group_request for group_request in self._pending if group_request.caller is not caller]
-        self._pending = deque(kept)
-        self._pending_bytes = sum(len(group_request.body) for group_request in kept)
+        remaining = [group_request for group_request in self._writes if group_request.caller is not caller]
+        self._writes = deque(remaining)
+        self._writes_bytes = sum(len(group_request.body) for group_request in remaining)
         self._reads = deque(group_request for group_request in self._reads if group_request.caller is not caller)
         self._reads_bytes = sum(len(group_request.body) for group_request in self._reads)
-        self._readable = deque(group_request for group_request in self._readable if group_request.caller is not caller)
+        self._ready_reads = deque(
+            group_request for group_request in self._ready_reads if group_request.caller is not caller
+        )
         if self.watches is not None:
             self.watches.drop_caller(caller)

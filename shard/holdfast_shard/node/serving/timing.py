@@ -16,16 +16,16 @@ class Timing:
     def __init__(self, traceparent: str, clock: Callable[[], float]) -> None:
         self._span = parse_traceparent(traceparent)
         self._clock = clock
-        self._arrived = clock()
+        self._arrived_at = clock()
         self._entry = (0, 0)
-        self._passed = (self._arrived,) * 3
+        self._stage_times = (self._arrived_at,) * 3
 
-    def applied(self, entry: Applied, proposed: float, committed: float, commits: Durations) -> None:
+    def on_applied(self, entry: Applied, proposed_at: float, committed_at: float, commits: Durations) -> None:
         self._entry = entry.term, entry.index
-        self._passed = proposed, committed, self._clock()
+        self._stage_times = proposed_at, committed_at, self._clock()
         if self._span is not None:
-            commits.keep(Exemplar(committed - proposed, self._span[0], self._span[1], time.time()))
+            commits.set_exemplar(Exemplar(committed_at - proposed_at, self._span[0], self._span[1], time.time()))
 
-    def answered(self) -> LeaderTimes:
-        moments = (*self._passed, self._clock())
-        return LeaderTimes(*self._entry, *(int((moment - self._arrived) * 1e6) for moment in moments))
+    def finish(self) -> LeaderTimes:
+        moments = (*self._stage_times, self._clock())
+        return LeaderTimes(*self._entry, *(int((moment - self._arrived_at) * 1e6) for moment in moments))

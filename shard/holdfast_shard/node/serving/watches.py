@@ -15,7 +15,7 @@ from holdfast.protocol.limits import WATCHED_CHANGES_MAX, WATCHES_PER_GROUP_MAX
 from holdfast.protocol.messages import Refusal, Watched, WatchRequest
 from holdfast_shard.machine import Lock, LockMachine, ReadBudget
 
-Key = tuple[object, int]
+WatchKey = tuple[object, int]
 """The identity of a watch: (caller, request ID)."""
 
 
@@ -26,7 +26,7 @@ class _Watch:
     tenant: int
     target: str
     prefix: bool
-    fresh: bool = True
+    needs_resync: bool = True
     """Whether the next notice must warn the watcher that it may have missed changes."""
     views: list[LockView] = field(default_factory=list)
 
@@ -44,141 +44,141 @@ class Watches:
     def __init__(self, group: int, machine: LockMachine) -> None:
         self._group = group
         self._machine = machine
-        self._watches: dict[Key, _Watch] = {}
+        self._watches: dict[WatchKey, _Watch] = {}
         self._names: dict[tuple[int, str], dict[_Watch, None]] = {}
         self._prefixes: dict[int, dict[int, dict[str, dict[_Watch, None]]]] = {}
         """The prefix watches by tenant, prefix length and prefix. Matching a name takes one lookup per distinct
         length."""
         self._changed: dict[tuple[int, str], int] = {}
         """The (tenant, lock name) pairs with a change that has not been reported yet, each mapped to its slot."""
-        self._due: dict[_Watch, None] = {}
+        self._to_notify: dict[_Watch, None] = {}
         """The watches that have a notice pending, as an ordered set."""
-        self._refused: list[Notice] = []
-        self.busy = False
-        """Whether there are any watches or pending refusals. If not, the caller can skip :meth:`take`."""
+        self._refusals: list[Notice] = []
+        self.is_active = False
+        """Whether there are any watches or pending refusals. If not, the caller can skip :meth:`take_notices`."""
         self._term = 0
 
     @property
-    def pending(self) -> bool:
-        """Whether changes or refusals are waiting for the next :meth:`take`."""
-        return bool(self._changed or self._refused)
+    def has_pending(self) -> bool:
+        """Whether changes or refusals are waiting for the next :meth:`take_notices`."""
+        return bool(self._changed or self._refusals)
 
     @property
-    def undelivered(self) -> bool:
+    def has_undelivered(self) -> bool:
         """Whether notices are waiting for a caller that is not reading."""
-        return bool(self._due)
+        return bool(self._to_notify)
 
     # Adding and removing watches.
 
-    def ask(self, caller: object, request: int, asked: WatchRequest, term: int | None) -> None:
+    def on_request(self, caller: object, request_id: int, message: WatchRequest, term: int | None) -> None:
         """Start or cancel a watch. ``term`` is the current term if this replica is a ready leader, otherwise None."""
-        self.led_in(term)
-        self._end((caller, request))
-        if not asked.on:
+        self.set_leader_term(term)
+        self._remove((caller, request_id))
+        if not message.on:
             return
         if term is None:
-            self._refuse(caller, request, Code.NOT_LEADER, f"this node does not lead group {self._group}")
+            self._refuse(caller, request_id, Code.NOT_LEADER, f"this node does not lead group {self._group}")
         elif len(self._watches) >= WATCHES_PER_GROUP_MAX:
             text = f"too many watched names and prefixes in group {self._group} (limit: {WATCHES_PER_GROUP_MAX})"
-            self._refuse(caller, request, Code.OVERLOADED, text)
+            self._refuse(caller, request_id, Code.OVERLOADED, text)
         else:
-            self._begin(_Watch(caller, request, asked.tenant, asked.name, asked.prefix))
+            self._add(_Watch(caller, request_id, message.tenant, message.name, message.prefix))
 
-    def _refuse(self, caller: object, request: int, code: Code, text: str) -> None:
-        self._refused.append(Notice(caller, request, Watched(False, [], Refusal(code, text))))
-        self.busy = True
+    def _refuse(self, caller: object, request_id: int, code: Code, text: str) -> None:
+        self._refusals.append(Notice(caller, request_id, Watched(False, [], Refusal(code, text))))
+        self.is_active = True
 
-    def _begin(self, watch: _Watch) -> None:
+    def _add(self, watch: _Watch) -> None:
         if not self._watches:
             self._machine.observe(self)
         self._watches[watch.caller, watch.request] = watch
-        self.busy = True
-        self._peers(watch)[watch] = None
-        self._due[watch] = None
+        self.is_active = True
+        self._watches_on_target(watch)[watch] = None
+        self._to_notify[watch] = None
 
-    def _peers(self, watch: _Watch) -> dict[_Watch, None]:
+    def _watches_on_target(self, watch: _Watch) -> dict[_Watch, None]:
         """Return the set of watches that have the same tenant and target as ``watch``."""
         if not watch.prefix:
             return self._names.setdefault((watch.tenant, watch.target), {})
-        lengths = self._prefixes.setdefault(watch.tenant, {})
-        return lengths.setdefault(len(watch.target), {}).setdefault(watch.target, {})
+        by_length = self._prefixes.setdefault(watch.tenant, {})
+        return by_length.setdefault(len(watch.target), {}).setdefault(watch.target, {})
 
-    def _end(self, key: Key) -> None:
+    def _remove(self, key: WatchKey) -> None:
         watch = self._watches.pop(key, None)
         if watch is None:
             return
-        self._due.pop(watch, None)
-        peers = self._peers(watch)
-        del peers[watch]
-        if not peers and not watch.prefix:
+        self._to_notify.pop(watch, None)
+        siblings = self._watches_on_target(watch)
+        del siblings[watch]
+        if not siblings and not watch.prefix:
             del self._names[watch.tenant, watch.target]
-        elif not peers:
-            lengths = self._prefixes[watch.tenant]
-            del lengths[len(watch.target)][watch.target]
-            if not lengths[len(watch.target)]:
-                del lengths[len(watch.target)]
-            if not lengths:
+        elif not siblings:
+            by_length = self._prefixes[watch.tenant]
+            del by_length[len(watch.target)][watch.target]
+            if not by_length[len(watch.target)]:
+                del by_length[len(watch.target)]
+            if not by_length:
                 del self._prefixes[watch.tenant]
         if not self._watches:
             self._machine.observe(None)
             self._changed.clear()
-            self.busy = bool(self._refused)
+            self.is_active = bool(self._refusals)
 
     def drop_caller(self, caller: object) -> None:
         for key in [key for key in self._watches if key[0] is caller]:
-            self._end(key)
+            self._remove(key)
 
-    def led_in(self, term: int | None) -> None:
+    def set_leader_term(self, term: int | None) -> None:
         """End all watches if the leadership term has changed. The routers register them again with the new leader."""
         if term is None or term != self._term:
             self._term = term or 0
             for key in list(self._watches):
-                self._end(key)
+                self._remove(key)
 
     # Changes.
 
     def touched(self, lock: Lock) -> None:
         key = (lock.tenant.number, lock.name)
-        if key in self._changed or not any(True for _ in self._watching(*key)):
+        if key in self._changed or not any(True for _ in self._matching_watches(*key)):
             return
         if len(self._changed) >= WATCHED_CHANGES_MAX:
             self._changed.clear()
             for watch in self._watches.values():
-                watch.fresh = True
-                self._due[watch] = None
+                watch.needs_resync = True
+                self._to_notify[watch] = None
         self._changed[key] = lock.slot
 
-    def _watching(self, tenant: int, name: str) -> Iterator[_Watch]:
+    def _matching_watches(self, tenant: int, name: str) -> Iterator[_Watch]:
         yield from self._names.get((tenant, name), ())
         for length, prefixes in self._prefixes.get(tenant, {}).items():
             yield from prefixes.get(name[:length], ())
 
-    def take(self, term: int | None, listens: Callable[[object], bool]) -> list[Notice]:
+    def take_notices(self, term: int | None, is_reading: Callable[[object], bool]) -> list[Notice]:
         """Return the pending notices, up to the read budget of one turn.
 
         A caller that is not reading receives no changes. When it resumes, it is told to read the current state.
         """
-        self.led_in(term)
-        notices, self._refused = self._refused, []
-        self.busy = bool(self._watches)
+        self.set_leader_term(term)
+        notices, self._refusals = self._refusals, []
+        self.is_active = bool(self._watches)
         if self._changed:
-            self._look(listens)
-        for watch in [watch for watch in self._due if listens(watch.caller)]:
-            del self._due[watch]
-            notices.append(Notice(watch.caller, watch.request, Watched(watch.fresh, watch.views)))
-            watch.fresh, watch.views = False, []
+            self._read_changes(is_reading)
+        for watch in [watch for watch in self._to_notify if is_reading(watch.caller)]:
+            del self._to_notify[watch]
+            notices.append(Notice(watch.caller, watch.request, Watched(watch.needs_resync, watch.views)))
+            watch.needs_resync, watch.views = False, []
         return notices
 
-    def _look(self, listens: Callable[[object], bool]) -> None:
+    def _read_changes(self, is_reading: Callable[[object], bool]) -> None:
         budget = ReadBudget()
         while self._changed and not budget.spent:
             (tenant, name), slot = self._changed.popitem()
             view: LockView | None = None
-            for watch in self._watching(tenant, name):
-                self._due[watch] = None
+            for watch in self._matching_watches(tenant, name):
+                self._to_notify[watch] = None
                 # If the name has moved since it changed, only its new group knows its state.
-                if not listens(watch.caller) or not self._machine.owns(slot):
-                    watch.fresh = True
+                if not is_reading(watch.caller) or not self._machine.owns(slot):
+                    watch.needs_resync = True
                 else:
                     view = view or self._machine.view(tenant, slot, name, budget)
                     watch.views.append(view)

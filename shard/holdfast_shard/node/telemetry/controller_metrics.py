@@ -9,7 +9,7 @@ from typing import Final, get_args
 from opentelemetry.metrics import Observation
 
 from holdfast.protocol.layout import ControllerView, NodeState
-from holdfast.servers.telemetry.metrics import Instruments, Observe, single
+from holdfast.servers.telemetry.metrics import Instruments, Observe, observe_value
 from holdfast_shard.node.control.controller import Controller
 from holdfast_shard.node.control.executor import StepExecutor
 
@@ -23,17 +23,23 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
         return lambda: iter(() if (view := controller.view) is None else observe(view))
 
     gauge = instruments.gauge
-    gauge("node.slow", single(lambda: int(bool(executor.slow))), "Whether this node is much slower than the others")
+    gauge(
+        "node.slow",
+        observe_value(lambda: int(bool(executor.slow_reason))),
+        "Whether this node is much slower than the others",
+    )
     instruments.counter(
         "leader_transfers",
         lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
         "Leadership transfers that this node has started for the controller, by `reason`: `balance`, `slow`, "
         "`unreached`, `zone` or `membership`",
     )
-    gauge("controller.active", single(lambda: int(controller.is_active)), "Whether this node runs the controller")
+    gauge(
+        "controller.active", observe_value(lambda: int(controller.is_active)), "Whether this node runs the controller"
+    )
     gauge(
         "controller.waiting",
-        single(lambda: len(controller.waiting)),
+        observe_value(lambda: len(controller.waiting)),
         "Number of steps that the controller wants but cannot take yet",
     )
     gauge(
@@ -46,30 +52,38 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
         from_view(lambda view: [Observation(view.layout.replicas)]),
         "Number of replicas that each lock group should have",
     )
-    gauge("controller.slots", from_view(_slots), "Number of slots that the `group` has")
-    gauge("controller.wanted_slots", from_view(_wanted_slots), "Number of slots that the `group` should have")
-    gauge("controller.nodes", from_view(_nodes), "Number of nodes, by `state`: `joining`, `active` or `leaving`")
-    gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the `group`")
-    gauge("controller.groups_waiting", from_view(_waiting), "Number of groups whose change is waiting, by `reason`")
+    gauge("controller.slots", from_view(_observe_slots), "Number of slots that the `group` has")
+    gauge("controller.wanted_slots", from_view(_observe_wanted_slots), "Number of slots that the `group` should have")
+    gauge(
+        "controller.nodes", from_view(_observe_nodes), "Number of nodes, by `state`: `joining`, `active` or `leaving`"
+    )
+    gauge(
+        "controller.learners", from_view(_observe_learners), "Number of nodes that should become voters of the `group`"
+    )
+    gauge(
+        "controller.groups_waiting",
+        from_view(_observe_waiting),
+        "Number of groups whose change is waiting, by `reason`",
+    )
 
 
-def _slots(view: ControllerView) -> Iterable[Observation]:
+def _observe_slots(view: ControllerView) -> Iterable[Observation]:
     return (Observation(view.slots.get(each.group, 0), {"group": each.group}) for each in view.layout.groups[1:])
 
 
-def _wanted_slots(view: ControllerView) -> Iterable[Observation]:
+def _observe_wanted_slots(view: ControllerView) -> Iterable[Observation]:
     return (Observation(count, {"group": group}) for group, count in view.layout.wanted_slots(view.slots).items())
 
 
-def _nodes(view: ControllerView) -> Iterable[Observation]:
+def _observe_nodes(view: ControllerView) -> Iterable[Observation]:
     counts = Counter(each.state for each in view.layout.nodes)
     return (Observation(counts[state], {"state": state}) for state in get_args(NodeState))
 
 
-def _learners(view: ControllerView) -> Iterable[Observation]:
+def _observe_learners(view: ControllerView) -> Iterable[Observation]:
     return (Observation(len(each.newcomers), {"group": each.group}) for each in view.layout.groups)
 
 
-def _waiting(view: ControllerView) -> Iterable[Observation]:
+def _observe_waiting(view: ControllerView) -> Iterable[Observation]:
     counts = dict.fromkeys(REASONS, 0) | Counter(each.reason for each in view.waiting)
     return (Observation(count, {"reason": reason}) for reason, count in counts.items())

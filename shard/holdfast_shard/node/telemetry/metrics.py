@@ -12,7 +12,7 @@ from opentelemetry.metrics import Observation
 
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.telemetry.histogram import Durations
-from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, single
+from holdfast.servers.telemetry.metrics import HistogramSeries, Instruments, Observe, observe_value
 from holdfast_shard.machine import META_GROUP, Machine, MetaMachine
 from holdfast_shard.node.control.controller import Controller
 from holdfast_shard.node.control.executor import StepExecutor
@@ -30,7 +30,7 @@ DIGEST_BYTES: Final = 6
 """The number of digest bytes that are exported as a metric value. A float can represent this many bytes exactly."""
 
 
-class Watched(Protocol):
+class ObservedEngine(Protocol):
     """The attributes of the engine loop that the metrics read."""
 
     host: MultiRaftHost
@@ -38,7 +38,7 @@ class Watched(Protocol):
     services: dict[int, GroupService]
     syncs: Durations
 
-    def with_state(self) -> dict[int, Replica]: ...
+    def replicas_with_state(self) -> dict[int, Replica]: ...
 
 
 class NodeMetrics:
@@ -46,7 +46,7 @@ class NodeMetrics:
 
     def __init__(
         self,
-        engine: Watched,
+        engine: ObservedEngine,
         leadership: LeadershipLog,
         clocks: Clocks,
         tls: Certificates | None,
@@ -58,7 +58,7 @@ class NodeMetrics:
         self._engine = engine
         self._leadership = leadership
         self._clocks = clocks
-        self._shown: dict[int, Replica] = {}
+        self._replicas: dict[int, Replica] = {}
         self._commits: dict[int, Durations] = {}
         self._leader_changes: dict[int, int] = {}
         self._counts: dict[int, dict[str, int]] = {}
@@ -66,23 +66,23 @@ class NodeMetrics:
         self._clock_ahead_s = 0.0
         self._backed_up_s: list[float] = []
         """The time of the last backup, if this node has a replica of the meta group."""
-        self.tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
-        self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
-        self._create()
+        self.tenants = TenantMetrics(engine.services, self._leading_term, tenant_ids)
+        self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], refresh=self._refresh)
+        self._create_instruments()
         create_controller_metrics(self.instruments, controller, executor)
         self.tenants.create(self.instruments)
 
-    def _led_term(self, group: int) -> int | None:
+    def _leading_term(self, group: int) -> int | None:
         replica = self._engine.host.replicas[group]
         return replica.term if replica.engine.leading else None
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Copy the metric values that change with each log entry, and the set of replicas. This runs on the event loop,
         and another thread reads the copies."""
-        self._shown = self._engine.with_state()
-        self._commits = {group: self._engine.services[group].commits for group in self._shown}
-        self._leader_changes = {group: self._leadership.changes.get(group, 0) for group in self._shown}
-        machines = {group: self._engine.machines[group] for group in self._shown}
+        self._replicas = self._engine.replicas_with_state()
+        self._commits = {group: self._engine.services[group].commits for group in self._replicas}
+        self._leader_changes = {group: self._leadership.changes.get(group, 0) for group in self._replicas}
+        machines = {group: self._engine.machines[group] for group in self._replicas}
         self._counts = {group: machine.counts() for group, machine in machines.items()}
         self._checkpoints = {
             group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}
@@ -93,9 +93,9 @@ class NodeMetrics:
         self._backed_up_s = [meta.backed_up_ms / 1000] if isinstance(meta, MetaMachine) else []
         self.tenants.collect()
 
-    def _create(self) -> None:
+    def _create_instruments(self) -> None:
         counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram
-        engine, replicas = self._engine, self._replicas
+        engine, per_replica = self._engine, self._observe_replicas
         histogram("sync_seconds", lambda: [({}, engine.syncs)], "Time taken to write and sync the journal")
         histogram(
             "group.commit_seconds",
@@ -104,55 +104,67 @@ class NodeMetrics:
         )
         histogram(
             "group.apply_seconds",
-            lambda: _by_group({group: replica.applier.runs for group, replica in self._shown.items()}),
+            lambda: _by_group({group: replica.applier.runs for group, replica in self._replicas.items()}),
             "Time taken to apply a batch of one or more entries",
         )
-        gauge("group.leading", replicas(lambda one: one.engine.leading), "Whether this node leads the group")
-        gauge("group.ready", replicas(lambda one: one.ready), "Whether this node leads the group and serves requests")
+        gauge("group.leading", per_replica(lambda replica: replica.engine.leading), "Whether this node leads the group")
+        gauge(
+            "group.ready",
+            per_replica(lambda replica: replica.ready),
+            "Whether this node leads the group and serves requests",
+        )
         counter(
             "group.leader_changes",
             lambda: (Observation(count, {"group": group}) for group, count in self._leader_changes.items()),
             "Leader changes that this node has seen in the group",
         )
-        gauge("group.members", replicas(lambda one: len(one.voters)), "Number of voting replicas in the group")
+        gauge(
+            "group.members", per_replica(lambda replica: len(replica.voters)), "Number of voting replicas in the group"
+        )
         gauge(
             "group.members_away",
-            replicas(lambda one: sum(not one.reachable(peer) for peer in one.peers)),
+            per_replica(lambda replica: sum(not replica.reachable(peer) for peer in replica.peers)),
             "Number of group members that are not connected to this node",
         )
         gauge(
             "group.members_diverged",
-            replicas(lambda one: len(one.replication.diverged)),
+            per_replica(lambda replica: len(replica.replication.diverged)),
             "Number of members that have lost entries that they acknowledged to this leader",
         )
-        gauge("group.committed_index", replicas(lambda one: one.commit_index), "Index of the last committed entry")
-        gauge("group.applied_index", replicas(lambda one: one.applied_index), "Index of the last applied entry")
+        gauge(
+            "group.committed_index",
+            per_replica(lambda replica: replica.commit_index),
+            "Index of the last committed entry",
+        )
+        gauge(
+            "group.applied_index", per_replica(lambda replica: replica.applied_index), "Index of the last applied entry"
+        )
         gauge(
             "group.durable_index",
-            replicas(lambda one: one.durability.index),
+            per_replica(lambda replica: replica.durability.index),
             "Index of the last entry on this node's disk",
         )
         gauge(
             "group.digest_index",
-            self._at_checkpoints(lambda index, _: index),
+            self._observe_checkpoints(lambda index, _: index),
             "Highest applied index that is a multiple of the `stride` (1 to 65,536)",
         )
         gauge(
             "group.digest",
-            self._at_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
+            self._observe_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
             "First 48 bits of the state digest at the digest index of the `stride`",
         )
-        gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Size of the in-memory Raft log")
-        gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Size of the newest snapshot")
-        for name, kind in (
+        gauge("group.log_bytes", per_replica(lambda replica: replica.log.size_bytes), "Size of the in-memory Raft log")
+        gauge("group.snapshot_bytes", per_replica(_snapshot_bytes), "Size of the newest snapshot")
+        for name, description in (
             ("held", "Number of holds"),
             ("waiters", "Number of waiters"),
             ("sessions", "Number of sessions"),
         ):
-            gauge(f"group.{name}", self._counted(name), kind)
+            gauge(f"group.{name}", self._observe_count(name), description)
         gauge(
             "clock.ahead_seconds",
-            single(lambda: self._clock_ahead_s),
+            observe_value(lambda: self._clock_ahead_s),
             "Offset of this node's clock from the median of all nodes, measured when they last connected",
         )
         gauge(
@@ -161,21 +173,21 @@ class NodeMetrics:
             "Unix time at which the last backup of the running cluster was completed, or 0 if there was none",
         )
 
-    def _replicas(self, value: Callable[[Replica], int]) -> Observe:
-        return lambda: (Observation(int(value(one)), {"group": group}) for group, one in self._shown.items())
+    def _observe_replicas(self, value: Callable[[Replica], int]) -> Observe:
+        return lambda: (Observation(int(value(replica)), {"group": group}) for group, replica in self._replicas.items())
 
-    def _at_checkpoints(self, value: Callable[[int, bytes], int]) -> Observe:
+    def _observe_checkpoints(self, value: Callable[[int, bytes], int]) -> Observe:
         return lambda: (
             Observation(value(*checkpoint), {"group": group, "stride": stride})
             for group, checkpoints in self._checkpoints.items()
             for stride, checkpoint in checkpoints.items()
         )
 
-    def _counted(self, name: str) -> Observe:
+    def _observe_count(self, name: str) -> Observe:
         return lambda: (Observation(counts[name], {"group": group}) for group, counts in self._counts.items())
 
 
-def _by_group(durations: Mapping[int, Durations]) -> Measured:
+def _by_group(durations: Mapping[int, Durations]) -> HistogramSeries:
     return [({"group": group}, each) for group, each in durations.items()]
 
 

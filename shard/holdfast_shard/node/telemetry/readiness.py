@@ -15,18 +15,18 @@ from holdfast.servers.logs import LogThrottle
 from holdfast_shard.node.control.eligibility import has_applied, leader_commit
 from holdfast_shard.raft.replica import Replica
 
-LOOK_S: Final = 0.05
-PORT_LOOK_S: Final = 0.25
+POLL_S: Final = 0.05
+PORT_POLL_S: Final = 0.25
 
 log = logging.getLogger("holdfast.node")
 
 
 def why_incomplete(node: int, layout: Layout) -> str:
     """Return why the node does not vote yet wherever it should, or an empty string if it does."""
-    if awaited := [group.group for group in layout.groups if node in group.newcomers]:
-        return f"the node does not vote yet in groups {awaited}"
-    own = layout.node(node)
-    return "the node is joining" if own is None or own.state == "joining" else ""
+    if pending := [group.group for group in layout.groups if node in group.newcomers]:
+        return f"the node does not vote yet in groups {pending}"
+    node_layout = layout.node(node)
+    return "the node is joining" if node_layout is None or node_layout.state == "joining" else ""
 
 
 async def why_unready(replicas: Mapping[int, Replica], groups: Iterable[int]) -> str:
@@ -35,17 +35,19 @@ async def why_unready(replicas: Mapping[int, Replica], groups: Iterable[int]) ->
     Its replica of each must apply, within ``CATCH_UP_S``, what the leader had committed at the start.
     ``replicas`` may change meanwhile.
     """
-    goals = {group: leader_commit(replicas[group]) if group in replicas else None for group in groups}
-    if leaderless := [group for group, goal in goals.items() if goal is None]:
+    commits = {group: leader_commit(replicas[group]) if group in replicas else None for group in groups}
+    if leaderless := [group for group, commit in commits.items() if commit is None]:
         return f"no leader is known in groups {leaderless}"
     behind: list[int] = []
-    for _ in range(round(CATCH_UP_S / LOOK_S)):
+    for _ in range(round(CATCH_UP_S / POLL_S)):
         behind = [
-            group for group, goal in goals.items() if group in replicas and not has_applied(replicas[group], goal or 0)
+            group
+            for group, commit in commits.items()
+            if group in replicas and not has_applied(replicas[group], commit or 0)
         ]
         if not behind:
             return ""
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return f"the node is catching up in groups {behind}"
 
 
@@ -62,8 +64,8 @@ class ReadyPort:
     """
 
     def __init__(self, incomplete: Callable[[], str], unready: Callable[[], Awaitable[str]]) -> None:
-        self._incomplete = incomplete
-        self._unready = unready
+        self._why_incomplete = incomplete
+        self._why_unready = unready
         self._acceptor = Acceptor(_HangUp, tls=None, on_failed=lambda address, why: None)
         self._task: asyncio.Task[None] | None = None
 
@@ -72,15 +74,15 @@ class ReadyPort:
         host, port = split_address(address, port_min=0)
         _, port = await self._acceptor.listen(host, port)
         self._acceptor.close()
-        self._task = asyncio.create_task(self._follow(host, port), name="ready")
+        self._task = asyncio.create_task(self._track_readiness(host, port), name="ready")
         return join_address(host, port)
 
-    async def _follow(self, host: str, port: int) -> None:
-        while self._incomplete():  # noqa: ASYNC110 - no single event ends the wait
-            await asyncio.sleep(PORT_LOOK_S)
+    async def _track_readiness(self, host: str, port: int) -> None:
+        while self._why_incomplete():  # noqa: ASYNC110 - no single event ends the wait
+            await asyncio.sleep(PORT_POLL_S)
         is_open, log_throttle = False, LogThrottle()
         while True:
-            if await self._unready():
+            if await self._why_unready():
                 self._acceptor.close()
                 is_open = False
             elif not is_open:
@@ -88,9 +90,9 @@ class ReadyPort:
                     await self._acceptor.listen(host, port)
                     is_open = True
                 except OSError as error:
-                    if log_throttle.due(error.errno):
+                    if log_throttle.allow(error.errno):
                         log.error("cannot open the port of --ready", extra={"why": str(error)})
-            await asyncio.sleep(PORT_LOOK_S)
+            await asyncio.sleep(PORT_POLL_S)
 
     def close(self) -> None:
         if self._task is not None:

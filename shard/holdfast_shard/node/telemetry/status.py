@@ -6,7 +6,7 @@ import os
 from typing import Protocol
 
 from holdfast._util.extensions import is_extension
-from holdfast.protocol.levels import KNOWN, NEWEST
+from holdfast.protocol.levels import NEWEST, SUPPORTED_LEVELS
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.expiry import certificate_status
@@ -19,7 +19,7 @@ from holdfast_shard.node.control.eligibility import Eligibility
 from holdfast_shard.node.control.executor import StepExecutor
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import Clocks
-from holdfast_shard.node.keeper import ReplicaKeeper
+from holdfast_shard.node.keeper import ReplicaManager
 from holdfast_shard.node.listener import Listener
 from holdfast_shard.node.roles import Roles
 from holdfast_shard.raft import Replica
@@ -34,7 +34,7 @@ class NodeParts(Protocol):
     tls: Certificates | None
     clocks: Clocks
     engine: EngineLoop
-    keeper: ReplicaKeeper
+    replica_manager: ReplicaManager
     roles: Roles
     listener: Listener
     peers: Peers
@@ -60,32 +60,34 @@ def status_of(node: NodeParts, tenants: list[int]) -> dict[str, object]:
         "up": True,
         "compiled": is_compiled(),
         "cluster": node.formation.cluster,
-        "levels": KNOWN,
-        "older": node.listener.older_than(NEWEST),
+        "levels": SUPPORTED_LEVELS,
+        "older": node.listener.callers_below_level(NEWEST),
         "dropped": engine.host.dropped,
         "received": sum(each.received for each in node.listener.connections | node.peers.connections),
         "syncs": engine.journal.syncs,
-        "groups": [_group(node, replica, tenants) for _, replica in sorted(engine.with_state().items())],
-        **({} if tenants else _health(node)),
+        "groups": [
+            _group_status(node, replica, tenants) for _, replica in sorted(engine.replicas_with_state().items())
+        ],
+        **({} if tenants else _health_status(node)),
     }
 
 
-def _health(node: NodeParts) -> dict[str, object]:
+def _health_status(node: NodeParts) -> dict[str, object]:
     return {
         "sync_ms": percentiles_ms(node.engine.recent_syncs),
         "loop_late_ms": percentiles_ms(node.engine.recent_lateness),
         "clock_ahead_s": round(node.clocks.ahead_s(), 3),
-        "slow": node.executor.slow,
+        "slow": node.executor.slow_reason,
         "unreached": node.eligibility.why_unreached() if node.eligibility.must_hand_over else "",
         "controls": node.controller.is_active,
         "waiting": node.controller.waiting,
         "view": node.controller.view,
-        "layout": node.keeper.version,
+        "layout": node.replica_manager.version,
         **certificate_status([node.tls]),
     }
 
 
-def _group(node: NodeParts, replica: Replica, tenants: list[int]) -> dict[str, object]:
+def _group_status(node: NodeParts, replica: Replica, tenants: list[int]) -> dict[str, object]:
     service = node.engine.services[replica.group]
     machine = service.machine
     status: dict[str, object] = {

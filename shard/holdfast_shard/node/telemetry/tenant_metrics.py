@@ -18,7 +18,7 @@ from opentelemetry.metrics import Observation
 from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
 from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, LIMIT_REFUSALS, Failures
 from holdfast.servers.telemetry.histogram import Durations
-from holdfast.servers.telemetry.metrics import Instruments, Measured, Observed
+from holdfast.servers.telemetry.metrics import HistogramSeries, Instruments, Observations
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.node.serving.service import GroupService
 
@@ -30,12 +30,12 @@ COLLECT_S: Final = 0.02
 the next scrape."""
 
 _BOUNDS_S: Final = tuple(2**n / 1000 for n in range(DURATION_BUCKETS - 1))
-_ENDS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
+_END_REASONS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
 """The reasons for a hold to end that are exported even when their count is zero, so that a query detects the first
 increase."""
 
 
-class _Series:
+class _TenantSeries:
     def __init__(self) -> None:
         self.writes = self.grants = self.lock_ms = 0
         self.waits, self.holds, self.handovers = Durations(_BOUNDS_S), Durations(_BOUNDS_S), Durations()
@@ -43,61 +43,61 @@ class _Series:
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.failures = [0] * len(FAILURES)
 
-    def failed(self, name: str) -> int:
+    def failure_count(self, name: str) -> int:
         return self.failures[FAILURES.index(name)]
 
-    def gain_failures(self, before: Failures, now: Failures) -> None:
-        self.waits.sum_s += (now.waited_ms - before.waited_ms) / 1000
-        _gain(self.waits.counts, before.waits, now.waits)
-        _gain(self.failures, before.counts, now.counts)
+    def add_failures(self, before: Failures, current: Failures) -> None:
+        self.waits.sum_s += (current.waited_ms - before.waited_ms) / 1000
+        _add_increase(self.waits.counts, before.waits, current.waits)
+        _add_increase(self.failures, before.counts, current.counts)
 
-    def gain(self, before: Totals, now: Totals) -> None:
-        self.writes += now.writes - before.writes
-        self.grants += now.grants - before.grants
-        self.lock_ms += now.lock_ms - before.lock_ms
-        self.waits.sum_s += (now.waited_ms - before.waited_ms) / 1000
-        self.holds.sum_s += (now.held_ms - before.held_ms) / 1000
-        _gain(self.waits.counts, before.waits, now.waits)
-        _gain(self.holds.counts, before.holds, now.holds)
-        _gain(self.ends, before.ends, now.ends)
-        _gain(self.refusals, before.refusals, now.refusals)
-
-
-def _gain(counts: list[int], before: list[int], now: list[int]) -> None:
-    for at, (old, new) in enumerate(zip(before, now, strict=True)):
-        counts[at] += new - old
+    def add_totals(self, before: Totals, current: Totals) -> None:
+        self.writes += current.writes - before.writes
+        self.grants += current.grants - before.grants
+        self.lock_ms += current.lock_ms - before.lock_ms
+        self.waits.sum_s += (current.waited_ms - before.waited_ms) / 1000
+        self.holds.sum_s += (current.held_ms - before.held_ms) / 1000
+        _add_increase(self.waits.counts, before.waits, current.waits)
+        _add_increase(self.holds.counts, before.holds, current.holds)
+        _add_increase(self.ends, before.ends, current.ends)
+        _add_increase(self.refusals, before.refusals, current.refusals)
 
 
-class _Group:
-    """Collects the tenant totals of one group. ``led_term`` returns the term if this node is the leader, else None."""
+def _add_increase(counts: list[int], before: list[int], current: list[int]) -> None:
+    for index, (old, new) in enumerate(zip(before, current, strict=True)):
+        counts[index] += new - old
+
+
+class _GroupCollector:
+    """Collects the tenant totals of one group. ``leading_term`` returns the term if this node is the leader, else None."""
 
     def __init__(
         self,
         service: GroupService,
         machine: LockMachine,
-        led_term: Callable[[], int | None],
-        series: Callable[[int], _Series],
+        leading_term: Callable[[], int | None],
+        series: Callable[[int], _TenantSeries],
     ) -> None:
         self.number = service.group
         self._handovers = service.handovers
         self._machine = machine
-        self._led_term = led_term
+        self._leading_term = leading_term
         self._series = series
         self._term: int | None = None
         """The term whose log entries are being counted, or None if this node is not the group's leader."""
-        self._counted: dict[int, tuple[Totals, Failures]] = {}
-        self._handovers_counted: dict[int, tuple[list[int], float]] = {}
+        self._last_totals: dict[int, tuple[Totals, Failures]] = {}
+        self._last_handovers: dict[int, tuple[list[int], float]] = {}
         self._index = 0
         self._on_term(machine.term)
         machine.on_term = self._on_term
 
     def _on_term(self, term: int) -> None:
         self.collect()
-        self._term, self._counted = (term, self._totals()) if self._led_term() == term else (None, {})
+        self._term, self._last_totals = (term, self._totals()) if self._leading_term() == term else (None, {})
 
     def _totals(self) -> dict[int, tuple[Totals, Failures]]:
         machine = self._machine
-        return {number: (machine.totals_of(number), machine.failures_of(number)) for number in machine.tenant_numbers()}
+        return {tenant: (machine.totals_of(tenant), machine.failures_of(tenant)) for tenant in machine.tenant_numbers()}
 
     def collect(self) -> None:
         machine = self._machine
@@ -105,78 +105,78 @@ class _Group:
         if machine.term != self._term or machine.applied_index == self._index:
             return
         self._index = machine.applied_index
-        counted, self._counted = self._counted, self._totals()
-        nothing = machine.totals_of(0), Failures()
-        for number, (totals, failures) in self._counted.items():
-            before, failed_before = counted.get(number, nothing)
+        previous, self._last_totals = self._last_totals, self._totals()
+        zeros = machine.totals_of(0), Failures()
+        for tenant, (totals, failures) in self._last_totals.items():
+            before, failed_before = previous.get(tenant, zeros)
             # Skip a deleted tenant, whose totals have been reset.
             if totals.writes < before.writes:
                 continue
             if totals != before:
-                self._series(number).gain(before, totals)
+                self._series(tenant).add_totals(before, totals)
             if failures != failed_before:
-                self._series(number).gain_failures(failed_before, failures)
+                self._series(tenant).add_failures(failed_before, failures)
         self._collect_handovers()
 
     def _collect_handovers(self) -> None:
-        counted, found = self._handovers_counted, self._handovers.by_tenant
-        self._handovers_counted = {number: (each.counts.copy(), each.sum_s) for number, each in found.items()}
-        for number, now in found.items():
-            counts, sum_s = counted.get(number) or ([0] * len(now.counts), 0.0)
-            if counts != now.counts:
-                handovers = self._series(number).handovers
-                _gain(handovers.counts, counts, now.counts)
-                handovers.sum_s += now.sum_s - sum_s
+        previous, by_tenant = self._last_handovers, self._handovers.by_tenant
+        self._last_handovers = {tenant: (each.counts.copy(), each.sum_s) for tenant, each in by_tenant.items()}
+        for tenant, current in by_tenant.items():
+            counts, sum_s = previous.get(tenant) or ([0] * len(current.counts), 0.0)
+            if counts != current.counts:
+                handovers = self._series(tenant).handovers
+                _add_increase(handovers.counts, counts, current.counts)
+                handovers.sum_s += current.sum_s - sum_s
 
 
 class TenantMetrics:
     """The per-tenant metrics of a node.
 
-    ``led_term(group)`` returns the term if this node leads the group, otherwise None. ``tenant_ids`` returns the
+    ``leading_term(group)`` returns the term if this node leads the group, otherwise None. ``tenant_ids`` returns the
     tenant IDs by tenant number.
     """
 
     def __init__(
         self,
         services: Mapping[int, GroupService],
-        led_term: Callable[[int], int | None],
+        leading_term: Callable[[int], int | None],
         tenant_ids: Callable[[], Mapping[int, str]],
     ) -> None:
-        self._led_term = led_term
+        self._leading_term = leading_term
         self._tenant_ids = tenant_ids
-        self._series: dict[int, _Series] = {}
-        self._other: _Series | None = None
-        self._shown: list[tuple[str, _Series]] = []
-        self._groups: deque[_Group] = deque()
+        self._series: dict[int, _TenantSeries] = {}
+        self._other: _TenantSeries | None = None
+        self._labelled: list[tuple[str, _TenantSeries]] = []
+        self._groups: deque[_GroupCollector] = deque()
         for service in services.values():
             self.add_group(service)
 
     def add_group(self, service: GroupService) -> None:
         if isinstance(service.machine, LockMachine):
-            led_term = partial(self._led_term, service.group)
-            self._groups.append(_Group(service, service.machine, led_term, self._series_of))
+            leading_term = partial(self._leading_term, service.group)
+            self._groups.append(_GroupCollector(service, service.machine, leading_term, self._series_of))
 
     def remove_group(self, group: int) -> None:
         """Count the last entries of a deleted replica, and forget it."""
-        for each in [each for each in self._groups if each.number == group]:
-            each.collect()
-            self._groups.remove(each)
+        for collector in [collector for collector in self._groups if collector.number == group]:
+            collector.collect()
+            self._groups.remove(collector)
 
-    def _series_of(self, number: int) -> _Series:
-        if number not in self._series:
+    def _series_of(self, tenant: int) -> _TenantSeries:
+        if tenant not in self._series:
             if len(self._series) >= TENANTS_LABELLED_MAX:
-                self._other = self._other or _Series()
+                self._other = self._other or _TenantSeries()
                 return self._other
-            self._series[number] = _Series()
-        return self._series[number]
+            self._series[tenant] = _TenantSeries()
+        return self._series[tenant]
 
     def collect(self) -> None:
         """Update the series. Call this on the event loop before the instruments are read."""
-        until = time.thread_time() + COLLECT_S
+        deadline = time.thread_time() + COLLECT_S
         for _ in range(len(self._groups)):
             self._groups[0].collect()
             self._groups.rotate()
-            if time.thread_time() > until:
+            if time.thread_time() > deadline:
                 break
         self._label()
 
@@ -184,46 +184,52 @@ class TenantMetrics:
         """Label the series with tenant IDs. Hide a new tenant until its ID is known, and remove deleted tenants."""
         ids = self._tenant_ids()
         newest = max(ids, default=0)
-        self._series = {number: each for number, each in self._series.items() if number in ids or number > newest}
-        shown = [(ids[number], each) for number, each in self._series.items() if number in ids]
-        self._shown = [*shown, (OTHER, self._other)] if self._other else shown
+        self._series = {tenant: each for tenant, each in self._series.items() if tenant in ids or tenant > newest}
+        labelled = [(ids[tenant], each) for tenant, each in self._series.items() if tenant in ids]
+        self._labelled = [*labelled, (OTHER, self._other)] if self._other else labelled
 
     def create(self, instruments: Instruments) -> None:
-        def counter(name: str, values: Callable[[_Series], Iterable[tuple[float, dict[str, str]]]], text: str) -> None:
-            def observe() -> Observed:
-                for tenant, series in self._shown:
+        def counter(
+            name: str, values: Callable[[_TenantSeries], Iterable[tuple[float, dict[str, str]]]], text: str
+        ) -> None:
+            def observe() -> Observations:
+                for tenant, series in self._labelled:
                     yield from (Observation(value, {"tenant": tenant, **labels}) for value, labels in values(series))
 
             instruments.counter(f"tenant.{name}", observe, text)
 
-        def histogram(name: str, durations: Callable[[_Series], Durations], text: str) -> None:
-            def measured() -> Measured:
-                return [({"tenant": tenant}, durations(series)) for tenant, series in self._shown]
+        def histogram(name: str, durations: Callable[[_TenantSeries], Durations], text: str) -> None:
+            def read_series() -> HistogramSeries:
+                return [({"tenant": tenant}, durations(series)) for tenant, series in self._labelled]
 
-            instruments.histogram(f"tenant.{name}_seconds", measured, text)
+            instruments.histogram(f"tenant.{name}_seconds", read_series, text)
 
-        counter("writes", lambda each: [(each.writes, {})], "Operations written to the log")
-        counter("grants", lambda each: [(each.grants, {})], "Locks granted")
-        counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "Total time for which locks were held")
-        counter("holds_ended", _ends, "Holds that have ended, by `reason`, such as `released` or `expired`")
-        counter("quota_refusals", _refusals, "Operations that groups rejected, by exceeded `quota`")
-        counter("timeouts", lambda each: [(each.failed("timeouts"), {})], "Acquires whose wait timed out")
-        counter("acquires_failed", _failed, "Acquires of a held lock that failed without a timeout, by `reason`")
-        histogram("wait", lambda each: each.waits, "Time that acquires waited, whether or not they were granted")
-        histogram("hold", lambda each: each.holds, "Time for which each lock was held")
-        histogram("handover", lambda each: each.handovers, "Time from receiving a release to sending the next grant")
+        counter("writes", lambda series: [(series.writes, {})], "Operations written to the log")
+        counter("grants", lambda series: [(series.grants, {})], "Locks granted")
+        counter("lock_seconds", lambda series: [(series.lock_ms / 1000, {})], "Total time for which locks were held")
+        counter("holds_ended", _ended_samples, "Holds that have ended, by `reason`, such as `released` or `expired`")
+        counter("quota_refusals", _refusal_samples, "Operations that groups rejected, by exceeded `quota`")
+        counter("timeouts", lambda series: [(series.failure_count("timeouts"), {})], "Acquires whose wait timed out")
+        counter(
+            "acquires_failed", _failure_samples, "Acquires of a held lock that failed without a timeout, by `reason`"
+        )
+        histogram("wait", lambda series: series.waits, "Time that acquires waited, whether or not they were granted")
+        histogram("hold", lambda series: series.holds, "Time for which each lock was held")
+        histogram(
+            "handover", lambda series: series.handovers, "Time from receiving a release to sending the next grant"
+        )
 
 
-def _ends(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
+def _ended_samples(series: _TenantSeries) -> Iterator[tuple[float, dict[str, str]]]:
     for reason in Reason:
-        if series.ends[reason] or reason in _ENDS:
+        if series.ends[reason] or reason in _END_REASONS:
             yield series.ends[reason], {"reason": reason.name.lower()}
 
 
-def _refusals(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
+def _refusal_samples(series: _TenantSeries) -> Iterator[tuple[float, dict[str, str]]]:
     yield from ((count, {"quota": quota}) for quota, count in zip(GROUP_REFUSALS, series.refusals, strict=True))
-    yield from ((series.failed(limit), {"quota": limit}) for limit in LIMIT_REFUSALS)
+    yield from ((series.failure_count(limit), {"quota": limit}) for limit in LIMIT_REFUSALS)
 
 
-def _failed(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
-    return ((series.failed(reason), {"reason": reason}) for reason in FAILED_ACQUIRES)
+def _failure_samples(series: _TenantSeries) -> Iterator[tuple[float, dict[str, str]]]:
+    return ((series.failure_count(reason), {"reason": reason}) for reason in FAILED_ACQUIRES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Options, Reason, Status
+from holdfast.protocol.frames import DELETED_VERSION, SDK_HELD, EventKind, Kind, MarkKind, Options, Reason, Status
 from holdfast.protocol.limits import (
     CLAIM_BYTES_MAX,
     CLAIM_NAMES_MAX,
@@ -126,7 +126,7 @@ def test_offered_locks_are_neither_delegated_nor_cached(one: Client) -> None:
 def test_deleted_tenant_cannot_claim_and_its_offers_are_removed(cluster: Cluster, one: Client) -> None:
     offer(one, "q/1", "q/2")
     one.acquire("q/1", ttl=100, lock_delay_ms=100)
-    cluster.allow(held=0, version=GONE)
+    cluster.allow(held=0, version=DELETED_VERSION)
     assert claim(one, "q/").status == Status.QUOTA_HELD
     cluster.pass_time(100)
     cluster.pass_time(CLIENT_IDLE_MS)

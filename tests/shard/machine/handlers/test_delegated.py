@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import LEFT, SDK_HELD, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
+from holdfast.protocol.frames import LEFT_TO_USER, SDK_HELD, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
 from holdfast.protocol.levels import DELEGATING, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import (
     DELEGATED_HOLDS_MAX,
@@ -271,7 +271,7 @@ def test_new_owner_of_a_hold_is_notified_before_a_release_by_another_client_free
     three = cluster.client()
     for is_taken in (False, True):
         first = delegated(one, ttl=10_000)
-        settle(one, first.token, mark=LEFT)
+        settle(one, first.token, mark=LEFT_TO_USER)
         if is_taken:
             settle(two, first.token)
             assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.OK
@@ -286,12 +286,12 @@ def test_client_that_takes_over_hold_can_free_it_immediately(
     cluster: Cluster, one: Client, two: Client, is_left_again: bool
 ) -> None:
     first = delegated(one)
-    settle(one, first.token, mark=LEFT)
+    settle(one, first.token, mark=LEFT_TO_USER)
     settle(two, first.token)
     assert two.op(Kind.RENEW, "a", token=first.token, ttl=MINUTE).status == Status.OK
     last = two
     if is_left_again:
-        settle(two, first.token, mark=LEFT)
+        settle(two, first.token, mark=LEFT_TO_USER)
         last = cluster.client()
         settle(last, first.token)
     assert last.release("a", first.token).detail is None

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.changes import DeleteTenant, SuspendTenant
-from holdfast.protocol.frames import GONE, EventKind, Kind, Options, QuotaShare, Status, encode
+from holdfast.protocol.frames import DELETED_VERSION, EventKind, Kind, Options, QuotaShare, Status, encode
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast.protocol.messages import GroupRecord
 from holdfast_shard.machine import LockMachine, build_entry
@@ -25,7 +25,7 @@ def tell(cluster: Cluster, quota_share: QuotaShare) -> None:
 
 
 def delete(cluster: Cluster, tenant: int = TENANT) -> None:
-    tell(cluster, QuotaShare(tenant, GONE, 0, 0, 0, 0, 0, 0))
+    tell(cluster, QuotaShare(tenant, DELETED_VERSION, 0, 0, 0, 0, 0, 0))
 
 
 def restored(cluster: Cluster) -> LockMachine:
@@ -91,7 +91,7 @@ def test_late_message_does_not_reset_or_revive_deleted_tenant(cluster: Cluster, 
     tell(cluster, QuotaShare(TENANT, 7, 9, 9, 9))
     delete(cluster)
     row = cluster.machine._lock_table.tenants[TENANT]
-    assert (row.last_token, row.held_max, row.is_gone) == (1, 0, True)
+    assert (row.last_token, row.held_max, row.is_deleted) == (1, 0, True)
     cluster.pass_time(CLIENT_IDLE_MS)
     assert TENANT not in cluster.machine.tenant_numbers()
 
@@ -108,11 +108,11 @@ class World:
         """Send the quota shares to the lock group, and its usage report back."""
         for quota_share in list(self.meta.machine.quota_shares.unreported(GROUP)):
             tell(self.locks, quota_share)
-        self.report(self.locks.machine.take_noteworthy())
+        self.report(self.locks.machine.take_tenants_to_report())
 
     def report(self, numbers: set[int]) -> None:
         machine, quota_shares = self.locks.machine, self.meta.machine.quota_shares
-        uses = [use for use in map(machine.take_usage, sorted(numbers)) if quota_shares.is_news(GROUP, use)]
+        uses = [use for use in map(machine.take_usage, sorted(numbers)) if quota_shares.would_change(GROUP, use)]
         op = Op(Kind.REPORT, options=Options(change=encode(Report(GROUP, uses))))
         entry = build_entry(1, 10, [frame(0, section(0, 0, [op]))])
         self.meta.machine.apply(self.meta.machine.applied_index + 1, 1, entry)
@@ -144,7 +144,7 @@ def test_created_and_deleted_tenants_leave_no_rows() -> None:
     tenants, shares, snapshot = world.rows()
     assert (tenants, shares) == (before[0] - 2, before[1])
     assert snapshot < before[2] + 64
-    assert world.locks.machine.take_noteworthy() == set()
+    assert world.locks.machine.take_tenants_to_report() == set()
     assert world.locks.machine.counts()["clients"] == 0
 
 

@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol.frames import Kind, LockPage, Options, SessionPage
 from holdfast.protocol.limits import SESSION_ID_BYTES
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.table.sorted_keys import FEW, KeyOrder
+from holdfast_shard.machine.table.sorted_keys import SMALL_SIZE, KeyOrder
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op
 
 
@@ -85,7 +85,16 @@ def test_list_of_many_sessions_scans_each_session_about_once() -> None:
 
 def test_key_order_matches_a_table_that_grows_and_shrinks_past_its_thresholds() -> None:
     order, table, rng = KeyOrder(), set(), Random(3)
-    for size in (8 * FEW, 3 * FEW, 9 * FEW, FEW + 1, 3 * FEW, FEW - 1, 2 * FEW, 0):
+    for size in (
+        8 * SMALL_SIZE,
+        3 * SMALL_SIZE,
+        9 * SMALL_SIZE,
+        SMALL_SIZE + 1,
+        3 * SMALL_SIZE,
+        SMALL_SIZE - 1,
+        2 * SMALL_SIZE,
+        0,
+    ):
         for key in sorted(table)[size // 2 :][: max(len(table) - size, 0)]:
             table.remove(key)
             order.removed(1, 0, table, key)
@@ -95,4 +104,4 @@ def test_key_order_matches_a_table_that_grows_and_shrinks_past_its_thresholds() 
         for lowest in (b"", rng.randbytes(8), max(table, default=b""), b"\xff" * 9):
             keys, scanned = order.starting_at(1, 0, table, lowest)
             assert list(keys) == sorted(key for key in table if key >= lowest)
-            assert scanned < 2 * FEW
+            assert scanned < 2 * SMALL_SIZE

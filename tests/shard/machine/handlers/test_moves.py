@@ -8,9 +8,9 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
+    DELETED_VERSION,
     FOLLOWS_TABLE,
     FOLLOWS_TABLE_UNHELD,
-    GONE,
     SDK_HELD,
     EventKind,
     Kind,
@@ -299,7 +299,7 @@ def test_source_ignores_shares_that_still_include_its_exported_marks(a, b) -> No
     move(a, b)
     a.allow(PLENTY)
     assert a.machine.share_of(1)[0] == PLENTY - 1
-    assert not shares.is_news(1, a.machine.take_usage(1))
+    assert not shares.would_change(1, a.machine.take_usage(1))
     shares.shift(a.machine.move_status().last.move, 1, 2, {1: 1})
     a.allow(5, shares.quota_share(1, 1).version)
     assert a.machine.share_of(1)[0] == 5
@@ -351,7 +351,7 @@ def test_request_ids_move_and_expire_on_time(a, b) -> None:
     assert client.acquire(NAME, request=REQUEST).status == Status.OK
 
 
-@pytest.mark.parametrize("share", [(), (QuotaShare(1, GONE, 0, 0, 0),)], ids=["unknown", "deleted"])
+@pytest.mark.parametrize("share", [(), (QuotaShare(1, DELETED_VERSION, 0, 0, 0),)], ids=["unknown", "deleted"])
 def test_import_for_a_tenant_without_a_share_gives_it_none(a, share) -> None:
     target = Cluster(LockMachine(replace(GENESIS, slots=(), quota_shares=share)))
     a.one.mark(NAME, MarkKind.GATE)
@@ -373,17 +373,19 @@ def test_watchers_see_marks_arrive_and_never_see_them_leave(a, b) -> None:
     token = a.one.acquire("{u}").token
     watches = [Watches(1, group.machine) for group in (a, b)]
     for each in watches:
-        each.ask("router", 1, WatchRequest("{", True, True, 1), 1)
-        each.take(1, bool)
+        each.on_request("router", 1, WatchRequest("{", True, True, 1), 1)
+        each.take_notices(1, bool)
     a.export(1)
     b.step(a.machine.exported)
-    assert [[view.name for notice in each.take(1, bool) for view in notice.watched.views] for each in watches] == [
+    assert [
+        [view.name for notice in each.take_notices(1, bool) for view in notice.watched.views] for each in watches
+    ] == [
         [],
         [NAME],
     ]
     a.one.release("{u}", token)
     a.export(2, (OTHER,))
-    assert [(notice.watched.fresh, notice.watched.views) for notice in watches[0].take(1, bool)] == [(True, [])]
+    assert [(notice.watched.fresh, notice.watched.views) for notice in watches[0].take_notices(1, bool)] == [(True, [])]
 
 
 # Size.

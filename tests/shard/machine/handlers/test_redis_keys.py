@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
     BY_HOLDER,
-    GONE,
+    DELETED_VERSION,
     SDK_HELD,
     EventKind,
     Kind,
@@ -101,7 +101,7 @@ def test_key_without_ttl_outlives_its_client_and_a_snapshot(cluster, one) -> Non
     assert not cluster.machine.is_timing
     cluster.pass_time(2 * KEY_TTL_MS_MAX)
     cluster.restart()
-    assert not cluster.machine.knows(1, one.number)
+    assert not cluster.machine.has_client(1, one.number)
     later = cluster.client()
     assert state(later, "a") == KeyView(STRING, b"\0\xff", FOREVER, FOREVER, token)
     assert later.view("a").holders[0].remaining_ms == later.acquire("a").detail[1] == KEY_TTL_MS_MAX
@@ -222,7 +222,7 @@ def test_deleting_a_tenant_ends_its_keys(cluster, one, monkeypatch) -> None:
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     for name, ttl in zip("abc", (FOREVER, FOREVER, KEY_TTL_MS_MAX), strict=True):
         create(one, name, ttl=ttl)
-    allot(cluster, GONE)
+    allot(cluster, DELETED_VERSION)
     for _ in range(2):
         cluster.elapsed += limits.CLIENT_IDLE_MS
         cluster.entry()

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import Kind, Options, Status
-from holdfast.protocol.session_notes import AS_PART, OWN, Note, PartView, pack_notes, unpack_notes
+from holdfast.protocol.session_notes import AS_PART, OWN_PART, Note, PartView, pack_notes, unpack_notes
 
 S = b"s" * 16
 
@@ -42,10 +42,10 @@ def test_malformed_notes_are_ignored(one, notes):
 def test_part_counts_as_announced_until_it_has_been_empty(cluster, one):
     one.open(S)
     tokens = {"a": hand_over(one, "a").token}
-    keep(one, pack_notes({OWN: Note(part(one).change - 1, True)}))
+    keep(one, pack_notes({OWN_PART: Note(part(one).change - 1, True)}))
     second = hand_over(one, "b")
     assert second.detail is None, "the note was about an earlier change"
-    keep(one, pack_notes({OWN: Note(part(one).change, True)}))
+    keep(one, pack_notes({OWN_PART: Note(part(one).change, True)}))
     cluster.restart()
     third = hand_over(one, "c")
     assert third.detail is True
@@ -61,6 +61,6 @@ def test_part_that_is_opened_late_has_higher_change_numbers_than_its_predecessor
     cluster.pass_time(10_000)
     one.open(S)
     client, lease = part(one).opened_by
-    options = Options(session=S + bytes(8), metadata=pack_notes({OWN: Note()}))
+    options = Options(session=S + bytes(8), metadata=pack_notes({OWN_PART: Note()}))
     one.op(Kind.SEAL, token=client, lease=lease, ttl=1000, options=options)
     assert part(one).change > before

@@ -11,7 +11,7 @@ from holdfast.protocol.frames import Kind, Status
 from holdfast.protocol.layout import Origin
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, SLOTS
-from holdfast.protocol.messages import GroupRecord, SlotTable, owners_of
+from holdfast.protocol.messages import GroupRecord, SlotTable, slot_owners
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.layout import Added, Committed
@@ -108,7 +108,7 @@ def test_move_changes_the_table_once_and_leaves_the_layout_alone(meta):
     assert record(meta, MoveEnd(1, (0, 5))) == record(meta, "no record") == Status.INVALID
     assert record(meta, MoveEnd(1, (0, 2))) == Status.OK
     assert record(meta, MoveEnd(1, (0, 2))) == record(meta, Move(1, 1, 3, (1,))) == Status.STALE
-    assert (owners_of(meta.machine.table)[:4], meta.machine.table.version) == ([3, 1, 3, 1], 2)
+    assert (slot_owners(meta.machine.table)[:4], meta.machine.table.version) == ([3, 1, 3, 1], 2)
     assert (meta.machine.version, meta.machine.layout, meta.machine.move) == (version + 1, layout, None)
 
 
@@ -123,11 +123,11 @@ def test_added_groups_get_even_shares_without_any_demand(meta):
     confirm(meta)
     add_groups(meta, 6)
     shares = meta.machine.quota_shares
-    assert not shares.is_supplied(3)
+    assert not shares.has_initial_shares(3)
     confirm(meta, 3, 4, 5, 6)
-    assert (shares.is_supplied(3), shares_of(meta, tenant)) == (False, [200, 200, 0, 0, 0, 0])
+    assert (shares.has_initial_shares(3), shares_of(meta, tenant)) == (False, [200, 200, 0, 0, 0, 0])
     confirm(meta)
-    assert all(map(shares.is_supplied, (3, 4, 5, 6)))
+    assert all(map(shares.has_initial_shares, (3, 4, 5, 6)))
     assert shares_of(meta, tenant) == shares_of(meta, tenant, "sessions") == [200] * 6
 
 
@@ -136,7 +136,7 @@ def test_tenant_that_uses_its_whole_quota_does_not_hold_up_a_new_group(meta):
     confirm(meta, used={1: 600, 2: 600})
     add_groups(meta, 3)
     confirm(meta, used={1: 600, 2: 600})
-    assert (meta.machine.quota_shares.is_supplied(3), shares_of(meta, tenant)) == (True, [600, 600, 0])
+    assert (meta.machine.quota_shares.has_initial_shares(3), shares_of(meta, tenant)) == (True, [600, 600, 0])
 
 
 def test_drained_group_keeps_only_a_share_of_the_sessions_until_it_is_wanted_again(meta):
@@ -149,7 +149,7 @@ def test_drained_group_keeps_only_a_share_of_the_sessions_until_it_is_wanted_aga
         assert shares_of(meta, each) == shares_of(meta, each, "waiters") == [1200, 0]
         assert shares_of(meta, each, "sessions") == [600, 600]
     meta.make(SetCluster(groups=2))
-    assert not meta.machine.quota_shares.is_supplied(2)
+    assert not meta.machine.quota_shares.has_initial_shares(2)
     confirm(meta)
     assert shares_of(meta, tenant) == [600, 600]
 

@@ -21,7 +21,7 @@ from holdfast.protocol.frames import QuotaShare
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.tenants import PLANS
 from holdfast_shard.machine.meta_state.quota_shares import Amounts, QuotaShares, Report, Usage
-from holdfast_shard.node.quotas import PROMPT_S, SCAN_S, WANTED_S
+from holdfast_shard.node.quotas import DEMAND_TTL_S, REPORT_GAP_S, SCAN_S
 
 TENANT = 1
 GROUPS = (1, 2, 3, 4)
@@ -118,9 +118,9 @@ class Run:
         self._after(SCAN_S, lambda: self._scan(group))
 
     def _report(self, group: Group) -> None:
-        group.prompt_at = self.now + PROMPT_S
+        group.prompt_at = self.now + REPORT_GAP_S
         if group.refused:
-            group.wish, group.wish_until, group.refused = group.refused, self.now + WANTED_S, 0
+            group.wish, group.wish_until, group.refused = group.refused, self.now + DEMAND_TTL_S, 0
         elif self.now >= group.wish_until:
             group.wish = 0
         wanted: Amounts = (group.wish, 0, 0)

@@ -167,5 +167,5 @@ def test_tokens_are_in_snapshots_but_not_in_a_restored_cluster(meta):
     copy.restore(meta.machine.export())
     assert copy.join_tokens == (JoinTokenInfo(token.id, 9_000),)
     assert copy.rows_digest() == meta.machine.rows_digest() != digest
-    copy.reform(RECORD, copy.quota_shares.export())
+    copy.reset_cluster(RECORD, copy.quota_shares.export())
     assert copy.join_tokens == ()

@@ -17,7 +17,7 @@ from holdfast.protocol.usage import (
     WITH_KEYS,
     FullTenantReport,
     KeyCounts,
-    Reported,
+    ReportedUsage,
     RouterReport,
     TenantReport,
 )
@@ -45,9 +45,9 @@ class Meta:
             Kind.METER, RouterReport(router, seq, [TenantReport(1, 10, [KeyCounts(key, ONE_READ, {host: seq})])])
         )
 
-    def read(self) -> Reported:
+    def read(self) -> ReportedUsage:
         answers = self.machine.read(frame(0, section(0, 0, [Op(Kind.USAGE, lease=WITH_KEYS, token=1)])))
-        return msgspec.convert(decode_answer_list(answers)[0].details[0], Reported)
+        return msgspec.convert(decode_answer_list(answers)[0].details[0], ReportedUsage)
 
 
 def test_duplicate_report_counts_once_even_after_a_restore_from_a_snapshot() -> None:
@@ -114,7 +114,7 @@ def test_deleted_tenant_leaves_no_usage_even_after_late_report() -> None:
     for at, action in enumerate(actions):
         assert meta.write(Kind.CHANGE, Change(bytes([at]) * 16, OPERATORS, "", 0, action)) == Status.OK
     meta.report(2)
-    assert meta.read() == Reported(NO_COUNTS, 0, [])
+    assert meta.read() == ReportedUsage(NO_COUNTS, 0, [])
 
 
 def test_report_is_rejected_if_malformed_or_below_level_4() -> None:

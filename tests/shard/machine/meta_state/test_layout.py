@@ -24,7 +24,7 @@ def meta():
 
 def test_layout_of_a_new_cluster_follows_from_its_genesis(meta):
     layout = meta.machine.layout
-    assert (layout.version, layout.replicas, layout.staying) == (0, 3, [1, 2, 3, 4, 5])
+    assert (layout.version, layout.replicas, layout.remaining_nodes) == (0, 3, [1, 2, 3, 4, 5])
     assert layout.group(2) == GroupLayout(2, (2, 3, 4))
     assert [[each.group for each in layout.groups if each.includes(node)] for node in (1, 5, 6)] == [[0, 1], [0], []]
 
@@ -155,5 +155,5 @@ def test_snapshot_and_digest_include_the_layout(meta):
 def test_restored_cluster_starts_with_the_layout_of_its_own_formation(meta):
     meta.make(SetCluster(5))
     formed = record_with(1, (1,), (1,), (1,))
-    meta.machine.reform(formed, meta.machine.quota_shares.export())
+    meta.machine.reset_cluster(formed, meta.machine.quota_shares.export())
     assert meta.machine.layout == MetaMachine(formed).layout

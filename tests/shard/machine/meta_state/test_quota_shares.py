@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from holdfast.protocol.frames import GONE, QuotaShare
+from holdfast.protocol.frames import DELETED_VERSION, QuotaShare
 from holdfast.protocol.levels import HARDENED, NEWEST
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine.meta_state.quota_shares import (
@@ -105,7 +105,7 @@ class World:
         """Restore a new meta leader from a snapshot, and drop the messages in flight."""
         self.network.clear()
         tenants = {TENANT: quotas(self.total)}
-        self.meta = QuotaShares.restored(self.numbers, tenants, 2, self.meta.export())
+        self.meta = QuotaShares.from_rows(self.numbers, tenants, 2, self.meta.export())
 
     def set_total(self, total: int) -> None:
         self.total = total
@@ -260,20 +260,20 @@ def test_new_tenant_share_is_resent_until_every_group_confirms() -> None:
 def test_deleted_tenant_is_dropped_after_every_group_confirms() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     meta.remove(TENANT)
-    gone = QuotaShare(TENANT, GONE, 0, 0, 0, 0, 0, 0)
-    copy = QuotaShares.restored((1, 2), {}, 2, meta.export())
+    gone = QuotaShare(TENANT, DELETED_VERSION, 0, 0, 0, 0, 0, 0)
+    copy = QuotaShares.from_rows((1, 2), {}, 2, meta.export())
     for each in (meta, copy):
         assert [list(each.unreported(group)) for group in (1, 2)] == [[gone], [gone]]
-        said = Usage(TENANT, GONE, (4, 0, 0), (0, 0, 0))
+        said = Usage(TENANT, DELETED_VERSION, (4, 0, 0), (0, 0, 0))
         late = Usage(TENANT, 1, (4, 0, 0), (0, 0, 0))
-        assert each.is_news(1, said)
-        assert not each.is_news(1, late), "it is being told already"
+        assert each.would_change(1, said)
+        assert not each.would_change(1, late), "it is being told already"
         each.report(Report(1, [late, said]))
         assert [list(each.unreported(group)) for group in (1, 2)] == [[], [gone]]
-        assert not each.is_news(1, said)
+        assert not each.would_change(1, said)
         each.report(Report(2, [said]))
         assert each.export() == []
-        assert each.is_news(1, late), "a late word has made a row of it again"
+        assert each.would_change(1, late), "a late word has made a row of it again"
         each.report(Report(1, [late]))
         assert list(each.unreported(1)) == [gone]
 
@@ -282,13 +282,13 @@ def test_unassigned_tenant_numbers_are_not_treated_as_deleted() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     for number in (-1, 0, TENANT + 1):
         use = Usage(number, 0, (0, 0, 0), (0, 0, 0))
-        assert not meta.is_news(1, use)
+        assert not meta.would_change(1, use)
         meta.report(Report(1, [use]))
     meta.report(Report(9, [Usage(TENANT, 0, (0, 0, 0), (0, 0, 0))]))
     assert [list(meta.unreported(group)) for group in (1, 2, 9)] == [[], [], []]
-    row = ShareRow(TENANT + 1, 1, GONE, 0, *[(0, 0, 0)] * 4)
+    row = ShareRow(TENANT + 1, 1, DELETED_VERSION, 0, *[(0, 0, 0)] * 4)
     with pytest.raises(ValueError, match="share"):
-        QuotaShares.restored((1, 2), {TENANT: quotas(10)}, TENANT + 1, [*meta.export(), row])
+        QuotaShares.from_rows((1, 2), {TENANT: quotas(10)}, TENANT + 1, [*meta.export(), row])
 
 
 def test_changed_request_limits_are_sent_without_moving_shares() -> None:
@@ -303,14 +303,14 @@ def test_changed_request_limits_are_sent_without_moving_shares() -> None:
 def test_unchanged_usage_needs_no_report() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     use = Usage(TENANT, 1, (2, 0, 0), (0, 0, 0))
-    assert meta.is_news(1, use)
+    assert meta.would_change(1, use)
     meta.report(Report(1, [use]))
-    assert not meta.is_news(1, use)
-    assert not meta.is_news(1, Usage(TENANT, 2, (3, 0, 0), (0, 0, 0))), "nobody has told it that"
-    assert not meta.is_news(9, use)
+    assert not meta.would_change(1, use)
+    assert not meta.would_change(1, Usage(TENANT, 2, (3, 0, 0), (0, 0, 0))), "nobody has told it that"
+    assert not meta.would_change(9, use)
     meta.report(Report(9, [use]))
     meta.set_quotas(TENANT, quotas(10, ttl_ms=5000))
-    assert meta.is_news(1, Usage(TENANT, 2, (2, 0, 0), (0, 0, 0)))
+    assert meta.would_change(1, Usage(TENANT, 2, (2, 0, 0), (0, 0, 0)))
 
 
 def test_snapshot_round_trips_and_mismatched_tenants_are_rejected() -> None:
@@ -318,14 +318,14 @@ def test_snapshot_round_trips_and_mismatched_tenants_are_rejected() -> None:
     for _ in range(300):
         move(world)
     rows = world.meta.export()
-    copy = QuotaShares.restored(world.numbers, {TENANT: quotas(10)}, 2, rows)
+    copy = QuotaShares.from_rows(world.numbers, {TENANT: quotas(10)}, 2, rows)
     assert copy.export() == rows
     for group in world.numbers:
         assert list(copy.unreported(group)) == list(world.meta.unreported(group))
     bad: list[list[ShareRow]] = [rows[1:], [*rows, rows[0]]]
     for wrong in bad:
         with pytest.raises(ValueError, match="share"):
-            QuotaShares.restored(world.numbers, {TENANT: quotas(10)}, 2, wrong)
+            QuotaShares.from_rows(world.numbers, {TENANT: quotas(10)}, 2, wrong)
 
 
 def test_quota_is_split_evenly_or_by_max_min_fairness() -> None:

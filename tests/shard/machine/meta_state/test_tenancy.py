@@ -24,9 +24,9 @@ from holdfast.protocol.changes import (
     SuspendTenant,
 )
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import GONE, Kind, Options, Status, decode_answer_list, encode
+from holdfast.protocol.frames import DELETED_VERSION, Kind, Options, Status, decode_answer_list, encode
 from holdfast.protocol.limits import (
-    AUDIT_LOOKED_MAX,
+    AUDIT_SCANNED_MAX,
     AUDIT_TAIL_MAX,
     CHANGE_BYTES_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -323,7 +323,7 @@ def test_audit_page_scans_a_bounded_number_of_records_and_the_next_page_continue
         if not (below := page["cursor"]):
             break
     assert found == [seq for seq in range(AUDIT_TAIL_MAX + 100, 100, -1) if seq % 100 == 1]
-    assert pages == AUDIT_TAIL_MAX / AUDIT_LOOKED_MAX
+    assert pages == AUDIT_TAIL_MAX / AUDIT_SCANNED_MAX
     assert meta.page(0, 50, action="b") == {"seqs": [], "cursor": 0, "records": []}, "long gone"
 
 
@@ -422,4 +422,7 @@ def test_quota_shares_follow_tenant_changes_and_usage_reports() -> None:
     assert {shares.quota_share(acme, group).ttl_ms for group in groups} == {5000}
     meta.make(SuspendTenant("acme"))
     meta.make(DeleteTenant("acme"))
-    assert {(row.group, row.version) for row in shares.export() if row.tenant == acme} == {(1, GONE), (2, GONE)}
+    assert {(row.group, row.version) for row in shares.export() if row.tenant == acme} == {
+        (1, DELETED_VERSION),
+        (2, DELETED_VERSION),
+    }

@@ -73,7 +73,7 @@ def test_largest_tenant_is_evicted_when_total_limit_is_exceeded(all_max: int) ->
 
 
 def test_total_number_of_audit_records_is_bounded() -> None:
-    audit = Audit(2, counted=dict.fromkeys(range(1, 20), 0))
+    audit = Audit(2, tenant_seqs=dict.fromkeys(range(1, 20), 0))
     tenants = AUDIT_ALL_MAX // AUDIT_TAIL_MAX
 
     def append(tenant: int) -> None:

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from holdfast_shard.machine.table import name_index
-from holdfast_shard.machine.table.name_index import NONE, NameIndex
+from holdfast_shard.machine.table.name_index import NOT_FOUND, NameIndex
 
 
 @pytest.mark.parametrize("page_max", [2, 16, 512])
@@ -23,6 +23,6 @@ def test_index_matches_linear_scan(page_max: int, monkeypatch: pytest.MonkeyPatc
             index.add(entries[-1])
         prefix, low = name[:-1] + rng.choice("/:"), rng.randrange(order)
         under = [number for other, number in entries if other.startswith(prefix)]
-        assert index.earliest_under(prefix) == min(under, default=NONE)
+        assert index.earliest_under(prefix) == min(under, default=NOT_FOUND)
         assert index.between(prefix, low, low + 300, 5) == [number for number in under if low < number < low + 300][:5]
-        assert index.earliest_at(name) == min((number for other, number in entries if other == name), default=NONE)
+        assert index.earliest_at(name) == min((number for other, number in entries if other == name), default=NOT_FOUND)

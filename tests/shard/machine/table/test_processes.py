@@ -70,8 +70,8 @@ def test_process_number_refers_to_earlier_description_across_snapshot(cluster: C
 def test_oldest_process_number_is_forgotten_at_limit(one: Client) -> None:
     table, client = callers.Callers(), one.cluster.machine._lock_table.client(1, one.number)
     for number in range(PROCESSES_PER_CLIENT_MAX + 1):
-        table.numbered(client, number, b"p")
-    assert (table.numbered(client, 0, b""), table.numbered(client, 1, b"")) == ("", "\np")
+        table.for_process_number(client, number, b"p")
+    assert (table.for_process_number(client, 0, b""), table.for_process_number(client, 1, b"")) == ("", "\np")
 
 
 def test_delegated_range_names_no_process_until_it_is_settled(one: Client) -> None:

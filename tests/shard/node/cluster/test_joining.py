@@ -10,21 +10,21 @@ import pytest
 from holdfast.protocol.changes import Change, CreateJoinToken, RemoveNode, SetCluster
 from holdfast.protocol.errors import BadMessage, Overloaded, VersionMismatch
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.join_tokens import new_join_token
 from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.formation import FormationError
 from holdfast.servers.meta_leader import MetaLeader
 from holdfast_shard.formation import (
-    BEGUN_FILE,
     FORMATION_FILE,
     FRESH_FILE,
     IDENTITY_FILE,
+    JOURNAL_MARKER_FILE,
     fill_directory,
     layout_version,
     new_formation,
-    renew_formation,
+    overwrite_formation,
 )
 from holdfast_shard.node.cluster import joining, joins, peers
 from holdfast_shard.node.cluster.exchange import exchange
@@ -85,7 +85,12 @@ class Cluster:
 
 @pytest.fixture
 async def cluster(monkeypatch):
-    for module, name in [(controller, "ROUND_S"), (joining, "RETRY_S"), (peers, "SEEK_S"), (readiness, "PORT_LOOK_S")]:
+    for module, name in [
+        (controller, "ROUND_S"),
+        (joining, "RETRY_S"),
+        (peers, "DISCOVERY_S"),
+        (readiness, "PORT_POLL_S"),
+    ]:
         monkeypatch.setattr(module, name, 0.05)
     cluster, disk = Cluster(), SimDisk()
     fill_directory(disk, cluster.formation, 1)
@@ -128,13 +133,13 @@ async def test_replacement_stays_fresh_until_it_knows_the_controllers_layout(clu
         await cluster.stop(number)
 
     node = await cluster.start(new)
-    await until(node.peers.down)
+    await until(node.peers.down_nodes)
     assert not node.engine.services
     assert new.exists(FRESH_FILE), "the lost disk may have had replicas that this layout does not show"
 
     for disk in survivors:
         disk.kill()
-        renew_formation(disk, replacement.formation)
+        overwrite_formation(disk, replacement.formation)
         await cluster.start(disk)
     await until(lambda: not new.exists(FRESH_FILE))
     assert [replica.may_vote for replica in node.engine.host.replicas.values()] == [True] * has_become_voter
@@ -152,7 +157,7 @@ async def test_sole_voter_on_a_replacement_that_never_catches_up_elects_itself_a
         disk.kill()
     replacement = Replacement(1, survivors, "new")  # Group 1 is lost with this node.
     replacement.fill(new)
-    replacement.renew_survivors()
+    replacement.update_survivors()
     for disk in (new, *survivors):
         await cluster.start(disk)
 
@@ -185,7 +190,7 @@ async def test_node_that_has_lost_files_cannot_return_under_its_number(cluster):
     disk, _ = await cluster.add(1)
     await cluster.stop(2)
     disk.remove(FORMATION_FILE)
-    with pytest.raises(FormationError, match=f"has other files, such as {BEGUN_FILE}"):
+    with pytest.raises(FormationError, match=f"has other files, such as {JOURNAL_MARKER_FILE}"):
         await cluster.join(disk, 1)
     for identity in (disk.read(IDENTITY_FILE), cluster.formation.node(1).identity.encode()):
         bare = SimDisk()
@@ -216,9 +221,9 @@ async def test_invalid_and_excess_requests_are_refused(cluster, monkeypatch):
         await send(request((1, 4)))
     monkeypatch.setattr(joins, "JOINS_MAX", 0)
     with pytest.raises(Overloaded):
-        await send(request(KNOWN))
+        await send(request(SUPPORTED_LEVELS))
     monkeypatch.setattr(joins, "JOINS_MAX", 1)
-    await send(request(KNOWN))
+    await send(request(SUPPORTED_LEVELS))
 
 
 async def test_newcomer_replaces_the_node_at_its_address_only_if_that_is_down(cluster, monkeypatch):
@@ -259,7 +264,7 @@ async def test_joined_node_that_has_lost_its_members_finds_a_moved_cluster_throu
         each.kill()
     disk.remove(MEMBERS_FILE)
     await cluster.start(first, listen=cluster.addresses[2])
-    node = await cluster.start(disk, listen=cluster.addresses[3], hints=[cluster.addresses[2]])
+    node = await cluster.start(disk, listen=cluster.addresses[3], seeds=[cluster.addresses[2]])
     await until(lambda: node.peers.connections and node.members.book.current.get(2) == cluster.addresses[3])
     assert await node.why_unready() == ""
 
@@ -278,7 +283,7 @@ async def test_newcomer_without_a_token_waits_for_one_or_for_a_formed_directory(
 
 
 async def test_ready_port_opens_once_the_node_is_complete_and_closes_while_it_is_behind(monkeypatch):
-    monkeypatch.setattr(readiness, "PORT_LOOK_S", 0.001)
+    monkeypatch.setattr(readiness, "PORT_POLL_S", 0.001)
     incomplete, unready = ["joining"], [""]
 
     async def why_unready():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.servers.address_book import AddressBook, Addresses, Reported
+from holdfast.servers.address_book import AddressBook, Addresses, ReportedAddress
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.cluster.members import MEMBERS_FILE, Members
 from tests.simulation.disk import SimDisk
@@ -21,7 +21,7 @@ def started(disk, *, address="a:1", wall_ms=1000, formation=FORMATION):
 def disk_after_move():
     disk = SimDisk(seed=0)
     members = started(disk)
-    members.learn(Addresses({2: Reported("b:2", 20)}, {1: "a:1", 2: "b:1", 3: "c:2"}, 7))
+    members.merge(Addresses({2: ReportedAddress("b:2", 20)}, {1: "a:1", 2: "b:1", 3: "c:2"}, 7))
     members.close()
     return disk
 
@@ -32,7 +32,9 @@ async def test_reported_and_logged_addresses_survive_a_restart():
 
 async def test_older_addresses_do_not_replace_newer_ones():
     members = started(disk_after_move())
-    members.learn(Addresses({2: Reported("b:1", 19), 9: Reported("z:1", 1)}, {1: "a:1", 2: "b:1", 3: "c:1"}, 6))
+    members.merge(
+        Addresses({2: ReportedAddress("b:1", 19), 9: ReportedAddress("z:1", 1)}, {1: "a:1", 2: "b:1", 3: "c:1"}, 6)
+    )
     assert members.book.current == {1: "a:1", 2: "b:2", 3: "c:2"}
 
 
@@ -66,15 +68,15 @@ async def test_full_disk_does_not_stop_the_node(caplog):
 
 async def test_node_with_a_slow_clock_supersedes_its_earlier_report():
     members = started(SimDisk(seed=0), address="a:3", wall_ms=5)
-    members.learn(Addresses({1: Reported("a:2", 1000)}))
-    assert members.book.addresses.reported[1] == Reported("a:3", 1001)
+    members.merge(Addresses({1: ReportedAddress("a:2", 1000)}))
+    assert members.book.addresses.reported[1] == ReportedAddress("a:3", 1001)
 
 
 async def test_logged_address_is_tried_too_because_the_node_may_run_an_earlier_release_again():
     book = started(disk_after_move()).book
-    book.follow({1: "a:1", 2: "b:3", 3: "c:2"}, 8)
+    book.merge_logged({1: "a:1", 2: "b:3", 3: "c:2"}, 8)
     assert [book.next_attempt(2, [1]) for _ in range(3)] == ["b:2", "b:3", "b:2"]
-    book.met_earlier_release(2)
+    book.record_legacy_node(2)
     assert book.address_of(2) == "b:3"
 
 
@@ -85,10 +87,10 @@ async def test_node_that_has_taken_the_address_of_a_peer_looks_for_it_at_the_oth
 
 def test_report_that_a_node_passes_on_supersedes_one_from_a_replaced_disk():
     book = AddressBook(lambda moved: None)
-    book.follow({1: "a:1", 2: "b:1"}, 0)
-    replaced = Addresses({2: Reported("b:2", 30)})
+    book.merge_logged({1: "a:1", 2: "b:1"}, 0)
+    replaced = Addresses({2: ReportedAddress("b:2", 30)})
     book.merge_from(2, replaced)
     assert book.address_of(2) == "b:2"
-    book.merge_from(1, Addresses({2: Reported("b:3", 20)}))
+    book.merge_from(1, Addresses({2: ReportedAddress("b:3", 20)}))
     book.merge_from(2, replaced)
     assert book.address_of(2) == "b:3"

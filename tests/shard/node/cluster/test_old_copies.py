@@ -67,9 +67,9 @@ async def cluster(monkeypatch):
 async def test_old_copy_is_refused_by_restarted_peer_and_stays_stopped(cluster, monkeypatch, old):
     unused = await cluster.form()
     identity, reached = cluster.formation.node(old).identity, cluster.nodes[old].engine.journal.durable
-    await until(lambda: cluster.nodes[2]._writes.is_behind(identity, reached - 1))
+    await until(lambda: cluster.nodes[2]._write_numbers.is_behind(identity, reached - 1))
     await cluster.stop(1, 2, 3)
-    monkeypatch.setattr(peers, "YIELD_S", 600)
+    monkeypatch.setattr(peers, "DIAL_DELAY_S", 600)
     newest, cluster.disks[old] = cluster.disks[old], unused[old]
     for number in (old, 2):
         await cluster.start(number)
@@ -103,7 +103,7 @@ def numbers_on(disk, identities=None):
 @pytest.mark.parametrize("body", [encode({"c": 6}), b""], ids=["lower number", "from before the upgrade"])
 def test_number_that_a_third_node_passed_on_refuses_the_copy(body):
     numbers = numbers_on(SimDisk())
-    numbers.learn(encode({"b": 1, "c": 7}))
+    numbers.merge(encode({"b": 1, "c": 7}))
     with pytest.raises(WrongCluster, match=r"node 3 seems to run on an older copy.* had reached write 7"):
         numbers.admit(3, "c", body)
     numbers.admit(3, "c", encode({"c": 7}))
@@ -112,7 +112,7 @@ def test_number_that_a_third_node_passed_on_refuses_the_copy(body):
 def test_replacement_starts_again_at_the_first_write():
     identities = {1: "a", 2: "b"}
     numbers = numbers_on(SimDisk(), identities)
-    numbers.learn(encode({"b": 500}))
+    numbers.merge(encode({"b": 500}))
     identities[2] = "new"
     numbers.admit(2, "new", encode({"new": 1}))
     assert not numbers.is_behind("b", 0), "the old identity is forgotten"
@@ -121,14 +121,14 @@ def test_replacement_starts_again_at_the_first_write():
 @pytest.mark.parametrize("body", [b"\xc1", encode({"b": -1}), encode([1])])
 def test_invalid_numbers_are_rejected(body):
     with pytest.raises(BadMessage, match="invalid write numbers"):
-        numbers_on(SimDisk()).learn(body)
+        numbers_on(SimDisk()).merge(body)
 
 
 async def test_damaged_file_is_ignored_instead_of_stopping_a_healthy_node(caplog):
     disk = SimDisk()
     numbers = numbers_on(disk)
     numbers.start()
-    numbers.learn(encode({"a": 10}))
+    numbers.merge(encode({"a": 10}))
     numbers.close()
     disk.rot(WRITES_FILE, len(disk.read(WRITES_FILE)) - 1, 0x40)
     numbers_on(disk).check()

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN, NEWEST, OLDEST
+from holdfast.protocol.levels import NEWEST, OLDEST, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome
 from holdfast.protocol.stream import Connection, pack
@@ -27,7 +27,7 @@ def no_writes() -> WriteNumbers:
     )
 
 
-@pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])
+@pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (SUPPORTED_LEVELS, True)])
 async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[int, int], welcome: bool) -> None:
     """This also applies to outgoing connections, such as to an older release that runs on pre-upgrade data."""
     came: asyncio.Queue[str] = asyncio.Queue()
@@ -46,7 +46,7 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        requires=lambda: formation.requires,
+        required_level=lambda: formation.requires,
         clocks=Clocks(lambda: 0.0, lambda: 0.0), on_connected=lambda peer: came.put_nowait("taken"),
         on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
@@ -65,7 +65,7 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        required_level=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
     peers.start()
@@ -74,13 +74,13 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
             await asyncio.sleep(0.01)
     hello = Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1)
     for _ in range(2):
-        peers.accepted(hello, Connection(lambda *_: None, lambda *_: None))
+        peers.on_accepted(hello, Connection(lambda *_: None, lambda *_: None))
     await peers.close()
     assert caplog.text.count("connected again") == 1
 
 
 async def test_peer_that_stops_inside_a_message_is_reported_and_kept_for_the_minimum_silence(monkeypatch):
-    monkeypatch.setattr("holdfast.protocol.stream.LINK_LOOK_S", 0.01)
+    monkeypatch.setattr("holdfast.protocol.stream.LINK_CHECK_S", 0.01)
     loop, unfinished, closed = asyncio.get_running_loop(), [], asyncio.Queue()
     formation = new_formation(free_addresses(2), 1, 1, 0).formation
     members = Members(
@@ -88,14 +88,14 @@ async def test_peer_that_stops_inside_a_message_is_reported_and_kept_for_the_min
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        required_level=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
         on_unfinished=unfinished.append, silence_s_min=0.2,
     )  # fmt: skip
     connection = Connection(lambda *_: None, lambda *_: closed.put_nowait(loop.time()))
-    peers.accepted(Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1), connection)
+    peers.on_accepted(Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1), connection)
     began = loop.time()
-    connection.watch()
+    connection.start_pinging()
     connection.data_received(pack(Msg.PEER, 0, 0, bytes(100))[:50])
     assert unfinished == [1]
     assert await closed.get() - began > 0.15

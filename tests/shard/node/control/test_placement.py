@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol.changes import RemoveNode, SetCluster
 from holdfast.protocol.layout import genesis_layout, meta_replicas
 from holdfast_shard.formation import new_formation
-from holdfast_shard.node.control.placement import MOVES_MAX, place
+from holdfast_shard.node.control.placement import MOVES_MAX, place_replicas
 from tests.shard.node.control.model_cluster import ModelCluster
 
 THREE = (1, 2, 3)
@@ -38,7 +38,9 @@ def test_new_cluster_needs_no_move(nodes, replicas, monkeypatch):
     for groups in range(1, 2 * nodes):
         formation = new_formation([f"host:{node}" for node in range(1, nodes + 1)], groups, replicas, 0).formation
         layout = genesis_layout(formation.nodes, formation.groups)
-        assert place(layout, layout.staying, (), {}) == {each.group: set(each.members) for each in formation.groups}
+        assert place_replicas(layout, layout.remaining_nodes, (), {}) == {
+            each.group: set(each.members) for each in formation.groups
+        }
 
 
 def test_new_nodes_get_their_share_with_the_fewest_copies():

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from holdfast.protocol.changes import SetCluster
 from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
 from holdfast.protocol.limits import SLOTS
-from holdfast.protocol.messages import SlotTable, owners_of
+from holdfast.protocol.messages import SlotTable, slot_owners
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import Genesis, LockMachine, build_entry
@@ -58,7 +58,7 @@ class World:
 
     def new_mover(self):
         machine = self.meta.machine
-        return SlotMover(machine, ask=self.ask, propose=self.propose, on_rest=lambda: None, now=lambda: self.now)
+        return SlotMover(machine, send=self.ask, propose=self.propose, on_idle=lambda: None, now=lambda: self.now)
 
     def propose(self, body):
         machine = self.meta.machine
@@ -90,7 +90,7 @@ class World:
         raise AssertionError("the mover never rests")
 
     def check(self, left=0):
-        owners = owners_of(self.meta.machine.table)
+        owners = slot_owners(self.meta.machine.table)
         assert (owners.count(2), self.meta.machine.move) == (left, None)
         for number, group in self.groups.items():
             assert [slot for slot in range(SLOTS) if group.machine.owns(slot) != (owners[slot] == number)] == []

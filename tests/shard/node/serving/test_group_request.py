@@ -33,27 +33,27 @@ def numbered(count: int) -> list[bytes]:
 
 def test_request_is_unchanged_before_its_first_deadline() -> None:
     came = sent([20, 0, 10], numbered(3), now=5.0)
-    assert came.awaited(5.0099) is came
+    assert came.without_expired(5.0099) is came
     assert sections_of(came.body) == numbered(3)
-    assert came.complete(b"as it is") == b"as it is"
+    assert came.pad_answers(b"as it is") == b"as it is"
     everlasting = sent([], numbered(3))
-    assert everlasting.awaited(1e9) is everlasting
+    assert everlasting.without_expired(1e9) is everlasting
 
 
 def test_expired_batches_are_dropped_and_get_empty_results() -> None:
     first, second, third = numbered(3)
     came = sent([20, 0, 10], [first, second, third], now=5.0)
-    less = came.awaited(5.01)
+    less = came.without_expired(5.01)
     assert sections_of(less.body) == [first, second]
-    assert msgspec.msgpack.decode(less.complete(encode(["a", "b"]))) == ["a", "b", None]
-    least = less.awaited(5.02)
+    assert msgspec.msgpack.decode(less.pad_answers(encode(["a", "b"]))) == ["a", "b", None]
+    least = less.without_expired(5.02)
     assert sections_of(least.body) == [second]
-    assert msgspec.msgpack.decode(least.complete(encode(["b"]))) == [None, "b", None]
-    assert least.awaited(1e9) is least
-    assert not least.is_void
-    void = sent([1, 1], [first, second]).awaited(1.0)
-    assert void.is_void
-    assert msgspec.msgpack.decode(void.complete(encode([]))) == [None, None]
+    assert msgspec.msgpack.decode(least.pad_answers(encode(["b"]))) == [None, "b", None]
+    assert least.without_expired(1e9) is least
+    assert not least.is_expired
+    void = sent([1, 1], [first, second]).without_expired(1.0)
+    assert void.is_expired
+    assert msgspec.msgpack.decode(void.pad_answers(encode([]))) == [None, None]
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=8), st.lists(st.integers(0, 60), max_size=4))
@@ -61,11 +61,11 @@ def test_only_unexpired_batches_remain_at_any_time(patience: list[int], looks: l
     sections = numbered(len(patience))
     came = sent(patience, sections)
     for at_ms in sorted(looks):
-        came = came.awaited(at_ms / 1000)
+        came = came.without_expired(at_ms / 1000)
         left = [at for at, each in enumerate(patience) if not each or at_ms < each]
         assert sections_of(came.body) == [sections[at] for at in left]
         answers = encode([msgspec.Raw(encode(at)) for at in left])
-        told = msgspec.msgpack.decode(came.complete(answers))
+        told = msgspec.msgpack.decode(came.pad_answers(answers))
         assert told == [at if at in left else None for at in range(len(patience))]
 
 
@@ -90,5 +90,5 @@ def test_malformed_or_oversized_group_request_is_rejected(body: bytes, error: ty
 
 def test_request_with_maximum_batch_count_is_accepted() -> None:
     came = sent([60_000] * BATCHES_PER_GROUP_REQUEST_MAX, [ONE] * BATCHES_PER_GROUP_REQUEST_MAX)
-    assert len(sections_of(came.awaited(59.0).body)) == BATCHES_PER_GROUP_REQUEST_MAX
-    assert came.awaited(60.0).is_void
+    assert len(sections_of(came.without_expired(59.0).body)) == BATCHES_PER_GROUP_REQUEST_MAX
+    assert came.without_expired(60.0).is_expired

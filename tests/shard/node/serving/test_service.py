@@ -42,13 +42,13 @@ def test_requests_that_arrive_during_replication_share_one_log_entry() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
     for _ in range(10):
         leader.service.write(GroupRequest("r", 2, REGISTER))
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
     assert len(leader.log) == ENTRIES_IN_FLIGHT_MAX
     leader.commit(1)
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     assert len(leader.service.replies) == ENTRIES_IN_FLIGHT_MAX + 10
     numbers = [decode_answer_list(reply.answers or b"")[0].tokens[0] for reply in leader.service.replies]
@@ -59,7 +59,7 @@ def test_log_entry_does_not_exceed_the_size_limit() -> None:
     leader = Leader()
     for _ in range(5):
         leader.service.write(GroupRequest("r", 1, bytes(1 << 20)))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     assert [len(payload) <= ENTRY_BYTES_MAX + 100 for _, _, payload in leader.log] == [True, True]
 
 
@@ -85,10 +85,10 @@ def test_follower_rejects_requests_and_names_leader() -> None:
 def test_stepping_down_rejects_queued_requests_but_not_proposed_ones() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.service.write(GroupRequest("r", 2, REGISTER))
     leader.ready = False
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     assert leader.codes() == [Code.NOT_LEADER]
     leader.commit()
     (reply,) = leader.service.replies
@@ -98,7 +98,7 @@ def test_stepping_down_rejects_queued_requests_but_not_proposed_ones() -> None:
 def test_proposal_overwritten_by_later_term_is_rejected() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.ready = False
     leader.apply(2, 2, None)
     assert leader.codes() == [Code.NOT_LEADER]
@@ -107,32 +107,32 @@ def test_proposal_overwritten_by_later_term_is_rejected() -> None:
 def test_entry_refused_by_state_machine_is_rejected_as_not_leader() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
-    leader.service.applied(Applied(2, 1, EntryResult(refused=True), False), 0.0)
+    leader.service.run_turn(0.0)
+    leader.service.on_applied(Applied(2, 1, EntryResult(refused=True), False), 0.0)
     assert leader.codes() == [Code.NOT_LEADER]
 
 
 def test_proposal_has_an_unknown_outcome_if_an_installed_snapshot_replaces_its_log_entry() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.ready = False
     leader.applied_index = 50
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     assert leader.codes() == [Code.OUTCOME_UNKNOWN]
 
 
 def test_read_waits_for_entry_proposed_after_its_arrival() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.service.read(GroupRequest("r", 2, frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))))
     leader.commit()
     assert [reply.request for reply in leader.service.replies] == [1]
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     assert leader.due_at(0.0) == 0.0
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     assert [reply.request for reply in leader.service.replies] == [1, 2]
 
 
@@ -141,10 +141,10 @@ def test_large_reads_are_spread_over_several_turns_of_the_loop() -> None:
     much = frame(1, section(0, 0, [Op(Kind.LIST, 0, "none/")] * 100))
     for number in range(3):
         leader.service.read(GroupRequest("r", number, much))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     for turns in range(1, 4):
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
         assert len(leader.service.replies) == turns
 
 
@@ -156,16 +156,16 @@ def test_exception_in_read_returns_unavailable(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(leader.machine, "read", broken)
     leader.service.read(GroupRequest("r", 1, b""))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     assert leader.codes() == [Code.UNAVAILABLE]
 
 
 def test_pending_read_is_rejected_after_leader_steps_down() -> None:
     leader = Leader()
     leader.service.read(GroupRequest("r", 1, frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.ready = False
     leader.commit()
     assert leader.codes() == [Code.NOT_LEADER]
@@ -175,20 +175,20 @@ def test_leader_proposes_entry_when_lease_expires_and_not_earlier() -> None:
     leader = Leader()
     acquire = section(2, 1, [Op(Kind.ACQUIRE, 1, "a", ttl=1000, options=Options(metadata=b"x"))])
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     number = decode_answer_list(leader.service.replies[0].answers or b"")[0].tokens[0]
     acquire.client = number
     leader.service.write(GroupRequest("r", 2, frame(1, acquire)))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     assert decode_answer_list(leader.service.replies[1].answers or b"")[0].statuses == bytes([Status.OK])
-    leader.service.turn(0.5)
+    leader.service.run_turn(0.5)
     assert leader.log == []
-    leader.service.turn(1.0)
+    leader.service.run_turn(1.0)
     while leader.log:
         leader.commit()
-        leader.service.turn(1.0)
+        leader.service.run_turn(1.0)
     assert [event.kind for event in leader.service.events] == [EventKind.LOST]
 
 
@@ -197,12 +197,12 @@ def test_time_of_a_log_entry_is_read_when_it_is_proposed() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
     leader.service.write(GroupRequest("r", 2, REGISTER))
-    leader.service.turn(1.0)
+    leader.service.run_turn(1.0)
     leader.service.write(GroupRequest("r", 3, REGISTER))
     leader.commit(1)
-    leader.service.turn(5.0)
+    leader.service.run_turn(5.0)
     parsed = parse_entry(leader.log[-1][2])
     assert parsed is not None
     _, elapsed_ms, frames, _ = parsed
@@ -217,7 +217,7 @@ def test_first_log_entry_of_a_term_carries_a_stamp_at_level_2_and_above(level: i
         """Commit two more entries and return their stamps."""
         for _ in range(2):
             leader.service.write(GroupRequest("r", 1, REGISTER))
-            leader.service.turn(0.0)
+            leader.service.run_turn(0.0)
         said = [parse_entry(payload) for _, _, payload in leader.log]
         leader.commit()
         return [None if parsed is None or parsed[3] is None else parsed[3].stamp for parsed in said]
@@ -234,17 +234,17 @@ def test_backlog_of_expiries_triggers_further_log_entries(monkeypatch: pytest.Mo
     monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", 1)
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     number = decode_answer_list(leader.service.replies[0].answers or b"")[0].tokens[0]
     acquires = [Op(Kind.ACQUIRE, seq, f"lock{seq}", ttl=1000) for seq in range(1, 6)]
     leader.service.write(GroupRequest("r", 2, frame(1, section(number, 1, acquires))))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
-    leader.service.turn(1.0)
+    leader.service.run_turn(1.0)
     while leader.log:
         leader.commit()
-        leader.service.turn(1.0)
+        leader.service.run_turn(1.0)
     assert [event.kind for event in leader.service.events] == [EventKind.LOST] * 5
 
 
@@ -253,7 +253,7 @@ def test_requests_of_disconnected_caller_are_not_proposed() -> None:
     leader.service.write(GroupRequest("gone", 1, REGISTER))
     leader.service.write(GroupRequest("here", 2, REGISTER))
     leader.service.drop_caller("gone")
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     assert [reply.caller for reply in leader.service.replies] == ["here"]
 
@@ -274,13 +274,13 @@ def test_batches_past_their_deadline_are_not_proposed() -> None:
     leader = Leader()
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
         leader.service.write(GroupRequest("r", 1, REGISTER))
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
     leader.service.write(impatient(2, 100))
     leader.service.write(impatient(3, 100, 0, 300))
     leader.service.write(impatient(4, 300))
     leader.commit()
     leader.service.replies.clear()
-    leader.service.turn(0.2)
+    leader.service.run_turn(0.2)
     leader.commit()
     assert told(leader) == {2: [False], 3: [False, True, True], 4: [True]}
     assert leader.machine.counts()["clients"] == ENTRIES_IN_FLIGHT_MAX + 3
@@ -290,12 +290,12 @@ def test_no_entry_is_proposed_when_all_requests_have_expired() -> None:
     leader = Leader()
     leader.service.write(impatient(1, 100))
     leader.service.read(impatient(2, 100))
-    leader.service.turn(0.1)
+    leader.service.run_turn(0.1)
     assert leader.log == []
     assert told(leader) == {1: [False], 2: [False]}
     assert leader.due_at(0.1) == inf
     leader.service.write(impatient(3, 100, arrived=0.1))
-    leader.service.turn(0.1)
+    leader.service.run_turn(0.1)
     leader.commit()
     assert told(leader) == {3: [True]}
 
@@ -304,9 +304,9 @@ def test_read_that_expires_before_being_served_is_dropped() -> None:
     leader = Leader()
     look = frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))
     leader.service.read(read_group_request("r", 1, encode(GroupRequestBody([100], msgspec.Raw(look))), 0.0)[0])
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
-    leader.service.turn(0.1)
+    leader.service.run_turn(0.1)
     assert told(leader) == {1: [False]}
 
 
@@ -316,7 +316,7 @@ def test_queued_request_wakes_the_service_only_when_it_can_proceed() -> None:
     leader.service.write(GroupRequest("r", 1, REGISTER))
     assert leader.due_at(0.0) == 0.0
     for _ in range(ENTRIES_IN_FLIGHT_MAX):
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
         leader.service.write(GroupRequest("r", 1, REGISTER))
     assert leader.due_at(0.0) == inf, "the limit on entries in flight is reached"
     leader.ready = False
@@ -326,7 +326,7 @@ def test_queued_request_wakes_the_service_only_when_it_can_proceed() -> None:
 def test_leadership_transfer_rejects_writes_without_busy_loop() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("a", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     leader.codes()
     due = leader.service.due_in_ms(1e9)
@@ -334,7 +334,7 @@ def test_leadership_transfer_rejects_writes_without_busy_loop() -> None:
     leader.handing_over = True
     leader.service.write(GroupRequest("a", 2, REGISTER))
     assert leader.codes() == [Code.NOT_LEADER]
-    leader.service.turn(1e9)
+    leader.service.run_turn(1e9)
     assert leader.due_at(1e9) == inf, "the loop must not spin during the transfer"
     leader.handing_over = False
     assert leader.due_at(1e9) == 1e9
@@ -344,18 +344,18 @@ def test_reading_delegated_hold_recalls_it() -> None:
     """A recall changes the state, so it needs a log entry of its own."""
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     (client,) = decode_answer_list(leader.service.replies[0].answers or b"")[0].tokens
     acquire = Op(Kind.ACQUIRE, 1, "a", token=SDK_HELD + 16)
     leader.service.write(GroupRequest("r", 2, frame(1, section(client, 1, [acquire]))))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     for _ in range(2):
         leader.service.read(GroupRequest("r", 3, frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))))
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
         leader.commit()
-        leader.service.turn(0.0)
+        leader.service.run_turn(0.0)
         leader.commit()
     answers = [decode_answer_list(reply.answers or b"")[0].statuses for reply in leader.service.replies]
     assert answers[-2:] == [bytes([Status.MOVED])] * 2
@@ -365,7 +365,7 @@ def test_reading_delegated_hold_recalls_it() -> None:
 def test_deleting_the_replica_responds_to_every_open_request() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.service.write(GroupRequest("r", 2, REGISTER))
     leader.service.read(GroupRequest("r", 3, REGISTER))
     leader.service.close()

@@ -22,7 +22,7 @@ HOUR_MS = 3_600_000
 class Group(Cluster):
     """A group whose entries commit at once, and whose service gets a turn only when it requests one."""
 
-    ready = proposes = True
+    ready = accepts_proposals = True
     leader = 1
 
     def __init__(self, level: int = NEWEST) -> None:
@@ -50,11 +50,11 @@ class Group(Cluster):
         """Let time pass without requests, and return the number of entries that the leader wrote."""
         until, before = self.now + seconds, self.index
         while self.now <= until:
-            self.service.turn(self.now)
+            self.service.run_turn(self.now)
             while self._proposed:
                 result = self.append(self._proposed.pop(0))
-                self.service.applied(Applied(self.index, self.term, result, False), self.now)
-            self.service.rest(self.now)
+                self.service.on_applied(Applied(self.index, self.term, result, False), self.now)
+            self.service.schedule_next_turn(self.now)
             self.now = self.service.due_at
         self.now = until
         self.elapsed = self.elapsed_ms(until)

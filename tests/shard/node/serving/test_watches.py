@@ -22,13 +22,13 @@ class Scene:
         self.deaf: set[object] = set()
 
     def ask(self, caller: object, request: int, name: str, *, prefix: bool = False, tenant: int = 1) -> None:
-        self.watches.ask(caller, request, WatchRequest(name, prefix, True, tenant), TERM)
+        self.watches.on_request(caller, request, WatchRequest(name, prefix, True, tenant), TERM)
 
     def end(self, caller: object, request: int) -> None:
-        self.watches.ask(caller, request, WatchRequest("", on=False), TERM)
+        self.watches.on_request(caller, request, WatchRequest("", on=False), TERM)
 
     def take(self, term: int | None = TERM) -> list[Notice]:
-        return self.watches.take(term, lambda caller: caller not in self.deaf)
+        return self.watches.take_notices(term, lambda caller: caller not in self.deaf)
 
     def told(self) -> dict[tuple[object, int], tuple[bool, list[str]]]:
         return {
@@ -83,7 +83,7 @@ def test_state_machine_is_observed_only_while_watches_exist(scene: Scene) -> Non
     scene.end("one", 1)
     assert scene.observed()
     scene.watches.drop_caller("two")
-    assert (scene.observed(), scene.watches.busy) == (False, False)
+    assert (scene.observed(), scene.watches.is_active) == (False, False)
 
 
 def test_watches_end_with_leadership_and_follower_rejects_new_ones(scene: Scene) -> None:
@@ -92,12 +92,12 @@ def test_watches_end_with_leadership_and_follower_rejects_new_ones(scene: Scene)
     scene.lock("a")
     assert scene.take(term=None) == []
     assert not scene.observed()
-    scene.watches.ask("one", 1, WatchRequest("a", tenant=1), None)
+    scene.watches.on_request("one", 1, WatchRequest("a", tenant=1), None)
     (notice,) = scene.take(term=None)
     assert notice.watched.refusal is not None
     assert notice.watched.refusal.code == Code.NOT_LEADER
     scene.ask("one", 1, "a")
-    scene.watches.ask("two", 1, WatchRequest("b", tenant=1), TERM + 1)
+    scene.watches.on_request("two", 1, WatchRequest("b", tenant=1), TERM + 1)
     assert [notice.caller for notice in scene.take(TERM + 1)] == ["two"]
 
 
@@ -143,7 +143,7 @@ def test_changes_beyond_the_read_budget_are_reported_in_later_turns_of_the_loop(
         scene.lock(f"n{number}")
     told: list[str] = []
     turns = 0
-    while scene.watches.pending:
+    while scene.watches.has_pending:
         turns += 1
         told += scene.told()["one", 1][1]
     assert sorted(told) == [f"n{number}" for number in range(10)]

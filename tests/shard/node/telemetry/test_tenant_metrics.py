@@ -72,6 +72,6 @@ async def test_handover_time_starts_at_arrival_of_release(node: Node) -> None:
     leader.last = leader.applied_index = node.group.index
     release = frame(1, section(holder.number, 2, [Op(Kind.RELEASE, 2, "a", token=token)]))
     leader.service.write(GroupRequest(object(), 1, release, arrived=-0.25))
-    leader.service.turn(0.0)
+    leader.service.run_turn(0.0)
     leader.commit()
     assert await node.scrape("handover_seconds_sum") == await node.scrape("handover_seconds_sum") == {"one": 0.25}

@@ -57,7 +57,7 @@ def vote_waits_for_the_disk() -> None:
     assert votes[0] == Vote(GROUP, request.term)
 
 
-@row("a leader counts only what is on its disk", patch(Durability, "countable", lambda self, index: index))
+@row("a leader counts only what is on its disk", patch(Durability, "cap_at_durable", lambda self, index: index))
 def leader_counts_its_own_disk() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -74,7 +74,7 @@ def leader_counts_its_own_disk() -> None:
     assert replica(leader).applied_index == proposal.index
 
 
-@row("a group of one waits for its disk", patch(Durability, "appliable", lambda self, commit: commit))
+@row("a group of one waits for its disk", patch(Durability, "apply_limit", lambda self, commit: commit))
 def group_of_one_waits_for_its_disk() -> None:
     cluster = Cluster(1)
     node = cluster.elect()
@@ -86,7 +86,10 @@ def group_of_one_waits_for_its_disk() -> None:
     assert replica(node).applied_index == proposal.index
 
 
-@row("a follower claims only what is on its disk", patch(Durability, "claim", lambda self, term: self.matched(term)))
+@row(
+    "a follower claims only what is on its disk",
+    patch(Durability, "ackable_index", lambda self, term: self.matched(term)),
+)
 def follower_claims_its_own_disk() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -118,7 +121,7 @@ def truncated_index_is_not_durable_again() -> None:
     append = Append(GROUP, term, base, replica(node).log.entry(base)[2], 0, [(term, b"\0new")])
     replica(node).receive(second.number, append, cluster.now)
     assert replica(node).last_index == base + 1
-    assert replica(node).durability.claim(term) == base
+    assert replica(node).durability.ackable_index(term) == base
 
 
 def _stays_calm(self: MultiRaftHost, now: float) -> None:

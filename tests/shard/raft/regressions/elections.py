@@ -42,7 +42,7 @@ def leader_without_a_majority_steps_down() -> None:
 
 @row(
     "a deaf node disturbs nobody",
-    patch(elections.Elections, "_ask", lambda self, now: self._campaign(now)),
+    patch(elections.Elections, "_request_pre_votes", lambda self, now: self._campaign(now)),
 )
 def deaf_node_does_not_depose_the_leader() -> None:
     cluster = Cluster(3)
@@ -58,13 +58,13 @@ def deaf_node_does_not_depose_the_leader() -> None:
     assert replica(leader).term == term
 
 
-@row("a lower term is answered", patch(Replica, "answer_lower_term", lambda self, peer: None))
+@row("a lower term is answered", patch(Replica, "send_term_notice", lambda self, peer: None))
 def node_with_a_higher_term_comes_back() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     stuck = others(cluster, leader)[0]
     cluster.put(b"x")
-    replica(stuck).elections.take_term(replica(stuck).term + 5, cluster.now)
+    replica(stuck).elections.adopt_term(replica(stuck).term + 5, cluster.now)
     cluster.run(3.0)
     cluster.put(b"y")
     cluster.run(0.5)
@@ -72,7 +72,7 @@ def node_with_a_higher_term_comes_back() -> None:
 
 
 def _sticky(self: elections.Elections, peer: int, message: RequestVote, now: float) -> None:
-    if not self.hears_leader(now):
+    if not self.has_live_leader(now):
         self._replica.engine.vote_requested(peer, message.term, message.last_index, message.last_term, now)
 
 
@@ -99,10 +99,10 @@ def death_of_the_leader_is_noticed_at_once() -> None:
 
 
 def _silent(self: elections.Elections, now: float) -> None:
-    self.deadline = now + self._timeout()
+    self.deadline = now + self._random_timeout()
 
 
-@row("a leader that steps down says so", patch(elections.Elections, "resigned", _silent))
+@row("a leader that steps down says so", patch(elections.Elections, "announce_resignation", _silent))
 def resignation_starts_the_election() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

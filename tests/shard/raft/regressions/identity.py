@@ -68,7 +68,7 @@ def acknowledgement_dies_with_its_term() -> None:
     assert ack == Ack(GROUP, term, base)
 
 
-@row("a leader counts no ack of an earlier term", patch(Replica, "is_of_the_past", lambda self, message: False))
+@row("a leader counts no ack of an earlier term", patch(Replica, "has_stale_term", lambda self, message: False))
 def earlier_acknowledgements_do_not_count() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -97,7 +97,7 @@ def _observe_dispatch(cluster: Cluster, node: Node) -> list[Any]:
     return seen
 
 
-@row("messages of a replaced connection are dropped", patch(links.Link, "is_current", lambda self, bundle: True))
+@row("messages of a replaced connection are dropped", patch(links.PeerLink, "is_current", lambda self, bundle: True))
 def replaced_connection_delivers_nothing() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -124,7 +124,7 @@ def replaced_connection_delivers_nothing() -> None:
     assert leader.host.dropped == dropped + 1
 
 
-@row("repeated messages are dropped", patch(links.Link, "is_new", lambda self, bundle: True))
+@row("repeated messages are dropped", patch(links.PeerLink, "is_new", lambda self, bundle: True))
 def repeated_message_is_dropped() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

@@ -73,7 +73,7 @@ def _follower_ahead() -> tuple[Cluster, Node, Node]:
     return cluster, leader, follower
 
 
-@row("a shorter append truncates nothing", patch(Follower, "matching", lambda self, message, after: 0))
+@row("a shorter append truncates nothing", patch(Follower, "count_matching", lambda self, message, after: 0))
 def shorter_append_truncates_nothing() -> None:
     cluster, leader, follower = _follower_ahead()
     last = replica(follower).last_index
@@ -82,7 +82,7 @@ def shorter_append_truncates_nothing() -> None:
     assert replica(follower).durability.index == last
 
 
-@row("nothing committed is truncated", patch(Follower, "would_undo", lambda self, match: False))
+@row("nothing committed is truncated", patch(Follower, "would_truncate_committed", lambda self, match: False))
 def committed_entries_are_never_truncated() -> None:
     cluster, leader, follower = _follower_ahead()
     cluster.settle()
@@ -175,7 +175,7 @@ def membership_and_version_entries_are_refused() -> None:
     assert replica(follower).refused == 5
 
 
-@row("only a leader proposes", patch(Replica, "may_propose", lambda self, payload: None))
+@row("only a leader proposes", patch(Replica, "check_proposal", lambda self, payload: None))
 def nothing_is_queued_for_another_term() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

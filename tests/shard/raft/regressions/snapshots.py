@@ -60,7 +60,7 @@ def _install_unseen(self: SnapshotTransfer, incoming: Any) -> None:
 
 @row(
     "a damaged snapshot is not acknowledged",
-    patch(SnapshotTransfer, "verified", _install_unseen),
+    patch(SnapshotTransfer, "verify", _install_unseen),
 )
 def damaged_snapshot_changes_nothing() -> None:
     cluster, leader, late = _laggard()
@@ -83,7 +83,7 @@ def damaged_snapshot_changes_nothing() -> None:
 
 @row(
     "a damaged chunk is asked for again",
-    patch(SnapshotTransfer, "chunk_is_whole", lambda self, message: True),
+    patch(SnapshotTransfer, "is_chunk_valid", lambda self, message: True),
 )
 def damaged_chunk_is_repeated() -> None:
     cluster, _, late = _laggard()
@@ -109,7 +109,7 @@ def damaged_chunk_is_repeated() -> None:
 
 @row(
     "an older snapshot is not installed",
-    patch(SnapshotTransfer, "not_newer", lambda self, message: False),
+    patch(SnapshotTransfer, "is_stale", lambda self, message: False),
 )
 def older_snapshot_is_refused() -> None:
     cluster, leader, late = _laggard()
@@ -138,7 +138,7 @@ def _cleared_unless_exact(self: Log, entries: list[Any], index: int, term: int) 
     return entries if exact else [(NO_OP, index, term)]
 
 
-@row("a tail behind the snapshot survives a restart", patch(Log, "_aligned", _cleared_unless_exact))
+@row("a tail behind the snapshot survives a restart", patch(Log, "_align_with_snapshot", _cleared_unless_exact))
 def kept_tail_survives_restart_of_all() -> None:
     cluster = Cluster(3, config=SMALL)
     for n in range(60):
