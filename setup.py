@@ -17,7 +17,7 @@ from setuptools import Extension, setup
 COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
-        _util/sampling agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks
+        _util/sampling agent/connection agent/core agent/flush_delay agent/idle agent/key_client agent/locks
         agent/quiet core/batch core/channel core/claim core/client core/clocks core/confirmations core/delegated
         core/grant core/lease core/lock core/read_channel core/refusals core/runtime core/session core/watch
         protocol/_distance protocol/names protocol/stream

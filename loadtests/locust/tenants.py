@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from holdfast.errors import InvalidArgument
 from holdfast.locust import RequestFailed
-from holdfast.locust._link import host_connection
+from holdfast.locust._connection import host_connection
 from holdfast.locust._messages import OPEN
 from holdfast.locust._target import address_of
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
-from holdfast.locust._link import host_connection
+from holdfast.locust._connection import host_connection
 from holdfast.locust._messages import CLOSE
 from loadtests.locust import scenarios
 from loadtests.locust.catalogue import NOISY_TENANT

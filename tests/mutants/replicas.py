@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node import keeper
+from holdfast_shard.node import replica_manager as keeper
 from holdfast_shard.node.cluster.joins import JoinServer
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft.compaction import SnapshotTransfer
@@ -11,7 +11,7 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _COMPLETE = SnapshotTransfer._finish_receiving
 
-_KEEPER = Selection(("tests/shard/node/test_keeper.py",))
+_KEEPER = Selection(("tests/shard/node/test_replica_manager.py",))
 _SIMULATED = Selection(("tests/simulation/test_changes.py",))
 
 

@@ -6,13 +6,13 @@ from holdfast_shard.machine import meta
 from holdfast_shard.machine.meta_state.slot_moves import MoveEnd
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control import slot_plan as slot_planning
-from holdfast_shard.node.keeper import ReplicaManager
+from holdfast_shard.node.replica_manager import ReplicaManager
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _MACHINE = Selection(("tests/shard/machine/meta_state/test_added_groups.py",))
 _MOVER = Selection(("tests/shard/node/control/test_slot_mover.py",))
-_KEEPER = Selection(("tests/shard/node/test_keeper.py",))
+_KEEPER = Selection(("tests/shard/node/test_replica_manager.py",))
 
 
 def _ends_before_the_import(move, layout, source, target):

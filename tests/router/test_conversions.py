@@ -19,7 +19,8 @@ from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.grpc.admin import AdminService
 from holdfast_router.grpc.locks import LockService
 from holdfast_router.http import endpoints
-from holdfast_router.operations import local_link, locks, streams
+from holdfast_router.operations import local_transport as local_link
+from holdfast_router.operations import locks, streams
 from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Get, GetOne, ReleaseOne, Watch
 from holdfast_router.process import Router
 from tests.router.routers import Node

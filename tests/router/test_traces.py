@@ -27,7 +27,7 @@ from holdfast.protocol.tracing import (
 )
 from holdfast.servers.telemetry.tracing import Span
 from holdfast_router.dispatch.records import PendingBatch
-from holdfast_router.operations.local_link import ask
+from holdfast_router.operations.local_transport import ask
 from holdfast_router.traces import tracer as tracing
 from holdfast_router.traces.recent import KEPT_MAX, KEPT_PER_TENANT_MAX, RecentTraces, Trace
 from tests.router.routers import LOCKER, Node

@@ -254,7 +254,8 @@ class Run:
         """Isolate the code from the real machine, and monitor the batches that routers receive."""
         dispatch = mock.patch("holdfast_router.dispatch.groups.GroupDispatch", self._dispatch)
         drawn = mock.patch(
-            "holdfast_router.operations.local_link.SystemRandom", return_value=self.world.stream("routers' own draws")
+            "holdfast_router.operations.local_transport.SystemRandom",
+            return_value=self.world.stream("routers' own draws"),
         )
         metrics = mock.patch("holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent": ()})
         patches = contextlib.ExitStack()

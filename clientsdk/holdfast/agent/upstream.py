@@ -13,7 +13,7 @@ from holdfast.errors import HoldfastError, Throttled, Unauthenticated
 from holdfast.protocol.messages import Welcome
 from holdfast.protocol.security.tls import ClientTls
 
-from .gathering import FlushDelay
+from .flush_delay import FlushDelay
 from .key_client import DEFAULTS, Settings, Upstream
 
 TIMEOUT_S: Final = 5.0

@@ -18,7 +18,7 @@ from locust.user.task import LOCUST_STATE_STOPPING
 from holdfast.errors import InvalidArgument
 
 from . import _page
-from ._link import HostEnded, close_host_connection, host_connection
+from ._connection import HostEnded, close_host_connection, host_connection
 from ._messages import CLOSE, IS_CONNECTED, OPEN, Result
 from ._operations import Operations
 from ._results import CONNECTION_FAILED, Outcome, RequestFailed

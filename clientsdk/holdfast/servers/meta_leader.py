@@ -26,9 +26,9 @@ from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.text.addresses import is_loopback, split_address
 
 from .address_book import decode_addresses
+from .brief_connection import CONNECTION_ERRORS, BriefConnection, connect_to_node
 from .formation import FormationFile
 from .links import resolve_all
-from .visits import CONNECTION_ERRORS, BriefConnection, connect_to_node
 
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2

@@ -23,7 +23,7 @@ from holdfast._transport.threaded.transport import BlockingTransport
 from holdfast.errors import HoldfastError
 
 from ._parking import ParkedTaskClient, ParkedThreadClient, renews_locks
-from .links import running_loop
+from ._transports import running_loop
 from .world import SimulatedTransport
 
 LOOP_WAIT_S: Final = 5.0

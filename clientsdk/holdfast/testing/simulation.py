@@ -30,7 +30,7 @@ from holdfast.errors import InvalidArgument
 
 from ._isolation import UNREACHABLE_INTERFACES, Scope, isolation
 from ._tokens import tokens
-from .links import POLL_S, QUIET_TURNS, SimulatedAsyncTransport, SimulatedBlockingTransport, is_idle, running_loop
+from ._transports import POLL_S, QUIET_TURNS, SimulatedAsyncTransport, SimulatedBlockingTransport, is_idle, running_loop
 from .world import SimulatedTransport, Stalled, World, transport_of
 
 URL: Final = "holdfast://simulation.invalid"

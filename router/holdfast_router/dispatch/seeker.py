@@ -10,10 +10,10 @@ from typing import Final
 
 from holdfast.protocol.limits import LINK_DIAL_S_MAX
 from holdfast.protocol.security.tls import Certificates
+from holdfast.servers.brief_connection import CONNECTION_ERRORS, connect_to_node
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import CONNECTION_ERRORS, connect_to_node
 
 from .nodes import NodeConnections
 

@@ -30,7 +30,7 @@ from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
 from .key_state import NONE, STRING, Key, KeyState
-from .local_link import ask, trace_context
+from .local_transport import ask, trace_context
 from .locks import acquire_for_caller, add_attribution
 
 T = TypeVar("T")

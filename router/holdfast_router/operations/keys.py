@@ -31,7 +31,7 @@ from .deadlines import Deadlines, Timeout
 from .error_statuses import problem_of
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
-from .local_link import ask
+from .local_transport import ask
 from .requests import Acquire, Batch, Done, Get, GetOne, ListLocks, Release, ReleaseOne, Renew, Renewed, Watch
 from .streams import WatchStream
 

@@ -42,7 +42,7 @@ from ..conversions import Conversions
 from ..sdk.connection import attribution
 from .callers import Caller
 from .holdings import ConnectionHolding, Holding
-from .local_link import Answer, Leaders, ask, gather_page, trace_context
+from .local_transport import Answer, Leaders, ask, gather_page, trace_context
 from .requests import (
     MODES,
     Acquire,

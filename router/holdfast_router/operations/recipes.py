@@ -35,7 +35,7 @@ from holdfast.protocol.text.metadata import metadata_fields
 
 from . import recipe_requests as op
 from .callers import Caller
-from .local_link import TIMEOUT_MS, trace_context
+from .local_transport import TIMEOUT_MS, trace_context
 from .locks import InUseListener, LockOperations, acquire_hold, add_attribution, check_held
 from .requests import Done, Release
 from .resumable import HoldSecrets

@@ -26,7 +26,7 @@ from holdfast.protocol.frames import Kind, LockView, Options, PastHold, Reason, 
 
 from .callers import Caller
 from .holdings import Holding, Lost, renewal_timeout, renewal_timeout_s
-from .local_link import ask
+from .local_transport import ask
 from .requests import Renewed, ResumableGrant
 
 WATCH_AFTER_S: Final = 0.05

@@ -39,7 +39,7 @@ from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
 from .keys import KEY_TIMEOUT_MS, KeyOperations
-from .local_link import Leaders, LocalTransports, TenantPin, TenantPins
+from .local_transport import Leaders, LocalTransports, TenantPin, TenantPins
 from .locks import LockOperations
 from .recent_callers import RecentCallers
 from .recipes import RecipeOperations

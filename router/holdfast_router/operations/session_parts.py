@@ -37,7 +37,7 @@ from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_cha
 from holdfast.protocol.frames import PROCESS_SEPARATOR, Kind, Options, Reason, Status
 from holdfast.protocol.session_notes import AS_PART, OWN_PART, Note, PartView, later_note, pack_notes, unpack_notes
 
-from .local_link import Answer, Leaders, ask
+from .local_transport import Answer, Leaders, ask
 from .signed_text import SessionKey
 
 OPENING_MS: Final = 5_000

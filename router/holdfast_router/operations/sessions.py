@@ -30,7 +30,7 @@ from holdfast.protocol.session_notes import Note, PartView
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
-from .local_link import Answer, Leaders, ask, gather_page
+from .local_transport import Answer, Leaders, ask, gather_page
 from .requests import (
     CreateSession,
     Done,

@@ -22,7 +22,7 @@ from holdfast.protocol.text.metadata import metadata_fields
 
 from ..conversions import Conversions
 from .callers import Caller
-from .local_link import Leaders
+from .local_transport import Leaders
 from .recipe_requests import Leader, Observed
 from .requests import LockState, Watch, lock_state
 

@@ -19,7 +19,7 @@ from holdfast.protocol.changes import audit_record_json
 from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
 from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
 from holdfast.protocol.security.tls import Certificates
-from holdfast.servers.visits import CONNECTION_ERRORS, router_hello
+from holdfast.servers.brief_connection import CONNECTION_ERRORS, router_hello
 from holdfast_shard.machine.meta_state.audit import Audit
 
 from ..formation import Formation

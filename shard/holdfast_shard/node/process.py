@@ -43,11 +43,11 @@ from .control.eligibility import Eligibility
 from .control.executor import StepExecutor
 from .engine_loop import EngineLoop
 from .environment import Clocks, NodeEnvironment
-from .keeper import ReplicaManager
 from .listener import Listener
 from .meta_duties import MetaDuties
 from .meta_group import announce
 from .quotas import UsageReporter
+from .replica_manager import ReplicaManager
 from .roles import Roles
 from .serving.requests import GroupRequest
 from .serving.service import GroupService, LevelCallback

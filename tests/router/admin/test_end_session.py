@@ -17,7 +17,7 @@ from holdfast_router.admin.locks import LockAdmin, StateBefore
 from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import InternalClient, MetadataClient
 from holdfast_router.operations import Caller, requests, sessions
-from holdfast_router.operations.local_link import Answer
+from holdfast_router.operations.local_transport import Answer
 from holdfast_router.operations.signed_text import SESSION, SessionKey, TextSigner
 from tests.support.tenants import key_of, key_text, tenant_of
 

@@ -21,7 +21,7 @@ from holdfast.protocol.frames import Kind
 from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast_router.http import idempotency
 from holdfast_router.operations import locks, session_parts
-from holdfast_router.operations.local_link import Answer, ask
+from holdfast_router.operations.local_transport import Answer, ask
 from holdfast_router.operations.requests import (
     Acquire,
     AcquireOne,

@@ -9,7 +9,7 @@ import weakref
 import pytest
 
 from holdfast.core.lease import GroupClient
-from holdfast_router.operations import local_link
+from holdfast_router.operations import local_transport as local_link
 from holdfast_router.operations.requests import (
     Acquire,
     CreateSession,

@@ -22,7 +22,7 @@ from holdfast_router.operations import Caller, key_procedure, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Locked
 from holdfast_router.operations.keys import error_text
-from holdfast_router.operations.local_link import LocalTransport
+from holdfast_router.operations.local_transport import LocalTransport
 from holdfast_router.operations.requests import Acquire, Get, Release
 from tests.router.routers import LOCKER, PREFIXED, READER, Node
 from tests.support.polling import until

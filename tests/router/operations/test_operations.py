@@ -32,8 +32,9 @@ from holdfast.errors import (
 from holdfast.protocol.admin.requests import CreateTenant, DeleteTenant, SuspendTenant, TenantMade
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, LockPage, Options, Status
-from holdfast_router.operations import Caller, Operations, local_link, locks, session_parts, sessions
-from holdfast_router.operations.local_link import Answer, ask
+from holdfast_router.operations import Caller, Operations, locks, session_parts, sessions
+from holdfast_router.operations import local_transport as local_link
+from holdfast_router.operations.local_transport import Answer, ask
 from holdfast_router.operations.requests import (
     Acquire,
     AcquireOne,

@@ -21,7 +21,7 @@ from holdfast.protocol.session_notes import Note, pack_notes
 from holdfast.v1 import sessions_pb2 as pb
 from holdfast_router.grpc.sessions import SessionService
 from holdfast_router.operations import session_parts, sessions
-from holdfast_router.operations.local_link import ask
+from holdfast_router.operations.local_transport import ask
 from holdfast_router.operations.requests import (
     Acquire,
     Check,

@@ -8,7 +8,7 @@ from contextlib import closing
 
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.tls import LinkTls
-from holdfast.servers.visits import BriefConnection
+from holdfast.servers.brief_connection import BriefConnection
 
 Message = tuple[Msg, int, bytes]
 """The kind, group and body of a message."""

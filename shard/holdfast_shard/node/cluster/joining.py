@@ -20,10 +20,10 @@ from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.messages import Msg, NodeRecord
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.protocol.security.tls import Certificates
+from holdfast.servers.brief_connection import CONNECTION_ERRORS
 from holdfast.servers.formation import FormationError
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import CONNECTION_ERRORS
 from holdfast_shard.formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
 from holdfast_shard.raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
 

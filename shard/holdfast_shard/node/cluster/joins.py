@@ -27,9 +27,9 @@ from holdfast.protocol.messages import Msg, Role, refusal_of
 from holdfast.protocol.security.join_tokens import parse_join_token
 from holdfast.protocol.security.tls import Certificates, any_node_name, peer_dns_names
 from holdfast.protocol.stream import Connection
+from holdfast.servers.brief_connection import CONNECTION_ERRORS
 from holdfast.servers.connections import host_of
 from holdfast.servers.logs import LogThrottle
-from holdfast.servers.visits import CONNECTION_ERRORS
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.joins import Join

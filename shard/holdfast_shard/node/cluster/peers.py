@@ -21,8 +21,8 @@ from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.servers.address_book import VERSION_MAX, Addresses, ReportedAddress, decode_addresses
+from holdfast.servers.brief_connection import CONNECTION_ERRORS, connect_to_node
 from holdfast.servers.links import Dialer, resolve_all
-from holdfast.servers.visits import CONNECTION_ERRORS, connect_to_node
 from holdfast_shard.formation import Formation
 from holdfast_shard.node.environment import Clocks
 

@@ -20,7 +20,7 @@ from holdfast.protocol.stream import Connection
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.move_records import EndOldClaims, MoveResult, MoveStatus
 from holdfast_shard.node.engine_loop import EngineLoop
-from holdfast_shard.node.keeper import ReplicaManager
+from holdfast_shard.node.replica_manager import ReplicaManager
 from holdfast_shard.node.serving.requests import GroupRequest, internal_request
 from holdfast_shard.raft import Replica
 

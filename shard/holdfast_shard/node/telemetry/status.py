@@ -19,8 +19,8 @@ from holdfast_shard.node.control.eligibility import Eligibility
 from holdfast_shard.node.control.executor import StepExecutor
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import Clocks
-from holdfast_shard.node.keeper import ReplicaManager
 from holdfast_shard.node.listener import Listener
+from holdfast_shard.node.replica_manager import ReplicaManager
 from holdfast_shard.node.roles import Roles
 from holdfast_shard.raft import Replica
 

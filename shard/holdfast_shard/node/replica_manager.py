@@ -13,9 +13,9 @@ from collections.abc import Callable
 
 from holdfast.protocol.layout import GroupLayout, Layout, Origin
 from holdfast.protocol.messages import NodeRecord
+from holdfast_shard.formation import layout_version, note_layout_version
+from holdfast_shard.raft.disk import Disk
 
-from ..formation import layout_version, note_layout_version
-from ..raft.disk import Disk
 from .engine_loop import EngineLoop
 from .serving.service import GroupService
 

@@ -25,9 +25,9 @@ from holdfast.protocol.limits import CLIENT_IDLE_MS, UNSENT_BYTES_MAX
 from holdfast.protocol.messages import GroupRole, Msg, SlotTable
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast_router.sdk.listener import ClientListener
+from holdfast_router.traces.tracer import TRACEPARENT
 
-from ..sdk.listener import ClientListener
-from ..traces.tracer import TRACEPARENT
 from .signed_text import Cursor
 
 TIMEOUT_MS: Final = 5_000.0
