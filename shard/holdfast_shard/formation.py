@@ -339,7 +339,8 @@ def _read_joined_record(disk: Disk) -> NodeRecord:
         split_address(record.address)
     except (OSError, DiskError, ValueError, *DECODE_ERRORS) as error:
         raise FormationError(
-            f"cannot read {disk.place}/{JOINED_FILE}: {_error_text(error)}. Replace the node (docs/operations/recovery.md)"
+            f"cannot read {disk.place}/{JOINED_FILE}: {_error_text(error)}. Replace the node "
+            "(docs/operations/recovery.md)"
         ) from None
     return record
 

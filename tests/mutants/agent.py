@@ -135,7 +135,10 @@ MUTANTS = (
     ),
     Mutant(
         "an agent whose processes pass those who wait at the service", Promise.IN_ORDER,
-        patches(patch(IdleLocks, "start_acquire", _passes_those_who_wait), patch(IdleLocks, "finish_acquire", _was_asked_for_nothing)),
+        patches(
+            patch(IdleLocks, "start_acquire", _passes_those_who_wait),
+            patch(IdleLocks, "finish_acquire", _was_asked_for_nothing),
+        ),
         (_RULES,),
     ),
     Mutant(
@@ -156,7 +159,8 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
-        patch(Upstream, "is_cached_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
+        patch(Upstream, "is_cached_free", lambda self, name: self.idle.is_open and name in self.cache._entries),
+        (_READS,),
     ),
     Mutant(
         "a process that believes a late grant", Promise.ONE_HOLDER,

@@ -51,7 +51,8 @@ MUTANTS = (
         (_DIRECTORY,),
     ),
     Mutant(
-        "a stranger let into the cluster", Promise.APART, patch(ServerAdmission, "check_hello", lambda self, hello: None),
+        "a stranger let into the cluster", Promise.APART,
+        patch(ServerAdmission, "check_hello", lambda self, hello: None),
         (_NODES,),
     ),
     Mutant(

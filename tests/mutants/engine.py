@@ -242,7 +242,8 @@ MUTANTS = (
         (_ELECTIONS, _SCHEDULES, _SIMULATION),
     ),
     Mutant(
-        "no heartbeats", Promise.ANSWERED, patch(MultiRaftHost, "_send_heartbeats", lambda self: None), (_ELECTIONS, _SIMULATION),
+        "no heartbeats", Promise.ANSWERED, patch(MultiRaftHost, "_send_heartbeats", lambda self: None),
+        (_ELECTIONS, _SIMULATION),
     ),
     Mutant(
         "an empty disk in a lost one's place votes", Promise.KEPT,

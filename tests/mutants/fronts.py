@@ -64,7 +64,8 @@ _ALIKE = Done()
 
 MUTANTS = (
     Mutant(
-        "an Idempotency-Key not looked at", Promise.ONCE, patch(IdempotencyCache, "run_once", _every_time), (_IDEMPOTENCY,),
+        "an Idempotency-Key not looked at", Promise.ONCE, patch(IdempotencyCache, "run_once", _every_time),
+        (_IDEMPOTENCY,),
     ),
     Mutant(
         "another request under the same Idempotency-Key given the first one's answer", Promise.KEPT,

@@ -28,8 +28,14 @@ def _nothing(*_: Any) -> None:
 
 
 MUTANTS = (
-    Mutant("grant: a helper task gets any grant", Promise.WORK, patch(RecipeSteps, "_find_handle", SharedLockObject._find_handle), (_GRANTS,)),
-    Mutant("grant: its object is used again", Promise.WORK, patch(RecipeSteps, "_handle_for", SharedLockObject._handle_for), (_GRANTS,)),
+    Mutant(
+        "grant: a helper task gets any grant", Promise.WORK,
+        patch(RecipeSteps, "_find_handle", SharedLockObject._find_handle), (_GRANTS,),
+    ),
+    Mutant(
+        "grant: its object is used again", Promise.WORK,
+        patch(RecipeSteps, "_handle_for", SharedLockObject._handle_for), (_GRANTS,),
+    ),
     Mutant("grant: any response to done is success", Promise.WORK, patch(Finish, "_error_of", _nothing), (_DONE,)),
     Mutant("grant: the release overtakes the record", Promise.WORK, patch(Finish, "_send", _releases_first), (_DONE,)),
     Mutant("grant: marks have no allowance for drift", Promise.WINDOW, patch(finish, "DRIFT", 0.0), (_MARKS,)),

@@ -67,7 +67,9 @@ MUTANTS = (
         "a closed group creates keys", Promise.ONE_HOLDER,
         patch(dispatch, "_POSTPONED_WHILE_CLOSED", dispatch._POSTPONED_WHILE_CLOSED - {dispatch._CREATE}), _RESTORE,
     ),
-    _mutant("a restored key can be extended", Promise.ONE_HOLDER, patch(contents, "revoked_hold", _unrevoked), _RESTORE),
+    _mutant(
+        "a restored key can be extended", Promise.ONE_HOLDER, patch(contents, "revoked_hold", _unrevoked), _RESTORE,
+    ),
     _mutant(
         "a restore keeps the older of two keys", Promise.ONE_HOLDER,
         patch(contents, "recency", lambda key: -key.token), _RESCUE,

@@ -29,7 +29,8 @@ MUTANTS = (
         (_MACHINE,),
     ),
     Mutant(
-        "labels: a node guesses the earlier Python", Promise.ALIKE, patch(TextRules, "_is_accepted", _guesses_the_oldest),
+        "labels: a node guesses the earlier Python", Promise.ALIKE,
+        patch(TextRules, "_is_accepted", _guesses_the_oldest),
         (_MACHINE,),
     ),
     Mutant("labels: an answer has a repr", Promise.ALIKE, patch(tenancy, "quoted", repr), (_MACHINE,)),

@@ -100,7 +100,8 @@ MUTANTS = (
     ),
     _mutant("a lock delay does not pin its slot", Promise.FULL_TIME, _pins_unless(lambda lock: lock.held is None)),
     _mutant(
-        "a deferred grant does not pin its slot", Promise.ONE_HOLDER, patch(WorkBudget, "slots_with_tasks", lambda _: set()),
+        "a deferred grant does not pin its slot", Promise.ONE_HOLDER,
+        patch(WorkBudget, "slots_with_tasks", lambda _: set()),
     ),
     _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
     _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
@@ -119,7 +120,9 @@ MUTANTS = (
         _SIMULATED,
     ),
     _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_export_marks", _marks_unordered)),
-    _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_drop_slot", LockTable, "_unindex_offer", _nothing)),
+    _mutant(
+        "exported offers stay listed", Promise.ONE_HOLDER, _within("_drop_slot", LockTable, "_unindex_offer", _nothing),
+    ),
     _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),
     _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_export_requests", lambda *_: [])),
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
@@ -127,6 +130,8 @@ MUTANTS = (
     _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
     _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),
     _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_old_claims", _nothing)),
-    _mutant("a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns_slots", lambda *_: True)),
+    _mutant(
+        "a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns_slots", lambda *_: True),
+    ),
     _mutant("the history of a moved name is refused", Promise.KEPT, patch(LockMachine, "_read_one", _refuses_history)),
 )  # fmt: skip

@@ -286,7 +286,8 @@ MUTANTS = (
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "a session extended by any answer", Promise.TOLD, patch(Hold, "on_response", _extends_by_any_answer), (_VALIDITY,),
+        "a session extended by any answer", Promise.TOLD, patch(Hold, "on_response", _extends_by_any_answer),
+        (_VALIDITY,),
     ),
     Mutant(
         "lost steal event", Promise.TOLD,
@@ -358,7 +359,8 @@ MUTANTS = (
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
-        "a ticket given up is not cancelled", Promise.NOTHING_LEFT, patch(Hold, "cancel_or_release", _leaves_its_ticket),
+        "a ticket given up is not cancelled", Promise.NOTHING_LEFT,
+        patch(Hold, "cancel_or_release", _leaves_its_ticket),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(
@@ -389,7 +391,8 @@ MUTANTS = (
         (_VALIDITY, _SIMULATION),
     ),
     Mutant(
-        "a new leader's tickets not asked for", Promise.ANSWERED, patch(GroupClient, "on_role", lambda self, role: None),
+        "a new leader's tickets not asked for", Promise.ANSWERED,
+        patch(GroupClient, "on_role", lambda self, role: None),
         (_EXCHANGE, _SIMULATION),
     ),
     Mutant(

@@ -124,7 +124,8 @@ MUTANTS = (
         patch(Tenancy, "_with_new_version", _counts_all_changes), (_APART,),
     ),
     Mutant(
-        "a LockID that somebody made up taken", Promise.APART, patch(lockid, "verify_signed", _trusts_any_text), (_WIRE,),
+        "a LockID that somebody made up taken", Promise.APART, patch(lockid, "verify_signed", _trusts_any_text),
+        (_WIRE,),
     ),
     Mutant(
         "a LockID of another tenant taken", Promise.APART, patch(signing, "blake2b", _one_key_for_all_tenants),

@@ -30,7 +30,8 @@ _WATCHING = node.Watches._matching_watches
 
 MUTANTS = (
     Mutant(
-        "a watcher hears of other tenants' locks", Promise.APART, patch(node.Watches, "_matching_watches", _tells_all_tenants),
+        "a watcher hears of other tenants' locks", Promise.APART,
+        patch(node.Watches, "_matching_watches", _tells_all_tenants),
         (_NODE,),
     ),
 )  # fmt: skip

@@ -72,8 +72,8 @@ class BaseLock(SharedLockObject[Owner]):
     """The base class of all lock objects.
 
     When tasks or threads share a lock object, each acquires through its own copy, called its *place* (see
-    :meth:`_for_caller`). Public properties describe the caller's place. The step coroutines act on the object itself and
-    never check the current task or thread, because another thread may run them.
+    :meth:`_for_caller`). Public properties describe the caller's place. The step coroutines act on the object itself
+    and never check the current task or thread, because another thread may run them.
     """
 
     __slots__ = (
@@ -221,7 +221,8 @@ class BaseLock(SharedLockObject[Owner]):
         return handle
 
     def _check_unambiguous(self) -> None:
-        """Raise if :meth:`_for_caller` returned this object only because it could not tell which grant the caller means."""
+        """Raise if :meth:`_for_caller` returned this object only because it could not tell which grant the caller
+        means."""
 
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""

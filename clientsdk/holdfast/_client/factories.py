@@ -37,7 +37,8 @@ AnyLockSet = TypeVar("AnyLockSet", bound=LockSetSteps)
 
 
 def new_lock(
-    lock_class: type[L], transport: LockTransport, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
+    lock_class: type[L], transport: LockTransport, name: str, ttl: Seconds, wait: Seconds | None, shared: bool,
+    metadata: bytes | str,
     lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
@@ -57,7 +58,8 @@ def new_lock(
 
 
 def new_semaphore(
-    lock_class: type[L], transport: LockTransport, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
+    lock_class: type[L], transport: LockTransport, name: str, capacity: int, permits: int, ttl: Seconds,
+    wait: Seconds | None,
     metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a semaphore. With a session, ``ttl`` and ``renew`` are ignored."""
@@ -82,7 +84,8 @@ def new_steal(
 
 
 def new_once(
-    lock_class: type[AnyOnce], transport: Transport, name: str, every: Seconds, retry: bool, ttl: Seconds, wait: Seconds | None,
+    lock_class: type[AnyOnce], transport: Transport, name: str, every: Seconds, retry: bool, ttl: Seconds,
+    wait: Seconds | None,
     metadata: bytes | str, timezone: str | tzinfo | None, offset: Seconds, tolerance: Seconds,
 ) -> AnyOnce:  # fmt: skip
     check_name(name)
@@ -100,7 +103,8 @@ def new_claim(
 
 
 def new_lock_set(
-    lock_class: type[AnyLockSet], transport: Transport, names: Iterable[str], ttl: Seconds, wait: Seconds | None, shared: bool,
+    lock_class: type[AnyLockSet], transport: Transport, names: Iterable[str], ttl: Seconds, wait: Seconds | None,
+    shared: bool,
     metadata: bytes | str, lock_delay: Seconds, contended: Contended,
 ) -> AnyLockSet:  # fmt: skip
     options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay)

@@ -324,7 +324,8 @@ class Lock(BaseLock[_Task]):
         hold = self._hold
         core = hold.core
         if self._is_new and type(self) is Lock and not returns_bool and core.ready:
-            # This is ``run_acquire`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
+            # This is ``run_acquire`` for the usual case. A further coroutine or call is a measurable cost in a busy
+            # process.
             transport = self._transport
             task = self._owner = transport.current_task()
             self._call, self._call_path, self._callers = call, path, wait_for_callers(task)
@@ -565,7 +566,8 @@ class Lock(BaseLock[_Task]):
     def _raise_loss(
         self, loss_error: Exception, exc: BaseException | None, entered: _Task | None, *, cancelled: bool
     ) -> None:
-        """Raise ``loss_error`` at the end of the block that the task ``entered`` began, unless ``exc`` takes precedence."""
+        """Raise ``loss_error`` at the end of the block that the task ``entered`` began, unless ``exc`` takes
+        precedence."""
         if cancelled:
             task = asyncio.current_task(self._transport.loop)
             assert task is not None

@@ -35,8 +35,8 @@ class NegativeCache:
     def request_entry(self, name: str, waiter: Waiter) -> None:
         """Request a cache entry for ``name``. Concurrent callers share one request.
 
-        When the waiter completes, :meth:`is_cached_free` returns whether the entry was granted. It is not granted if the name is
-        held or awaited, or if the cache is full.
+        When the waiter completes, :meth:`is_cached_free` returns whether the entry was granted. It is not granted if
+        the name is held or awaited, or if the cache is full.
         """
         self._core.check_open()
         self.release(name)

@@ -78,8 +78,8 @@ class CompletedWaiter:
 class BlockingAgentTransport:
     """The blocking transport for locks that are held through the agent.
 
-    It implements :class:`holdfast._sync.process.ThreadTransport` and :class:`holdfast.core.agent.AgentTransport`. Requests
-    that the agent's protocol does not support are sent through ``router_client``.
+    It implements :class:`holdfast._sync.process.ThreadTransport` and :class:`holdfast.core.agent.AgentTransport`.
+    Requests that the agent's protocol does not support are sent through ``router_client``.
     """
 
     hold = AgentHold

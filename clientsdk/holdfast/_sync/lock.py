@@ -549,7 +549,8 @@ class Lock(BaseLock[threading.Thread]):
         return own_handle
 
     def _end_interrupted_block(self) -> None:
-        """Release this object's grant without waiting, because its block has ended without completing :meth:`exit_block`."""
+        """Release this object's grant without waiting, because its block has ended without completing
+        :meth:`exit_block`."""
         try:
             if self._process_marker == this_process():  # else the grant is the parent's
                 self._cancel_or_release_place(self)

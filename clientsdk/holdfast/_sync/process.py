@@ -72,7 +72,10 @@ class ThreadTransport(LockTransport, Protocol):
 
 
 def client_of(transport: ThreadTransport) -> Client:
-    """Return an asyncio client whose calls run through ``transport``. An agent's link supports only some of these calls."""
+    """Return an asyncio client whose calls run through ``transport``.
+
+    An agent's link supports only some of these calls.
+    """
     return Client(cast(Transport, transport))
 
 

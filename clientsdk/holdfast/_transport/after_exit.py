@@ -18,8 +18,8 @@ from typing import Final
 import msgspec
 
 from holdfast._transport.base import CLOSE_TIMEOUT_S, Transport
+from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dialer import DIAL_ERRORS
-from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast.core.lease import GroupClient
 from holdfast.protocol.frames import Kind, OperationBatch, encode
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX

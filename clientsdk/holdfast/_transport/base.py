@@ -239,7 +239,10 @@ class Transport(Dialer):
         await self._wait_for_responses(awaits_connection=is_reconnecting)
 
     async def _release_all(self) -> None:
-        """Release all locks within ``CLOSE_TIMEOUT_S``. A client that has locks uses that time to reconnect if necessary."""
+        """Release all locks within ``CLOSE_TIMEOUT_S``.
+
+        A client that has locks uses that time to reconnect if necessary.
+        """
         holds_locks = self.core.holds_locks
         if self.releases_on_close and (self.core.connected or holds_locks):
             self.core.release_all()

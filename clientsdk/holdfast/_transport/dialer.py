@@ -10,11 +10,11 @@ from typing import Final
 
 from holdfast._transport import confinement
 from holdfast._transport.api_keys import key_source_of
+from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import Attempt, DialPlan
 from holdfast._transport.logins import Logins, is_key_error
 from holdfast._transport.opening import current_context
-from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast._transport.url import Address
 from holdfast.core._stalls import RESULT_TIMEOUT_MS, Probe, Stalls
 from holdfast.core.client import ClientCore
@@ -76,7 +76,10 @@ class Dialer:
         raise NotImplementedError
 
     def _launch_attempt(self, attempt: Attempt) -> None:
-        """Resolve, connect and send HELLO in the background. Report to :meth:`_on_attempt_message` and :meth:`_fail_attempt`."""
+        """Resolve, connect and send HELLO in the background.
+
+        Report to :meth:`_on_attempt_message` and :meth:`_fail_attempt`.
+        """
         raise NotImplementedError
 
     def _notify_listeners(self, *, connected: bool) -> None:

@@ -299,8 +299,8 @@ class AgentServer:
     # Connections.
 
     def admit_connection(self, caller: PeerCredentials) -> bool:
-        """Count a new connection, or return False if a limit is reached. Call :meth:`release_connection` for each counted
-        connection."""
+        """Count a new connection, or return False if a limit is reached. Call :meth:`release_connection` for each
+        counted connection."""
         return self._limit.enter(f"uid {caller.uid}")
 
     def release_connection(self, caller: PeerCredentials) -> None:
@@ -769,7 +769,8 @@ class Handshake(asyncio.Protocol):
             self.transport.close()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Pass the connection to ``protocol``, which must call :meth:`AgentServer.release_connection` when the connection closes."""
+        """Pass the connection to ``protocol``, which must call :meth:`AgentServer.release_connection` when the
+        connection closes."""
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
 

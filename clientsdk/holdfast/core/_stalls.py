@@ -40,7 +40,10 @@ class Suspect:
     stalled_ms: float = inf
     """The time from which the group counts as stalled. The first ping sets it, so a paused client blames no router."""
     backoff_factor: int = 1
-    """The factor for ``RESULT_TIMEOUT_MS``. It doubles with each move that brings no result, as on a link that is just slow."""
+    """The factor for ``RESULT_TIMEOUT_MS``.
+
+    It doubles with each move that brings no result, as on a link that is just slow.
+    """
 
 
 class Stalls:

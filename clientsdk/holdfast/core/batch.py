@@ -154,7 +154,8 @@ class Batch:
     def add_from(self, batch: Batch, index: int) -> None:
         """Append the operation at position ``index`` of ``batch``."""
         self.add(
-            batch.callers[index], batch.kinds[index], batch.names[index], batch.leases[index], batch.tokens[index], batch.ttls[index],
+            batch.callers[index], batch.kinds[index], batch.names[index], batch.leases[index], batch.tokens[index],
+            batch.ttls[index],
             batch.waits[index], batch.options.get(index),
         )  # fmt: skip
         if index in batch.traces:

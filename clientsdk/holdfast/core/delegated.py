@@ -265,7 +265,8 @@ class _SettleRequest:
     def __init__(self, hold: DelegatedHold, holder_flags: int) -> None:
         """Send the SETTLE.
 
-        ``holder_flags`` says who keeps relying on the lock: this client, the lock's current user (``LEFT_TO_USER``), or neither (0).
+        ``holder_flags`` says who keeps relying on the lock: this client, the lock's current user (``LEFT_TO_USER``), or
+        neither (0).
         """
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token

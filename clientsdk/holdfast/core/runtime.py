@@ -184,9 +184,9 @@ class Runtime:
     def retry_after(self, delay_ms: float, send: Callable[[], None]) -> None:
         """Retry an operation after a delay.
 
-        The operation is counted in :attr:`pending_retries` meanwhile, because it would be lost if the client's state were
-        saved. The delay counts from the arrival of the current message, so operations that had one response and the
-        same delay are sent again together, and stay in order.
+        The operation is counted in :attr:`pending_retries` meanwhile, because it would be lost if the client's state
+        were saved. The delay counts from the arrival of the current message, so operations that had one response and
+        the same delay are sent again together, and stay in order.
         """
         self.pending_retries += 1
         self._call_at(self.now_ms + delay_ms, partial(self._run_retry, send))

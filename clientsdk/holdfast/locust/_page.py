@@ -68,7 +68,8 @@ def keep_keys_secret(environment: Environment, web_ui: Any = None, **_: Any) -> 
 
 
 def _requested_edit(environment: Environment, holdfast_users: list[Any]) -> dict[str, Any]:
-    """Return the attributes that the current request sets on one of the classes ``holdfast_users``, or on a base class."""
+    """Return the attributes that the current request sets on one of the classes ``holdfast_users``, or on a base
+    class."""
     if not (flask.request.endpoint or "").endswith("update_user"):
         return {}
     edit: dict[str, Any] = json.loads(flask.request.data)

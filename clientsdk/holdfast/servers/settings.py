@@ -325,7 +325,8 @@ SETTINGS: Final = (
         "HOST:PORT", parse=_parse_optional_address, may_be_empty=True,
     ),
     Setting(
-        "resp", (ROUTER,), "address for Redis clients; off by default", "HOST:PORT", parse=_parse_optional_address, default="",
+        "resp", (ROUTER,), "address for Redis clients; off by default", "HOST:PORT", parse=_parse_optional_address,
+        default="",
         may_be_empty=True,
     ),
     Setting(
@@ -349,7 +350,8 @@ SETTINGS: Final = (
     ),
     Setting(
         "connections-per-address", (ROUTER,),
-        "maximum connections per port from one address that have not sent an API key yet", "N", parse=_parse_connections,
+        "maximum connections per port from one address that have not sent an API key yet", "N",
+        parse=_parse_connections,
         toml_type=int, default=CONNECTIONS_PER_ADDRESS_MAX,
     ),
     Setting(
@@ -376,14 +378,17 @@ SETTINGS: Final = (
         "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "
         "/run/holdfast/agent.sock", "PATH", parse=_parse_socket_path, map_path=_map_path,
     ),
-    Setting("mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", parse=_parse_file_mode, default="600"),
+    Setting(
+        "mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", parse=_parse_file_mode, default="600",
+    ),
     Setting(
         "key-file", (AGENT,), "use the API key in FILE for processes of user UID that send no key; repeatable",
         "UID:FILE",
         parse=_parse_key_file, repeatable=True, default=(), map_path=_map_key_file_path,
     ),
     Setting(
-        "idle-locks", (AGENT,), "maximum number of released locks to keep for reuse, per API key", "N", parse=_parse_count,
+        "idle-locks", (AGENT,), "maximum number of released locks to keep for reuse, per API key", "N",
+        parse=_parse_count,
         toml_type=int, default=IDLE_LOCKS,
     ),
     Setting(
@@ -408,7 +413,8 @@ SETTINGS: Final = (
         "RATIO", parse=ratio, toml_type=float,
     ),
     Setting(
-        "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N", parse=_parse_count,
+        "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N",
+        parse=_parse_count,
         toml_type=int, default=TRACES_PER_SECOND,
     ),
     Setting("log-level", SERVERS, "lowest level to log: " + ", ".join(LOG_LEVELS), "LEVEL", parse=_parse_log_level,

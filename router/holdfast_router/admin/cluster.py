@@ -39,7 +39,10 @@ class ClusterAdmin:
     async def execute(
         self, operator: Principal, request: ClusterRequest, address: str, request_id: bytes
     ) -> AdminResult:
-        """Execute a request that was made with one of the operator's keys. ``request_id`` is the request id, or empty."""
+        """Execute a request that was made with one of the operator's keys.
+
+        ``request_id`` is the request id, or empty.
+        """
         if isinstance(request, ShowCluster):
             return await self._shape().show()
         check_permission(operator, KeyRole.ADMIN)

@@ -167,7 +167,8 @@ class LockAdmin:
         async def read_past_holds(group: int) -> list[PastHold]:
             try:
                 answers = await self._internal.ask(
-                    group, tenant.number, Kind.HISTORY, wait_s=GROUP_TIMEOUT_S if group == owner else EARLIER_GROUP_S, slot=slot,
+                    group, tenant.number, Kind.HISTORY, wait_s=GROUP_TIMEOUT_S if group == owner else EARLIER_GROUP_S,
+                    slot=slot,
                     name=request.name, options=Options(limit=request.limit), charged=charged,
                 )  # fmt: skip
                 return detail_of(answers, list[PastHold])
@@ -423,7 +424,8 @@ class LockAdmin:
         token: int = 0,
     ) -> int:
         answers = await self._internal.ask(
-            group, tenant, kind, wait_s=GROUP_TIMEOUT_S, slot=self._locate(tenant, name)[1] if name else NO_SLOT, client=client,
+            group, tenant, kind, wait_s=GROUP_TIMEOUT_S, slot=self._locate(tenant, name)[1] if name else NO_SLOT,
+            client=client,
             name=name, token=token, options=options,
             has_moved=lambda: bool(name) and has_left(self._locate, tenant, name, group),
         )  # fmt: skip

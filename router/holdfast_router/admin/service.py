@@ -114,8 +114,8 @@ class Administration:
     ) -> AdminResult:
         """Execute an administrative request and return its result.
 
-        ``request_id`` is the 16-byte request id, or empty. A request that is retried with the same id is executed once and
-        returns the original result.
+        ``request_id`` is the 16-byte request id, or empty. A request that is retried with the same id is executed once
+        and returns the original result.
 
         Raises :class:`Forbidden`, :class:`NotFound`, :class:`Conflict`, :class:`InvalidArgument`, :class:`Throttled`,
         :class:`Overloaded`, :class:`Unavailable` or :class:`OutcomeUnknown`.

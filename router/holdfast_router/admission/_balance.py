@@ -41,7 +41,8 @@ class Balance:
         """Whether the debt has passed the tolerance since the total was last full. All debt must then be repaid."""
 
     def update(self, local_bucket: TokenBucket, routers: int, delay_s: float, now: float) -> None:
-        """Refill the total and give it the size of ``local_bucket``. Call this before the methods that count operations.
+        """Refill the total and give it the size of ``local_bucket``. Call this before the methods that count
+        operations.
 
         ``routers`` is the number of routers that share the total, and ``delay_s`` the longest delay of their reports.
         """

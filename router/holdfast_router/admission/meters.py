@@ -59,7 +59,8 @@ class KeyMeter:
         self.reads = self.writes = self.administration = 0
         self.refusals = dict.fromkeys(ROUTER_REFUSALS, 0)
         self.addresses: dict[str, float] = {}
-        """The event loop time at which each client address was last seen since the last call of :meth:`take_unreported`."""
+        """The event loop time at which each client address was last seen since the last call of
+        :meth:`take_unreported`."""
         self._reported_counts = NO_COUNTS
 
     @property

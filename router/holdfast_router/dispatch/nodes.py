@@ -59,7 +59,8 @@ class _NodeLink:
 
 
 class NodeConnections:
-    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`set_addresses` to connect.
+    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`set_addresses` to
+    connect.
 
     ``leaders`` returns the leader of each group, as far as the router knows it.
     """
@@ -219,7 +220,8 @@ class NodeConnections:
 
         def hello() -> Hello:
             return Hello(
-                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity, levels=SUPPORTED_LEVELS,
+                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity,
+                levels=SUPPORTED_LEVELS,
                 to=node, meta_version=self._meta_version,
             )  # fmt: skip
 

@@ -496,10 +496,11 @@ class Exchange:
         self.request_complete = False
         """True once the whole request, including its body, has been received."""
         self.response_started = self.response_complete = False
-        """``response_started`` becomes true when the response starts, and ``response_complete`` when the response is complete."""
+        """``response_started`` becomes true when the response starts, and ``response_complete`` when the response is
+        complete."""
         self.disconnected = self.has_hung_up = False
-        """Two flags: ``disconnected`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
-        it. A client that has merely become unreachable may still be running."""
+        """Two flags: ``disconnected`` is true once the connection is closed, and ``has_hung_up`` is true if the client
+        closed it. A client that has merely become unreachable may still be running."""
 
     def set_tenant(self, tenant: int) -> None:
         """Record the request's tenant. Raise ``Overloaded`` if it has too many connections."""

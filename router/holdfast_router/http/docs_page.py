@@ -74,7 +74,8 @@ def page(document: dict[str, Any]) -> str:
     return (
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{_escape(info["title"])} API</title>'
         f'<meta name="viewport" content="width=device-width"><style>{_STYLE}</style>'
-        f"<h1>{_escape(info['title'])} API, version {_escape(info['version'])}</h1><p>{_render_prose(info['description'])}</p>"
+        f"<h1>{_escape(info['title'])} API, version "
+        f"{_escape(info['version'])}</h1><p>{_render_prose(info['description'])}</p>"
         "<p>Every request under <code>/v1</code> needs the header <code>Authorization: Bearer hf_…</code>. "
         "The OpenAPI document is at "
         f'<a href="/openapi.json">/openapi.json</a>.</p><h2>Try it</h2><ol>{_TUTORIAL}</ol>'
@@ -98,7 +99,8 @@ def _render_operation(method: str, path: str, operation: dict[str, Any]) -> str:
         rows = "".join(
             _render_field(
                 param["name"],
-                f"in {param['in']}, {_render_type(param['schema'])}{_render_requirement(param['schema'], is_required=param['required'])}",
+                f"in {param['in']}, "
+                f"{_render_type(param['schema'])}{_render_requirement(param['schema'], is_required=param['required'])}",
                 param.get("description") or param["schema"].get("description", ""),
             )
             for param in operation["parameters"]

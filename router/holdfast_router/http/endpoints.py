@@ -200,7 +200,8 @@ RECIPES: Final[tuple[Endpoint, ...]] = (
     ),
     Endpoint(
         "withdraw", "POST", "/v1/withdraw", "Withdraw offers", recipe.Withdraw, recipe.Counted, Operations.withdraw,
-        body=recipe.Withdraw, errors=(errors.VersionMismatch,), example={"names": ["orders/8"]}, example_result={"count": 1},
+        body=recipe.Withdraw, errors=(errors.VersionMismatch,), example={"names": ["orders/8"]},
+        example_result={"count": 1},
     ),
     Endpoint(
         "claim", "POST", "/v1/claim", "Claim any one of several names", recipe.Claim, recipe.Claimed, Operations.claim,
@@ -238,7 +239,8 @@ RECIPES: Final[tuple[Endpoint, ...]] = (
 ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     Endpoint(
         "acquireLock", "POST", "/v1/locks/{name}/acquire", "Acquire a lock", op.Acquire, op.Grant, Operations.acquire,
-        body=op.AcquireOptions, errors=_ACQUIRE_ERRORS, example={"ttl_ms": 30000, "wait_ms": 1000}, example_result=_GRANT,
+        body=op.AcquireOptions, errors=_ACQUIRE_ERRORS, example={"ttl_ms": 30000, "wait_ms": 1000},
+        example_result=_GRANT,
     ),
     Endpoint(
         "acquire", "POST", "/v1/acquire", "Acquire the lock named in the body", op.Acquire, op.Grant,

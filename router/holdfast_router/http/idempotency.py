@@ -272,8 +272,8 @@ class IdempotencyCache:
             self._evict(next(iter(self._tenant_to_evict(tenant_cache).cached_sizes)))
 
     def _tenant_to_evict(self, tenant_cache: _TenantCache) -> _TenantCache:
-        """Return a tenant that uses more than an equal share of the cache's memory. Prefer ``tenant_cache`` if it is over its
-        share, and otherwise choose the tenant that uses the most."""
+        """Return a tenant that uses more than an equal share of the cache's memory. Prefer ``tenant_cache`` if it is
+        over its share, and otherwise choose the tenant that uses the most."""
         if tenant_cache.cached_bytes * len(self._tenants) > KEPT_BYTES_MAX:
             return tenant_cache
         return max(self._tenants.values(), key=lambda tenant: tenant.cached_bytes)

@@ -291,7 +291,8 @@ def _probe_operation(path: str, condition: str, types: _SchemaRegistry) -> dict[
         problem = {MEDIA_TYPE: {"schema": types.references[ProblemDetails]}}
         by_status["503"] = {"description": "The router is not ready", "content": problem}
     return {
-        "operationId": path[1:], "summary": f"Check whether {condition}", "description": "A probe for monitoring systems.",
+        "operationId": path[1:], "summary": f"Check whether {condition}",
+        "description": "A probe for monitoring systems.",
         "tags": ["health"], "security": [], "responses": by_status,
     }  # fmt: skip
 

@@ -90,8 +90,8 @@ class MetadataClient:
     ) -> Changed:
         """Apply a change exactly once, retrying as needed, and wait until it has taken effect on this router.
 
-        ``request_id`` is the id of the change. A random id is used if it is empty. Errors that the meta group returns are
-        raised.
+        ``request_id`` is the id of the change. A random id is used if it is empty. Errors that the meta group returns
+        are raised.
 
         Raises:
             Unavailable: The change was definitely not applied.
@@ -364,7 +364,8 @@ def answers_of(outcome: Outcome) -> Answers:
 
 
 def detail_of(answers: Answers, result_type: type[T]) -> T:
-    """Convert the result of a single read to the type ``result_type``, or raise the error with which the read failed."""
+    """Convert the result of a single read to the type ``result_type``, or raise the error with which the read
+    failed."""
     status = answers.statuses[0] if answers.statuses else -1
     detail: Any = answers.details.get(0)
     if status == Status.INVALID:

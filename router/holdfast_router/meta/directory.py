@@ -320,7 +320,8 @@ class Directory:
         return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix, expiry.origin)
 
     def visible_tenant(self, viewer: int, tenant_id: str) -> Tenant:
-        """Return the tenant with the id ``tenant_id`` as seen by a caller of tenant ``viewer``. An empty id means ``viewer``.
+        """Return the tenant with the id ``tenant_id`` as seen by a caller of tenant ``viewer``. An empty id means
+        ``viewer``.
 
         Raises :class:`NotFound` if the tenant does not exist. Only the operator may learn which other tenants exist, so
         all other callers get the same error for any tenant but their own.

@@ -106,7 +106,10 @@ class Bulkheads:
         *,
         spans_groups: bool,
     ) -> T:
-        """Run a request that needs a stalled group. ``spans_groups`` is true if it also has operations for other groups."""
+        """Run a request that needs a stalled group.
+
+        ``spans_groups`` is true if it also has operations for other groups.
+        """
         tenant, group = caller.tenant, dispatch.group
         _, is_priority = charge_of(request)
         limits: dict[tuple[int | str, ...], int] = {

@@ -76,7 +76,8 @@ class Lost(BaseResult, frozen=True, kw_only=True):
 class Holding(ABC):
     """A lock that the router renews while its caller is connected.
 
-    Call :meth:`first_event` first, then call :meth:`next_event` until it returns :class:`Lost`. Always call :meth:`end` at the end.
+    Call :meth:`first_event` first, then call :meth:`next_event` until it returns :class:`Lost`. Always call :meth:`end`
+    at the end.
     """
 
     def __init__(self, ttl_ms: int) -> None:

@@ -234,7 +234,10 @@ class LocalTransports:
         self._closed = False
 
     def core(self, tenant: int) -> ClientCore:
-        """Return the tenant's client. To use it after an ``await``, keep a reference to the tenant's :class:`TenantPin`."""
+        """Return the tenant's client.
+
+        To use it after an ``await``, keep a reference to the tenant's :class:`TenantPin`.
+        """
         if self._closed:
             raise Unavailable("this router is stopping: try another one")
         transport = self._links.get(tenant) or self._open(tenant)

@@ -112,7 +112,10 @@ class AdmissionGuard:
             self._stop_tracking(entry)
 
     def admit_unpaid(self, tenant: int, request: Struct, lane: int) -> bool:
-        """Admit a request for a stalled group if its lane has room. If the result is True, call :meth:`run_then_charge`."""
+        """Admit a request for a stalled group if its lane has room.
+
+        If the result is True, call :meth:`run_then_charge`.
+        """
         operations, priority = charge_of(request)
         return self._limiter.admit_unpaid(tenant, operations, lane, priority=priority)
 

@@ -72,7 +72,10 @@ class ResumableHolding(Holding):
         self._wakeup = asyncio.Event()
 
     def set_grant(self, lock_id: str, secret: str, until_ms: float, release_grant: Callable[[], None]) -> None:
-        """Initialize the holding from a new grant. ``release_grant`` is called if the grant never reaches the caller."""
+        """Initialize the holding from a new grant.
+
+        ``release_grant`` is called if the grant never reaches the caller.
+        """
         self._release_grant = release_grant
         self._until_ms = until_ms
         self._renew_at_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL

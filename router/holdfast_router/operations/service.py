@@ -416,8 +416,8 @@ class Operations:
         """Run operations concurrently, and return their results in the same order.
 
         The error of an operation is returned in place of its result. A rejection by the rate limiter applies to the
-        whole batch and is raised. ``request_ids`` gives each operation a request id (:attr:`Caller.request`). By default
-        the ids are derived from the caller's request id.
+        whole batch and is raised. ``request_ids`` gives each operation a request id (:attr:`Caller.request`). By
+        default the ids are derived from the caller's request id.
         """
         callers = [caller.for_operation(index) for index in range(len(request.operations))]
         if request_ids:

@@ -239,7 +239,8 @@ class SessionParts:
         """Run ``call`` for these groups, and return the responses.
 
         Once one group has responded, a group without a leader is not waited for, and any other group only briefly. With
-        ``wait_longer``, a group without a leader is waited for briefly, and any other group until its operation times out.
+        ``wait_longer``, a group without a leader is waited for briefly, and any other group until its operation times
+        out.
         """
         tasks = {group_id: asyncio.ensure_future(call(self.core.group(group_id))) for group_id in groups}
         try:

@@ -93,7 +93,10 @@ _DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted")
 
 
 class Requests:
-    """Handles the batches, watches and administrative requests of SDK connections. Call :meth:`set_table` before use."""
+    """Handles the batches, watches and administrative requests of SDK connections.
+
+    Call :meth:`set_table` before use.
+    """
 
     def __init__(
         self,

@@ -67,8 +67,8 @@ class LockMachine(BaseMachine):
             owned[slot] = 1
         self._observer: Observer | None = None
         self.tenants_to_report: set[int] = set()
-        """The tenants that exhausted a quota share or received a new one since the last :meth:`take_tenants_to_report`. Not
-        replicated."""
+        """The tenants that exhausted a quota share or received a new one since the last :meth:`take_tenants_to_report`.
+        Not replicated."""
         self.on_discard: Callable[[Iterator[None]], None] | None = None
         """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
         collector must free that state."""

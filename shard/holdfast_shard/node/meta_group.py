@@ -208,8 +208,8 @@ async def announce(
 ) -> None:
     """Register ``address`` as the address of ``node`` in the meta group. Repeating this does not create a new version.
 
-    ``recorded_address`` returns the address according to the local replica of the meta group, or None if this node has no such
-    replica. ``listen_address`` is the address at which this node can reach itself.
+    ``recorded_address`` returns the address according to the local replica of the meta group, or None if this node has
+    no such replica. ``listen_address`` is the address at which this node can reach itself.
 
     Right after a start, the local replica is stale: an announcement from an earlier start may still be applied. With a
     local replica, this function therefore checks again on each ``changed`` until it is cancelled. Without one, it

@@ -334,7 +334,8 @@ time."""
 DEMAND_TTL_S = 1.0
 """The time for which a quota rejection counts as a request for a larger share."""
 MINOR_CHANGE_DIVISOR = 16
-"""Usage changes below 1/``MINOR_CHANGE_DIVISOR`` of a share are not reported, because each report costs a meta group entry."""
+"""Usage changes below 1/``MINOR_CHANGE_DIVISOR`` of a share are not reported, because each report costs a meta group
+entry."""
 USES_PER_REPORT_MAX = 1000
 
 

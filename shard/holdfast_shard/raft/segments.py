@@ -114,8 +114,8 @@ def is_valid_record(data: bytes, offset: int, segment: int) -> bool:
 def highest_synced_write(data: bytes, offset: int, segment: int, first_write: int) -> int:
     """Return the highest "synced" field of any valid record at or after `offset`, or 0 if there is no such record.
 
-    `first_write` is the lowest write number that such a record can have. If so many byte sequences resemble records that
-    checking them all would take too long, return `SYNCED_UNKNOWN`, which means that a synced record may exist.
+    `first_write` is the lowest write number that such a record can have. If so many byte sequences resemble records
+    that checking them all would take too long, return `SYNCED_UNKNOWN`, which means that a synced record may exist.
     """
     highest = 0
     bytes_left = _WORK_FACTOR * len(data)

@@ -146,8 +146,8 @@ class LockSetSteps(RecipeSteps):
     ) -> int:
         """Repeat the tries that the tenant's limits have delayed, and return the number of locks held until then.
 
-        ``granted_before`` is that number from the previous round. The other locks stay held, because releasing and acquiring
-        them again would use up the rate once more. A try does not queue, so this cannot deadlock.
+        ``granted_before`` is that number from the previous round. The other locks stay held, because releasing and
+        acquiring them again would use up the rate once more. A try does not queue, so this cannot deadlock.
         """
         while not all(attempt.done() for attempt in attempts):
             await parallel.wait_for_change()

@@ -25,13 +25,13 @@ from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from holdfast._transport.base import Transport, log
+from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.confinement import NOWHERE
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.dialing import DIAL_S_MAX, Attempt
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.opening import current_context
 from holdfast._transport.threaded.call import BlockingCall, Waiter, send_wakeup
-from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast._transport.threaded.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.threaded.standby import Alarm, Standby, open_standby
 from holdfast._transport.threads import (
@@ -70,8 +70,8 @@ T = TypeVar("T")
 class BlockingTransport(Transport):
     """Drives a :class:`ClientCore` from blocking threads.
 
-    Any thread may call :meth:`run`, :meth:`call_soon`, :meth:`call_in_background` and :meth:`call_back`. The other methods may be called
-    only during a turn.
+    Any thread may call :meth:`run`, :meth:`call_soon`, :meth:`call_in_background` and :meth:`call_back`. The other
+    methods may be called only during a turn.
     """
 
     def __init__(

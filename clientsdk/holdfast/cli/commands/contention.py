@@ -86,7 +86,8 @@ def history(
         ("token", "mode", "ended", "waited", "held for", *_CALLER_COLUMNS, "owner", "reason"),
         [
             (
-                each.token, _format_mode(each), format_time(result.at_ms - each.ago_ms), format_duration(each.waited_ms),
+                each.token, _format_mode(each), format_time(result.at_ms - each.ago_ms),
+                format_duration(each.waited_ms),
                 format_duration(each.held_ms), *_caller_cells(each), owner_of(each),
                 f"{each.reason}: {each.text}" if each.text else each.reason,
             )

@@ -20,7 +20,8 @@ def deadlocks(tenant: Tenant = "", as_json: Json = False) -> int:
         print(f"\nDeadlock {cycle.id}, detected {format_time(cycle.detected_ms)}{', ended' if cycle.ended else ''}")
         rows = [
             (
-                str(waiter.process or waiter.address or "-"), waiter.task or "-", ", ".join(waiter.holds) or "-", waiter.waits_for,
+                str(waiter.process or waiter.address or "-"), waiter.task or "-", ", ".join(waiter.holds) or "-",
+                waiter.waits_for,
                 format_duration(waiter.waited_ms) + (", failed" if waiter.failed else ""),
             )
             for waiter in cycle.waiters

@@ -214,7 +214,8 @@ async def _release(held: holdfast.Lock) -> None:
 
 
 async def _unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
-    """Await ``awaitable``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise :class:`Stop`.
+    """Await ``awaitable``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise
+    :class:`Stop`.
 
     The handlers stay installed until the command's handlers replace them in the same loop iteration, so a signal can
     never terminate this process and leave the command running.

@@ -131,7 +131,8 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
             await _store_key(leader, operator.id, lost_key, key)
     except TimeoutError:
         raise Unavailable(
-            f"the meta group did not confirm the change ({leader.error_summary}): run this command again, and then revoke "
+            f"the meta group did not confirm the change ({leader.error_summary}): run this command again, and then "
+            "revoke "
             f"key {key.id} if it exists"
         ) from None
 

@@ -160,7 +160,8 @@ def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[
         warnings.append("all current windows count as used, so a job that has not run in its window yet misses it")
     if closed_ms < summary.longest_lease_ms:
         warnings.append(
-            f"--closed-for is shorter than a lease in the backup ({format_duration(summary.longest_lease_ms)}): unless the "
+            f"--closed-for is shorter than a lease in the backup ({format_duration(summary.longest_lease_ms)}): unless "
+            "the "
             "old cluster has been stopped for the difference, two clients can hold the same lock"
         )
     if summary.redis_keys:

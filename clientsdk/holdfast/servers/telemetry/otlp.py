@@ -1,4 +1,5 @@
-"""Exports traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.create_exporter` imports it on demand.
+"""Exports traces and metrics by OTLP over HTTP. :func:`holdfast.servers.telemetry.create_exporter` imports it on
+demand.
 
 Only daemon threads with bounded queues talk to the collector, so an unreachable collector loses data but does not slow
 the server.

@@ -194,7 +194,8 @@ class Inspection:
         caller, _, process = hold.caller.partition(PROCESS_SEPARATOR)
         view = HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
-            hold.metadata or lease.metadata, clock - hold.since, deadline - clock, GRANT_KIND_NAMES[hold.grant_kind], revoke_reason, hold.count,
+            hold.metadata or lease.metadata, clock - hold.since, deadline - clock, GRANT_KIND_NAMES[hold.grant_kind],
+            revoke_reason, hold.count,
             isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
         )  # fmt: skip
         if hold.key_type:

@@ -145,9 +145,10 @@ class Release:
         lock for ``held_ms``. ``caller`` identifies that user, unless it is empty.
 
         Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
-        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT_TO_USER`` means a user that will take the
-        hold over through another client, and 0 means any caller that has the token. A client may also send these values
-        for a hold that is already settled. ``LEFT_TO_USER`` and 0 take effect only if no other client relies on the hold.
+        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT_TO_USER`` means a user that will
+        take the hold over through another client, and 0 means any caller that has the token. A client may also send
+        these values for a hold that is already settled. ``LEFT_TO_USER`` and 0 take effect only if no other client
+        relies on the hold.
         """
         lock_table = self._lock_table
         if len(metadata) > METADATA_BYTES_MAX:
@@ -242,8 +243,8 @@ class Release:
 
 
 _AWAITING_RENEWER: Final = (0, 0)
-"""The value of ``Hold.renewer`` after a SETTLE with ``LEFT_TO_USER``. It means that nobody will rely on the hold except the client
-that takes it over."""
+"""The value of ``Hold.renewer`` after a SETTLE with ``LEFT_TO_USER``. It means that nobody will rely on the hold except
+the client that takes it over."""
 
 
 def _relied_on_until(hold: Hold, client: Client) -> int:

@@ -163,7 +163,8 @@ class LayoutState:
         if len(layout.remaining_nodes) <= layout.replicas:
             hint = ", or lower the number with 'holdfast cluster set --replicas'" if layout.replicas > 1 else ""
             raise Conflict(
-                f"without node {number}, the cluster would have fewer nodes ({len(layout.remaining_nodes) - 1}) than replicas "
+                f"without node {number}, the cluster would have fewer nodes ({len(layout.remaining_nodes) - 1}) than "
+                "replicas "
                 f"({layout.replicas}): let another node join first{hint}"
             )
         self._set_layout(_with_state(layout, {number}, "leaving"), version)

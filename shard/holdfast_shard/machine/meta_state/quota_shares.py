@@ -46,8 +46,8 @@ class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class ShareRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One quota share, as stored in a snapshot of the meta group. Version ``DELETED_VERSION`` means that the group has yet to
-    confirm the tenant's deletion."""
+    """One quota share, as stored in a snapshot of the meta group. Version ``DELETED_VERSION`` means that the group has
+    yet to confirm the tenant's deletion."""
 
     tenant: int
     group: int

@@ -363,7 +363,8 @@ class Tenancy:
             keys = (action.key,)
         tenant_number, now = self.next_number, context.change.when_ms
         new = Tenant(
-            tenant_number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
+            tenant_number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas,
+            keys,
             now, now, context.version if self._level < REVOKING else 1,
         )  # fmt: skip
         self.next_number += 1

@@ -345,7 +345,8 @@ def _lease_row(lease: Lease) -> _Fields:
 def _hold_row(hold: Hold, level: int) -> _Fields:
     revocation = hold.revocation
     row: _Fields = (
-        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.requested_at, hold.count,
+        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.requested_at,
+        hold.count,
         hold.metadata, hold.lock_delay, hold.grant_kind,
         (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request,
     )  # fmt: skip
@@ -364,7 +365,8 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
 
 def _waiter_row(waiter: Waiter, level: int) -> _Fields:
     row = (
-        _lease_row(waiter.lease), waiter.seq, waiter.requested_at, waiter.until, waiter.mode, waiter.permits, waiter.capacity,
+        _lease_row(waiter.lease), waiter.seq, waiter.requested_at, waiter.until, waiter.mode, waiter.permits,
+        waiter.capacity,
         waiter.metadata, waiter.lock_delay, waiter.steals, waiter.is_blocking, waiter.request,
     )  # fmt: skip
     if level >= COORDINATING:

@@ -95,8 +95,8 @@ class LeaseTable(RowTable):
             self.schedule_free(lease)
 
     def end_lease(self, lease: Lease, reason: int, text: str = "") -> None:
-        """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.free_ended`` frees its holds and waiters
-        later."""
+        """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.free_ended`` frees its holds and
+        waiters later."""
         assert not lease.end_reason, "the lease has already ended"
         self.touch_lease(lease)
         tenant = lease.client.tenant

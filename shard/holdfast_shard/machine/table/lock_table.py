@@ -459,7 +459,10 @@ class LockTable(LeaseTable):
         return lease.end_reason != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
 
     def dequeue(self, waiter: Waiter) -> None:
-        """Remove a waiter from its queue. The caller must call :meth:`grant_next` and remove a plain lease afterwards."""
+        """Remove a waiter from its queue.
+
+        The caller must call :meth:`grant_next` and remove a plain lease afterwards.
+        """
         lock, lease = waiter.lock, waiter.lease
         self.touch(lock)
         self.touch_lease(lease)

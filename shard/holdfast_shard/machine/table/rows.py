@@ -385,8 +385,8 @@ class Session(Lease):
         self.origins: dict[int, tuple[int, int]] = {}
         """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
         self.pending_frees: list[int] | None = None
-        """The sequence numbers or tokens of the items that :meth:`next_to_free` has yet to return, in reverse order. The
-        list is a cache derived from the state, and may include items that are already freed."""
+        """The sequence numbers or tokens of the items that :meth:`next_to_free` has yet to return, in reverse order.
+        The list is a cache derived from the state, and may include items that are already freed."""
 
     def holds(self) -> list[Hold]:
         return [self.held[token] for token in sorted(self.held)]

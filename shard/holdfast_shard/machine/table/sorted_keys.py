@@ -57,8 +57,8 @@ class SortedKeys:
 class KeyOrder:
     """The indexes of one kind of table, by tenant number and slot.
 
-    Report every change of a table that has at least ``SMALL_SIZE`` keys afterwards. Smaller tables need no report, which keeps
-    the usual acquire and release free of this work.
+    Report every change of a table that has at least ``SMALL_SIZE`` keys afterwards. Smaller tables need no report,
+    which keeps the usual acquire and release free of this work.
     """
 
     __slots__ = ("_indexes",)

@@ -103,7 +103,8 @@ def _load_or_create_identity(disk: Disk, random_bytes: Callable[[int], bytes]) -
     unexpected_files = [name for name in disk.names() if name.removesuffix(TEMPORARY_SUFFIX) not in _EXPECTED_FILES]
     if unexpected_files:
         raise FormationError(
-            f"{disk.place} has no {FORMATION_FILE}, but it has other files, such as {unexpected_files[0]}. Restore that file "
+            f"{disk.place} has no {FORMATION_FILE}, but it has other files, such as {unexpected_files[0]}. Restore "
+            "that file "
             "from another node's copy, or use an empty directory to join as a new node"
         )
     stored = disk.read(IDENTITY_FILE).decode(errors="replace").strip() if disk.exists(IDENTITY_FILE) else ""

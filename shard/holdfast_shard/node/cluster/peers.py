@@ -237,7 +237,8 @@ class Peers:
             if welcome.levels[1] < self._required_level():
                 # The peer would skip the entries that it does not understand and diverge from the other replicas.
                 raise VersionMismatch(
-                    f"this cluster is at level {self._required_level()}, but the peer supports at most {welcome.levels[1]}:"
+                    f"this cluster is at level {self._required_level()}, but the peer supports at most "
+                    f"{welcome.levels[1]}:"
                     " upgrade the peer to this node's release"
                 )
             members.book.on_welcome(peer, dialer.address, welcome, members.merge)

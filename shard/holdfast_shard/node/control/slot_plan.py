@@ -49,8 +49,9 @@ def _ring_owners(groups: int) -> Sequence[int]:
 class SlotPlan:
     """The moves that are possible now.
 
-    ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stuck_slots`` has the
-    slots that must not be tried again yet. ``has_initial_shares`` tells whether a group without slots has its quota shares.
+    ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stuck_slots`` has
+    the slots that must not be tried again yet. ``has_initial_shares`` tells whether a group without slots has its quota
+    shares.
     """
 
     def __init__(

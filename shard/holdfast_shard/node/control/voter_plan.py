@@ -101,7 +101,8 @@ class MembershipPlan:
         layout = self._layout
         for group, nodes in placement.items():
             if len(nodes) < layout.replicas:
-                summary = f"group {group} needs {layout.replicas} nodes to be added{self._unresponsive_clause(layout.remaining_nodes)}"
+                unresponsive = self._unresponsive_clause(layout.remaining_nodes)
+                summary = f"group {group} needs {layout.replicas} nodes to be added{unresponsive}"
                 self.waiting.append(Waiting(group, "node_down", summary))
                 return
             self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))

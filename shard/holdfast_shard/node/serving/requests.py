@@ -58,7 +58,8 @@ class GroupRequest:
                 live_positions.append(position)
         deadline = self.arrived_at + shortest_wait_s([self.time_left_ms[position] for position in live_positions])
         return GroupRequest(
-            self.caller, self.request, encode(batches), self.arrived_at, self.time_left_ms, deadline, tuple(live_positions),
+            self.caller, self.request, encode(batches), self.arrived_at, self.time_left_ms, deadline,
+            tuple(live_positions),
             self.traceparent, self.timing,
         )  # fmt: skip
 

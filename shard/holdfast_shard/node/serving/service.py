@@ -205,8 +205,8 @@ class GroupService:
     # Input.
 
     def raise_level(self, level: int, respond: LevelCallback) -> None:
-        """Raise the group to ``level``. ``respond`` is called once, either with None after the change is applied or with
-        the reason for rejecting it."""
+        """Raise the group to ``level``. ``respond`` is called once, either with None after the change is applied or
+        with the reason for rejecting it."""
         if self.machine.level >= level:
             respond(None)
         elif self._replica.accepts_proposals:

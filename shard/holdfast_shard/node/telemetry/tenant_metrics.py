@@ -69,7 +69,10 @@ def _add_increase(counts: list[int], before: list[int], current: list[int]) -> N
 
 
 class _GroupCollector:
-    """Collects the tenant totals of one group. ``leading_term`` returns the term if this node is the leader, else None."""
+    """Collects the tenant totals of one group.
+
+    ``leading_term`` returns the term if this node is the leader, else None.
+    """
 
     def __init__(
         self,
