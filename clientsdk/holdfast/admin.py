@@ -544,7 +544,16 @@ class Admin(AdminTransport):
         """
         cursor = 0
         while True:
-            request = administration.ListAudit(cursor, PAGE, tenant, action, target, key, since_ms, until_ms)
+            request = administration.ListAudit(
+                cursor=cursor,
+                limit=PAGE,
+                tenant=tenant,
+                action=action,
+                target=target,
+                key=key,
+                since_ms=since_ms,
+                until_ms=until_ms,
+            )
             page = await self._page(request, administration.AuditList)
             for record in page.records:
                 yield record

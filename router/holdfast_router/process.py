@@ -158,9 +158,15 @@ class Router:
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
         self._routes = Routes(self._notify_missed_events, self._loop.call_later)
         self._requests = Requests(
-            self.directory, self.limiter, self._budgets, self._groups, self._auditor, self._watches, self._routes,
-            self.tracer,
-        )  # fmt: skip
+            directory=self.directory,
+            limiter=self.limiter,
+            budgets=self._budgets,
+            groups=self._groups,
+            auditor=self._auditor,
+            watches=self._watches,
+            routes=self._routes,
+            tracer=self.tracer,
+        )
         self._node_connections = self._create_node_connections(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
         self._isolation = Isolation(self.peers, lambda: self._groups.leaders)

@@ -190,17 +190,17 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
 def _new_tenant(number: int, tenant_id: str, display: str, key: ApiKey) -> Tenant:
     plan, now_ms = PLANS[BUILT_IN_PLAN], key.created_ms
     return Tenant(
-        number,
-        tenant_id,
-        display,
-        TenantState.ACTIVE,
-        BUILT_IN_PLAN,
-        plan.weight,
-        plan.quotas,
-        (key,),
-        now_ms,
-        now_ms,
-        1,
+        number=number,
+        id=tenant_id,
+        display=display,
+        state=TenantState.ACTIVE,
+        plan=BUILT_IN_PLAN,
+        weight=plan.weight,
+        quotas=plan.quotas,
+        keys=(key,),
+        created_ms=now_ms,
+        changed_ms=now_ms,
+        version=1,
     )
 
 

@@ -382,7 +382,18 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         core = session.core if session is not None else None
-        lock = new_steal(self._lock_class, self._transport, name, ttl, wait, metadata, core, reason, now, renew)
+        lock = new_steal(
+            lock_class=self._lock_class,
+            transport=self._transport,
+            name=name,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            session=core,
+            reason=reason,
+            now=now,
+            renew=renew,
+        )
         await lock._with_max_duration(max_duration).acquire()
         lock.end_steal()
         if now and self._agent is not None:
@@ -519,7 +530,19 @@ class Client:
                 wait=wait, metadata=metadata, max_duration=max_duration,
             )  # fmt: skip
             return OnceDecorator(name, create)
-        once = new_once(Once, self._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        once = new_once(
+            lock_class=Once,
+            transport=self._transport,
+            name=name,
+            every=every,
+            retry=retry,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            timezone=timezone,
+            offset=offset,
+            tolerance=tolerance,
+        )
         return once._with_max_duration(max_duration)
 
     def claim_any(
@@ -552,7 +575,17 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        claim = new_claim(Claim, self._transport, names, prefix, ttl, wait, metadata, lock_delay, self._claim_history)
+        claim = new_claim(
+            lock_class=Claim,
+            transport=self._transport,
+            names=names,
+            prefix=prefix,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            history=self._claim_history,
+        )
         return claim._with_max_duration(max_duration)
 
     async def try_any(
@@ -679,7 +712,17 @@ class Client:
                 max_duration=max_duration,
             )  # fmt: skip
             return LockDecorator(names, create, example=["name"])
-        locks = new_lock_set(LockSet, self._transport, names, ttl, wait, shared, metadata, lock_delay, self._contended)
+        locks = new_lock_set(
+            lock_class=LockSet,
+            transport=self._transport,
+            names=names,
+            ttl=ttl,
+            wait=wait,
+            shared=shared,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            contended=self._contended,
+        )
         return locks._with_max_duration(max_duration)
 
     def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:

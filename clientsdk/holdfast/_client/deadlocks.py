@@ -215,7 +215,16 @@ class WaitReporter:
             task = acquire.owner.name if isinstance(acquire.owner, threading.Thread) else acquire.owner.get_name()
             task = task[:TASK_CHARS_MAX].encode(errors="replace").decode() if core.process else ""
             waited_ms = int(core.clock() - acquire.seen_ms)
-            wait = Wait(acquire.id, name, int(options.mode), options.permits, waited_ms, task, self._may_fail, holds)
+            wait = Wait(
+                id=acquire.id,
+                name=name,
+                mode=int(options.mode),
+                permits=options.permits,
+                waited_ms=waited_ms,
+                task=task,
+                may_fail=self._may_fail,
+                holds=holds,
+            )
             if (size := len(encode(wait))) <= free_bytes and acquire.is_waiting:
                 free_bytes -= size
                 waits.append(wait)

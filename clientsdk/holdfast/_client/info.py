@@ -155,6 +155,12 @@ def _holder(view: HolderView) -> HolderInfo:
 
 def session_info(group: int, view: SessionView) -> SessionInfo:
     return SessionInfo(
-        view.session.hex(), group, view.ttl_ms / 1000, view.remaining_ms / 1000, view.held, view.waiting, view.metadata,
-        unpack_process(view.process),
-    )  # fmt: skip
+        id=view.session.hex(),
+        group=group,
+        ttl=view.ttl_ms / 1000,
+        remaining=view.remaining_ms / 1000,
+        held=view.held,
+        waiting=view.waiting,
+        metadata=view.metadata,
+        process=unpack_process(view.process),
+    )

@@ -381,7 +381,16 @@ class Client:
         """
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(
-            Lock, holder.transport, name, ttl, wait, metadata, core() if core else None, reason, now, renew
+            lock_class=Lock,
+            transport=holder.transport,
+            name=name,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            session=core() if core else None,
+            reason=reason,
+            now=now,
+            renew=renew,
         )
         lock._with_max_duration(max_duration)._bind(holder, core, 0).acquire()
         lock.end_steal()
@@ -517,7 +526,17 @@ class Client:
             )  # fmt: skip
             return OnceDecorator(name, create)
         once = new_once(
-            Once, self._client._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance
+            lock_class=Once,
+            transport=self._client._transport,
+            name=name,
+            every=every,
+            retry=retry,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            timezone=timezone,
+            offset=offset,
+            tolerance=tolerance,
         )
         return once._with_max_duration(max_duration)._bind(self._process)
 
@@ -553,7 +572,15 @@ class Client:
         """
         client = self._client
         claim = new_claim(
-            Claim, client._transport, names, prefix, ttl, wait, metadata, lock_delay, client._claim_history
+            lock_class=Claim,
+            transport=client._transport,
+            names=names,
+            prefix=prefix,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            history=client._claim_history,
         )
         return claim._with_max_duration(max_duration)._bind(self._process)
 
@@ -683,7 +710,15 @@ class Client:
             return LockDecorator(names, create, example=["name"])
         client = self._client
         locks = new_lock_set(
-            LockSet, client._transport, names, ttl, wait, shared, metadata, lock_delay, client._contended
+            lock_class=LockSet,
+            transport=client._transport,
+            names=names,
+            ttl=ttl,
+            wait=wait,
+            shared=shared,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            contended=client._contended,
         )
         return locks._with_max_duration(max_duration)._bind(self._process)
 

@@ -218,10 +218,18 @@ class AgentServer:
             _, identity, _ = cast(tuple[int, str, Hashable], process.key)
             callers.append(
                 SavedCaller(
-                    keys.index(record.key), identity, record.caller.pid, record.caller.uid, record.pidfd, connections,
-                    process.save(upstreams), record.uses_key_file, record.pagemap_fd, record.sends_new_keys,
+                    key=keys.index(record.key),
+                    identity=identity,
+                    pid=record.caller.pid,
+                    uid=record.caller.uid,
+                    pidfd=record.pidfd,
+                    connections=connections,
+                    process=process.save(upstreams),
+                    uses_key_file=record.uses_key_file,
+                    memory=record.pagemap_fd,
+                    sends_new_keys=record.sends_new_keys,
                 )
-            )  # fmt: skip
+            )
         return SavedAgent(self.agent.instance, saved, callers)
 
     async def resume(self, saved: SavedAgent) -> None:

@@ -169,20 +169,20 @@ def _build_report(
     client, router, nodes = (None if cpu_s is None or not cycles else 1e6 * cpu_s / cycles for cpu_s in cpu_times_s)
     total = None if client is None or router is None or nodes is None else client + router + nodes
     return Report(
-        spec,
-        cycles,
-        round(cycles / (window.until - window.since), 1),
-        report.quantiles(samples.acquires),
-        report.quantiles(samples.cycles),
-        report.quantiles(samples.handoffs),
-        CpuPerCycle(*map(_round_cost, (client, router, nodes, total))),
-        work,
-        samples.errors,
-        len(status.nodes),
-        len({group.group for node in status.nodes for group in node.groups} - {0}),
-        report.machine(),
-        report.commit(),
-        report.now(),
+        spec=spec,
+        cycles=cycles,
+        cycles_per_s=round(cycles / (window.until - window.since), 1),
+        acquire_ms=report.quantiles(samples.acquires),
+        cycle_ms=report.quantiles(samples.cycles),
+        handoff_ms=report.quantiles(samples.handoffs),
+        cpu_us_per_cycle=CpuPerCycle(*map(_round_cost, (client, router, nodes, total))),
+        work=work,
+        errors=samples.errors,
+        nodes=len(status.nodes),
+        groups=len({group.group for node in status.nodes for group in node.groups} - {0}),
+        machine=report.machine(),
+        commit=report.commit(),
+        at=report.now(),
     )
 
 

@@ -459,9 +459,15 @@ class AgentHold:
     def as_claimed(self) -> ClaimedHold:
         options = self.options or Options()
         return ClaimedHold(
-            self.name, self.token, self.ttl_ms, self._max_hold_ms, options.lock_delay_ms, self.renews, options.metadata,
-            self.is_released,
-        )  # fmt: skip
+            name=self.name,
+            token=self.token,
+            ttl_ms=self.ttl_ms,
+            max_hold_ms=self._max_hold_ms,
+            lock_delay_ms=options.lock_delay_ms,
+            renews=self.renews,
+            metadata=options.metadata,
+            is_released=self.is_released,
+        )
 
     # Losing.
 

@@ -54,11 +54,47 @@ class Plan(Struct, frozen=True):
 
 
 PLANS: Final[dict[str, Plan]] = {
-    "free": Plan(1, Quotas(100, 200, 64, 1_000, 100, 1_000, 100, 3_600_000, 256)),
-    "standard": Plan(10, Quotas(2_000, 4_000, 1_024, 100_000, 10_000, 20_000, 1_000, 24 * 3_600_000, 1_024)),
+    "free": Plan(
+        1,
+        Quotas(
+            rate=100,
+            burst=200,
+            in_flight=64,
+            held=1_000,
+            sessions=100,
+            waiters=1_000,
+            waiters_per_lock=100,
+            ttl_ms=3_600_000,
+            metadata_bytes=256,
+        ),
+    ),
+    "standard": Plan(
+        10,
+        Quotas(
+            rate=2_000,
+            burst=4_000,
+            in_flight=1_024,
+            held=100_000,
+            sessions=10_000,
+            waiters=20_000,
+            waiters_per_lock=1_000,
+            ttl_ms=24 * 3_600_000,
+            metadata_bytes=1_024,
+        ),
+    ),
     "unlimited": Plan(
         100,
-        Quotas(1_000_000, 2_000_000, 1_000_000, 10_000_000, 2_000_000, 2_000_000, 10_000, 24 * 3_600_000, 1_024),
+        Quotas(
+            rate=1_000_000,
+            burst=2_000_000,
+            in_flight=1_000_000,
+            held=10_000_000,
+            sessions=2_000_000,
+            waiters=2_000_000,
+            waiters_per_lock=10_000,
+            ttl_ms=24 * 3_600_000,
+            metadata_bytes=1_024,
+        ),
     ),
 }
 """The default weight and quotas of each plan. Each can be overridden for a tenant."""

@@ -111,9 +111,16 @@ class Auditor:
         self._reporter = KeyReporter(self._internal, directory, random_bytes(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._lock_groups, roles, handovers, peers)
         self.administration = Administration(
-            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, deadlocks, health,
-            ClusterAdmin(self._metadata, shape, roles),
-        )  # fmt: skip
+            directory=directory,
+            metadata=self._metadata,
+            lock_admin=lock_admin,
+            admin_limiter=self.admin_limiter,
+            upgrade=upgrade,
+            usage_admin=self.usage,
+            deadlocks=deadlocks,
+            health=health,
+            cluster_admin=ClusterAdmin(self._metadata, shape, roles),
+        )
         self._backups = BackupAdmin(directory, self._metadata, snapshots)
         self._tasks: set[asyncio.Task[None]] = set()
 

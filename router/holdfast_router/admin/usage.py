@@ -242,7 +242,16 @@ def _key_usage(key: str, usage: KeyCounts | None, *, revoked: bool) -> KeyUsage:
     addresses = [AddressUse(*entry) for entry in usage.addresses.items()] if usage else []
     addresses.sort(key=lambda each: -each.last_used_ms)
     last_used_ms = usage.last_used_ms if usage else 0
-    return KeyUsage(key, revoked, last_used_ms, reads, writes, administration, sum(refusals), addresses)
+    return KeyUsage(
+        key=key,
+        revoked=revoked,
+        last_used_ms=last_used_ms,
+        reads=reads,
+        writes=writes,
+        administration=administration,
+        refused=sum(refusals),
+        addresses=addresses,
+    )
 
 
 def column_sums(rows: Iterable[Sequence[int]]) -> list[int]:

@@ -42,7 +42,9 @@ from ._key_expiry import ClusterClock, ExpirySchedule
 replace = msgspec.structs.replace
 
 _DUMMY_KEY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
-_ZERO_QUOTAS = Quotas(0, 0, 0, 0, 0, 0, 0, 0, 0)
+_ZERO_QUOTAS = Quotas(
+    rate=0, burst=0, in_flight=0, held=0, sessions=0, waiters=0, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0
+)
 _NO_SECRET = "-" * SECRET_CHARS
 _EXPIRY_CHECK_S = 1.0
 """The longest time between two checks for expired keys. A longer timer would miss a step of the wall clock."""

@@ -112,7 +112,18 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaR
     slow = tuple(node.node for node in report.nodes if node.slow)
     settled, warnings = level < HARDENED and not waiting, tuple(zone_warnings(layout))
     slots = Counter(slot_owners(record.table))
-    return ControllerView(layout, record.version, level, up, slow, leaders, waiting, settled, warnings, slots=slots)
+    return ControllerView(
+        layout=layout,
+        record_version=record.version,
+        level=level,
+        up=up,
+        slow=slow,
+        leaders=leaders,
+        waiting=waiting,
+        settled=settled,
+        warnings=warnings,
+        slots=slots,
+    )
 
 
 def _no_leader_message(group: GroupLayout) -> str:

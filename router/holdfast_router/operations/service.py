@@ -145,9 +145,15 @@ class Operations:
         self._leaders: Leaders = lambda: groups.leaders
         self.conversions = Conversions()
         self._locks = LockOperations(
-            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self.conversions,
-            has_alternative,
-        )  # fmt: skip
+            tenant_core=self._core_of,
+            holding_core_for=self._holding_core_of,
+            signer=signer,
+            secrets=secrets,
+            leaders=self._leaders,
+            formed_groups=formed_groups,
+            conversions=self.conversions,
+            has_alternative=has_alternative,
+        )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
         self.keys = KeyOperations(

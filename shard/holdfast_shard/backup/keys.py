@@ -24,7 +24,16 @@ def _export_key(row: LockRow, key: HoldRow, slot: int, clock: int) -> MovedKey:
     remaining_ms = FOREVER if deadline_of(key) == NEVER else deadline_of(key) - clock
     held_ms = clock - key.since
     return MovedKey(
-        row.tenant, slot, row.name, key.key_type, key.metadata, key.token, remaining_ms, held_ms, key.caller, None
+        tenant=row.tenant,
+        slot=slot,
+        name=row.name,
+        key_type=key.key_type,
+        value=key.metadata,
+        token=key.token,
+        remaining_ms=remaining_ms,
+        held_ms=held_ms,
+        caller=key.caller,
+        revocation=None,
     )
 
 

@@ -120,7 +120,20 @@ class Restore:
         meta.reset_cluster(replace(formation.meta(), version=meta.version + 1, table=table), shares, taken_ms)
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
-            AuditRecord(0, self._now_ms, -1, "", "", "", "", "cluster.restore", OPERATOR, "cluster", {}, after)
+            AuditRecord(
+                seq=0,
+                when_ms=self._now_ms,
+                actor_tenant=-1,
+                actor="",
+                key="",
+                key_name="",
+                address="",
+                action="cluster.restore",
+                tenant=OPERATOR,
+                target="cluster",
+                before={},
+                after=after,
+            )
         )
         meta.applied_index, meta.term, meta.base_ms = FIRST_INDEX, FIRST_TERM, meta.clock_ms
         meta.digest, meta.digest_index = self._digest(META_GROUP), FIRST_INDEX
@@ -134,10 +147,19 @@ class Restore:
             return self._meta.export()
         clock = self._groups[group].clock
         head = Head(
-            VERSION, FIRST_INDEX, FIRST_TERM, clock, clock, self._digest(group), FIRST_INDEX,
-            bytes(owner == group for owner in self._owners), level=NEWEST, stamp=self._stamp, lifted_ms=clock,
+            version=VERSION,
+            index=FIRST_INDEX,
+            term=FIRST_TERM,
+            base_ms=clock,
+            clock_ms=clock,
+            digest=self._digest(group),
+            digest_index=FIRST_INDEX,
+            owned=bytes(owner == group for owner in self._owners),
+            level=NEWEST,
+            stamp=self._stamp,
+            lifted_ms=clock,
             restored=self._restore_guards(clock),
-        )  # fmt: skip
+        )
         return self._groups[group].chunks(head, self._shares_of(group))
 
     def _restore_guards(self, clock: int) -> Restored:
@@ -226,4 +248,13 @@ def _split_quotas(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: 
         used, (held, waiters) = restored.held[tenant.number], lock_shares.get(group, (0, 0))
         reserved = (used + held, waiters, sessions)
         target = reserved if spare >= 0 else (0, waiters, sessions)
-        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (used, 0, 0), NOTHING)
+        yield ShareRow(
+            tenant=tenant.number,
+            group=group,
+            version=GENESIS_VERSION,
+            reported=GENESIS_VERSION,
+            target=target,
+            reserved=reserved,
+            used=(used, 0, 0),
+            wanted=NOTHING,
+        )

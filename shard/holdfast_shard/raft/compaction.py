@@ -382,9 +382,16 @@ class SnapshotTransfer:
         replica = self._replica
         data = snapshot.read(offset, size_max)
         chunk = SnapshotChunk(
-            replica.group, replica.term, snapshot.index, snapshot.term, snapshot.size, snapshot.crc,
-            offset, zlib.crc32(data), data,
-        )  # fmt: skip
+            group=replica.group,
+            term=replica.term,
+            index=snapshot.index,
+            snapshot_term=snapshot.term,
+            size=snapshot.size,
+            crc=snapshot.crc,
+            offset=offset,
+            chunk_crc=zlib.crc32(data),
+            data=data,
+        )
         replica.send(peer, chunk)
         return len(data)
 

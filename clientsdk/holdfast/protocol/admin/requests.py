@@ -790,10 +790,18 @@ def decode_result(body: bytes, kind: type[Any]) -> Any:
 
 def tenant_info(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY) -> TenantInfo:
     return TenantInfo(
-        tenant.id, tenant.number, tenant.display, str(tenant.state), tenant.plan, tenant.weight,
-        msgspec.structs.asdict(tenant.quotas), [key_info(key, expiry_of(key.id)) for key in tenant.keys],
-        tenant.created_ms, tenant.changed_ms, tenant.version,
-    )  # fmt: skip
+        id=tenant.id,
+        number=tenant.number,
+        display=tenant.display,
+        state=str(tenant.state),
+        plan=tenant.plan,
+        weight=tenant.weight,
+        quotas=msgspec.structs.asdict(tenant.quotas),
+        keys=[key_info(key, expiry_of(key.id)) for key in tenant.keys],
+        created_ms=tenant.created_ms,
+        changed_ms=tenant.changed_ms,
+        version=tenant.version,
+    )
 
 
 def key_info(key: ApiKey, expiry: KeyExpiry = NO_EXPIRY) -> KeyInfo:

@@ -398,9 +398,16 @@ class Inspection:
 
     def _session_view(self, lease: Session) -> SessionView:
         return SessionView(
-            lease.session, lease.client.number, lease.number, lease.ttl, lease.deadline - self._lock_table.clock,
-            len(lease.held), len(lease.waiting), lease.metadata, lease.process,
-        )  # fmt: skip
+            session=lease.session,
+            client=lease.client.number,
+            lease=lease.number,
+            ttl_ms=lease.ttl,
+            remaining_ms=lease.deadline - self._lock_table.clock,
+            held=len(lease.held),
+            waiting=len(lease.waiting),
+            metadata=lease.metadata,
+            process=lease.process,
+        )
 
     # Counts.
 
@@ -448,7 +455,14 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
     has_holds = bool(part.held)
     is_announced = has_holds and part.is_announced
     view = PartView(
-        part.change, has_holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced, part.process
+        change=part.change,
+        holds=has_holds,
+        opened_by=opened_by,
+        incarnation=part.incarnation,
+        metadata=part.metadata,
+        notes=part.notes,
+        is_announced=is_announced,
+        process=part.process,
     )
     return (int(Status.OK), 0, 0, view)
 

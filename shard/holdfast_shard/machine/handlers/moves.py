@@ -264,7 +264,16 @@ class Moves:
     def _export_requests(self, slot: int) -> list[MovedRequest]:
         lock_table, clock = self._lock_table, self._lock_table.clock
         return [
-            MovedRequest(tenant, slot, key, clock - past.when, past.is_steal, past.has_stolen, past.token, past.status)
+            MovedRequest(
+                tenant=tenant,
+                slot=slot,
+                key=key,
+                age_ms=clock - past.when,
+                is_steal=past.is_steal,
+                has_robbed=past.has_stolen,
+                token=past.token,
+                status=past.status,
+            )
             for (tenant, key), past in lock_table.request_index.get(slot, {}).items()
             if not past.has_expired(clock) and not lock_table.tenants[tenant].is_deleted
         ]

@@ -187,9 +187,15 @@ class QuotaShares:
         share, quotas = self._shares[tenant][group], self._quotas[tenant]
         held, waiters, sessions = share.target
         return QuotaShare(
-            tenant, share.version, held, waiters, sessions, quotas.waiters_per_lock, quotas.ttl_ms,
-            quotas.metadata_bytes,
-        )  # fmt: skip
+            tenant=tenant,
+            version=share.version,
+            held=held,
+            waiters=waiters,
+            sessions=sessions,
+            waiters_per_lock=quotas.waiters_per_lock,
+            ttl_ms=quotas.ttl_ms,
+            metadata_bytes=quotas.metadata_bytes,
+        )
 
     def would_change(self, group: int, usage: Usage) -> bool:
         """Return whether reporting this usage would change the state."""
@@ -302,12 +308,18 @@ class QuotaShares:
         deletions = sorted((tenant, group) for group, tenants in self._pending_deletions.items() for tenant in tenants)
         rows = [
             ShareRow(
-                tenant, group, share.version, share.reported, _amounts(share.target), _amounts(share.reserved),
-                _amounts(share.used), _amounts(share.wanted),
+                tenant=tenant,
+                group=group,
+                version=share.version,
+                reported=share.reported,
+                target=_amounts(share.target),
+                reserved=_amounts(share.reserved),
+                used=_amounts(share.used),
+                wanted=_amounts(share.wanted),
             )
             for tenant, shares in sorted(self._shares.items())
             for group, share in sorted(shares.items())
-        ]  # fmt: skip
+        ]
         nothing = (NOTHING, NOTHING, NOTHING, NOTHING)
         return rows + [ShareRow(tenant, group, DELETED_VERSION, 0, *nothing) for tenant, group in deletions]
 

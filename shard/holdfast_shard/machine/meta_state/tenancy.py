@@ -363,10 +363,18 @@ class Tenancy:
             keys = (action.key,)
         tenant_number, now = self.next_number, context.change.when_ms
         new = Tenant(
-            tenant_number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas,
-            keys,
-            now, now, context.version if self._level < REVOKING else 1,
-        )  # fmt: skip
+            number=tenant_number,
+            id=action.id,
+            display=action.display,
+            state=TenantState.ACTIVE,
+            plan=action.plan,
+            weight=action.weight,
+            quotas=action.quotas,
+            keys=keys,
+            created_ms=now,
+            changed_ms=now,
+            version=context.version if self._level < REVOKING else 1,
+        )
         self.next_number += 1
         self.audit.tenant_seqs[tenant_number] = 0
         self._put(new)
@@ -577,18 +585,18 @@ class Tenancy:
         change = context.change
         self.audit.append(
             AuditRecord(
-                0,
-                change.when_ms,
-                context.actor_tenant,
-                context.actor_tenant_id,
-                change.key,
-                "" if context.key is None else context.key.name,
-                change.address,
-                action or str(type(change.action).__struct_config__.tag).partition(":")[0],
-                tenant,
-                target,
-                before,
-                after,
+                seq=0,
+                when_ms=change.when_ms,
+                actor_tenant=context.actor_tenant,
+                actor=context.actor_tenant_id,
+                key=change.key,
+                key_name="" if context.key is None else context.key.name,
+                address=change.address,
+                action=action or str(type(change.action).__struct_config__.tag).partition(":")[0],
+                tenant=tenant,
+                target=target,
+                before=before,
+                after=after,
             )
         )
 

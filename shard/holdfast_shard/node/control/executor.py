@@ -236,19 +236,19 @@ def _replica_report(
     replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool
 ) -> ReplicaReport:
     return ReplicaReport(
-        replica.group,
-        replica.term,
-        replica.commit_index,
-        replica.applied_index,
-        replica.may_vote and replica.is_voter,
-        replica.ready,
-        _streaming_followers(replica),
-        replica.config_index,
-        replica.committed_config if replica.has_state else None,
-        dict(replica.learners),
-        moves and replace(moves, last=MoveResult()),
-        may_always_vote,
-        obstacle,
+        group=replica.group,
+        term=replica.term,
+        commit=replica.commit_index,
+        applied=replica.applied_index,
+        votes=replica.may_vote and replica.is_voter,
+        leads=replica.ready,
+        streaming=_streaming_followers(replica),
+        config_index=replica.config_index,
+        committed=replica.committed_config if replica.has_state else None,
+        learners=dict(replica.learners),
+        moves=moves and replace(moves, last=MoveResult()),
+        may_always_vote=may_always_vote,
+        obstacle=obstacle,
     )
 
 
