@@ -17,12 +17,14 @@ from holdfast_shard.machine.table import lock_table
 from .fresh import ROOT, TESTING, Fresh
 
 ALIKE = (
-    *(f"tests/shard/machine/test_{name}.py" for name in ("exactly_once", "by_token_and_session", "restore")),
+    *(f"tests/shard/machine/handlers/test_{name}.py" for name in ("exactly_once", "by_token_and_session")),
+    "tests/shard/machine/snapshots/test_restore.py",
     *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
     "tests/shard/raft/test_journal.py::test_large_segments_are_copied_forward_incrementally",
     "tests/shard/machine/test_meta.py",
     "tests/protocol/test_turn.py",
-    *(f"tests/shard/node/test_{name}.py" for name in ("engine_loop", "peers", "ticks")),
+    *(f"tests/shard/node/{name}.py" for name in ("test_engine_loop", "cluster/test_peers", "serving/test_ticks")),
+    *(f"tests/system/released/test_{name}.py" for name in ("names", "modules")),
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
     "tests/sdk/core/test_listeners.py",
     "tests/agent/test_telemetry.py",

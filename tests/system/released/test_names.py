@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import subprocess
 import sys
 from importlib import import_module
+from operator import attrgetter
 
 import pytest
 
-from .record_names import file_of
+from holdfast._util.released_names import RENAMED_IN_MODULE
+
+from .record_names import file_of, lines
 
 REMOVED_INTERNALS = {
     "holdfast.agent.blocking.AgentConnection",
@@ -45,3 +49,40 @@ assert holdfast.signals.Signal is holdfast.Signal
 holdfast.lock_per_task.Shared, holdfast.watch.Watching
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_every_old_name_in_the_table_leads_to_its_current_name():
+    for path, names in RENAMED_IN_MODULE.items():
+        module = import_module(path)
+        assert module.__name__ == path
+        for old, new in names.items():
+            target, _, keyword = old.partition("(")
+            owner, _, name = target.rpartition(".")
+            if keyword:
+                assert hasattr(attrgetter(target)(module), "__wrapped__"), (path, old)
+                assert new in inspect.signature(attrgetter(target)(module)).parameters, (path, old)
+            elif owner:
+                cls = getattr(module, owner)
+                assert name in vars(cls), (path, old)
+                assert hasattr(cls, new) or new in inspect.getsource(cls), (path, old)
+            else:
+                assert name not in vars(module), (path, old)
+                assert hasattr(module, name), (path, old)
+
+
+def test_old_methods_and_keywords_reach_the_renamed_ones():
+    program = """
+import holdfast.protocol
+assert holdfast.Lock.give_up is holdfast.Lock.release_or_raise
+try:
+    holdfast.protocol.typed.typed_integer("7", most=6)
+except ValueError as error:
+    print(error)
+"""
+    assert "6" in subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
+
+
+def test_next_release_records_only_public_names():
+    recorded = dict(line.split(": ") for line in lines())
+    assert {"connect", "Lock", "current_token"} <= set(recorded["holdfast"].split())
+    assert not [path for path in recorded if path.startswith(("holdfast_", "holdfast.core", "holdfast.protocol"))]
