@@ -98,7 +98,7 @@ class BaseLock(SharedLockObject[Owner]):
 
     def __init__(
         self,
-        transport: LockTransport,
+        link: LockTransport,
         name: str,
         ttl_ms: int,
         wait_ms: int,
@@ -117,10 +117,10 @@ class BaseLock(SharedLockObject[Owner]):
         """
         self._is_new = True
         """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
-        self._transport = transport
+        self._transport = link
         self._wait_ms = wait_ms
         self._max_duration_ms = 0
-        self._hold = transport.hold(transport.core, name, ttl_ms, wait_ms, options, session, bool(renew))
+        self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
         self._lost: Any = None
         """The ``lost`` signal or event of the subclass, created on first use."""
         self._callbacks: list[LostCallback] | None = None

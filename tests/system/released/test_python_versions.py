@@ -170,7 +170,7 @@ HARMLESS = {
 
 def test_state_machines_call_no_function_that_varies_between_python_versions():
     found = set()
-    for file in Path(holdfast_shard.machine.__file__).parent.glob("*.py"):
+    for file in Path(holdfast_shard.machine.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Attribute) and node.attr in UNICODE_METHODS:
                 found.add((file.name, node.attr))

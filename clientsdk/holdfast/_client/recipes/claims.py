@@ -53,9 +53,9 @@ class ClaimSteps(Claiming, RecipeSteps):
     """The logic of a claim, for both asyncio and threads."""
 
     def __init__(
-        self, transport: Transport, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
+        self, link: Transport, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
     ) -> None:
-        super().__init__(transport, choice.title, ttl_ms, wait_ms, options)
+        super().__init__(link, choice.title, ttl_ms, wait_ms, options)
         self._choice = choice
         self._history = history
         self._may_back_off = False

@@ -33,9 +33,9 @@ class LeadershipSteps(Campaigning, RecipeSteps):
     """The logic of a campaign and of the term that follows it, for both asyncio and threads."""
 
     def __init__(
-        self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
+        self, link: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, terms: Terms
     ) -> None:
-        super().__init__(transport, name, ttl_ms, wait_ms, options)
+        super().__init__(link, name, ttl_ms, wait_ms, options)
         self._terms = terms
 
     def _copy(self) -> Self:

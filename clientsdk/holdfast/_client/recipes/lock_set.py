@@ -72,7 +72,7 @@ class LockSetSteps(RecipeSteps):
 
     def __init__(
         self,
-        transport: Transport,
+        link: Transport,
         names: list[str],
         ttl_ms: int,
         wait_ms: int,
@@ -81,7 +81,7 @@ class LockSetSteps(RecipeSteps):
     ) -> None:
         self._names = names
         self._contended = contended
-        super().__init__(transport, names[0], ttl_ms, wait_ms, options)
+        super().__init__(link, names[0], ttl_ms, wait_ms, options)
 
     def _reset(self) -> None:
         super()._reset()

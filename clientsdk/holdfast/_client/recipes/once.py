@@ -31,10 +31,10 @@ class OnceSteps(JobStart, RecipeSteps):
     """The logic of a ``once`` job, for both asyncio and threads."""
 
     def __init__(
-        self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, windows: Windows,
+        self, link: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, windows: Windows,
         retry: bool,
     ) -> None:  # fmt: skip
-        super().__init__(transport, name, ttl_ms, wait_ms, options)
+        super().__init__(link, name, ttl_ms, wait_ms, options)
         self._windows = windows
         self._retry = retry
 
