@@ -460,6 +460,41 @@ class SessionParts:
         return survey
 
 
+class RenewalRequests:
+    """The requests that extend all parts of a session, and acknowledge their losses up to ``seen_changes``.
+
+    A request to a slow group continues until :meth:`close`, in case the notes show that the group is needed. With
+    distant groups, starting again would take longer than a holder waits for its router.
+    """
+
+    def __init__(self, parts: SessionParts, seen_changes: Mapping[int, int]) -> None:
+        self._parts = parts
+        self._seen_changes = seen_changes
+        self._requests: dict[int, asyncio.Task[Answer]] = {}
+
+    async def responses(self, *, wait_longer: bool) -> Responses:
+        """Wait for the groups like :meth:`SessionParts.call_groups`. A further call repeats only failed requests."""
+        return await self._parts.call_all_groups(self._extend, _highest_noted_in_keepalive, wait_longer=wait_longer)
+
+    def close(self) -> None:
+        for request in self._requests.values():
+            request.cancel()
+
+    async def _extend(self, group: GroupClient) -> Answer:
+        request = self._requests.get(group.number)
+        if request is None or _has_failed(request):
+            request = asyncio.create_task(self._parts.renew(group, self._seen_changes.get(group.number, 0)))
+            self._requests[group.number] = request
+        await asyncio.wait([request])  # Cancelling this wait leaves the request running.
+        return request.result()
+
+
+def _has_failed(request: asyncio.Task[Answer]) -> bool:
+    if not request.done():
+        return False
+    return request.exception() is not None or request.result().status not in (Status.OK, Status.CHANGED)
+
+
 def serving_groups(core: ClientCore) -> range:
     """Return the groups in which a session should have parts: those with slots, up to the first that has none."""
     owners = core.all_groups()

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Final
@@ -47,6 +47,7 @@ from .requests import (
 from .session_parts import (
     OPENING_MS,
     PartsSurvey,
+    RenewalRequests,
     Responses,
     SessionParts,
     serving_groups,
@@ -333,20 +334,31 @@ async def _renew_parts(
     seen = seen_changes if request.seen else None
     respond_at = asyncio.get_running_loop().time() + parts.straggler_wait_s
 
-    async def attempt(*, wait_longer: bool) -> tuple[Responses, Responses, PartsSurvey | None, list[int]]:
-        renewals = await parts.renew_all(seen_changes, wait_longer=wait_longer)
+    async def attempt(
+        renew: Callable[..., Awaitable[Responses]], *, wait_longer: bool
+    ) -> tuple[Responses, Responses, PartsSurvey | None, list[int]]:
+        renewals = await renew(wait_longer=wait_longer)
         with renewals.indefinite_if_applied():
             if _must_list_locks(request, renewals):
-                listing = parts.call_groups(partial(_list_locks, parts, 0), list(renewals.answers))
-                survey, listings = await asyncio.gather(_survey_if_needed(parts, renewals), listing)
+                listing = parts.call_groups(
+                    partial(_list_locks, parts, 0), list(renewals.answers), wait_longer=wait_longer
+                )
+                survey, listings = await asyncio.gather(
+                    _survey_if_needed(parts, renewals, wait_longer=wait_longer), listing
+                )
             else:
-                survey, listings = await _survey_if_needed(parts, renewals), Responses()
+                survey, listings = await _survey_if_needed(parts, renewals, wait_longer=wait_longer), Responses()
             return renewals, listings, survey, [] if request.allow_partial else _needed_groups(renewals, survey, seen)
 
-    renewals, listings, survey, needed_groups = await attempt(wait_longer=False)
-    if needed_groups or await _reopen(parts, survey, seen, respond_at):
-        with renewals.indefinite_if_applied():
-            renewals, listings, survey, needed_groups = await attempt(wait_longer=bool(needed_groups))
+    with closing(RenewalRequests(parts, seen_changes)) as requests:
+        renewals, listings, survey, needed_groups = await attempt(requests.responses, wait_longer=False)
+        if needed_groups:
+            with renewals.indefinite_if_applied():
+                renewals, listings, survey, needed_groups = await attempt(requests.responses, wait_longer=True)
+        elif await _reopen(parts, survey, seen, respond_at):
+            renew_again = partial(parts.renew_all, seen_changes)
+            with renewals.indefinite_if_applied():
+                renewals, listings, survey, needed_groups = await attempt(renew_again, wait_longer=False)
     with renewals.indefinite_if_applied():
         renewals.require(needed_groups)
     if survey is not None and (notes := survey.unsynced_notes()):
@@ -378,7 +390,7 @@ async def _run_upkeep(work: Callable[[], Awaitable[object]], respond_at: float) 
     return task.done() and task.result()
 
 
-async def _survey_if_needed(parts: SessionParts, renewals: Responses) -> PartsSurvey | None:
+async def _survey_if_needed(parts: SessionParts, renewals: Responses, *, wait_longer: bool) -> PartsSurvey | None:
     """Check the responses to a keepalive, and read the notes unless every part was extended and nothing has changed.
 
     Parts that fail in the meantime are moved out of ``renewals.answers``.
@@ -396,7 +408,7 @@ async def _survey_if_needed(parts: SessionParts, renewals: Responses) -> PartsSu
         for answer in renewals.answers.values()
     ):
         return None
-    survey = await parts.survey(renewals)
+    survey = await parts.survey(renewals, wait_longer=wait_longer)
     renewals.answers = {group_id: renewals.answers[group_id] for group_id in survey.parts}
     renewals.missing, renewals.unreachable = survey.missing, survey.unreachable
     return survey
