@@ -1,8 +1,24 @@
 """The lock logic that is common to asyncio and threads.
 
-Each step, such as an acquire or a release, is a coroutine that awaits only the link's waiters. So either an event loop
-or the calling thread can run it. The two subclasses :class:`holdfast.Lock` and :class:`holdfast.sync.Lock` add the
+Each step, such as an acquire or a release, is a coroutine that awaits only the transport's waiters. So either an event
+loop or the calling thread can run it. The two subclasses :class:`holdfast.Lock` and :class:`holdfast.sync.Lock` add the
 public methods that wait for the steps.
+
+The state is kept in the lock object's *hold* (see :mod:`holdfast.core.lock`). A program sees three states::
+
+    not held ── run_acquire ─→ held ── release ─→ not held
+                                │
+                                └── hold_lost ─→ lost ── release ─→ not held
+
+``held`` and ``token`` read the clock, so they show an expiry even before the hold calls ``hold_lost``. ``loss`` keeps
+its reason until the next acquire. The step that releases depends on the occasion:
+
+- ``release_or_raise`` implements ``release()``. It raises ``LockLost`` or ``NotHeld`` if the lock is not held.
+- ``exit_block`` ends a ``with`` block. It returns a loss instead of raising it.
+- ``release_if_lost`` releases only a lost grant, without waiting. The two steps above and ``run_acquire`` call it.
+- ``cancel_or_release`` cleans up after a caller that was interrupted or has ended, without waiting.
+
+A lock object's ``hand_over()`` passes the grant to another task or thread. The hold stays HELD.
 """
 
 from __future__ import annotations

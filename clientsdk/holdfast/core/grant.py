@@ -34,7 +34,7 @@ class State(enum.IntEnum):
 
 # Looking up an enum member through its class costs 70 ns, and each operation makes a dozen lookups.
 IDLE: Final = State.IDLE
-ACQUIRING: Final = State.ASKED
+ACQUIRING: Final = State.ASKED  # The member keeps its released name, which appears in a lock's repr.
 WAITING: Final = State.WAITING
 HELD: Final = State.HELD
 RELEASING: Final = State.RELEASING

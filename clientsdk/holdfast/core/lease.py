@@ -1,5 +1,8 @@
-"""Leases on the client side: how long they are valid, when they are renewed, and how they track changes in the
-group."""
+"""Leases on the client side, and the client's state for the shard group that keeps them.
+
+A :class:`Lease` knows how long it is valid, and renews itself through its :class:`GroupClient`, which passes the
+group's events back to it. The two classes refer to each other, so separate modules would form an import cycle.
+"""
 
 from __future__ import annotations
 

@@ -2,13 +2,24 @@
 
 ::
 
-    IDLE ── acquire ─→ ASKED ── granted ─→ HELD ── release ─→ RELEASING ─→ IDLE
-                         │                ↑    │
-                         └─→ WAITING ─────┘    └── lost ─→ LOST ── release, acquire
-                            (in the queue)
+    IDLE ── acquire ─→ ACQUIRING ── granted ─→ HELD ── release ─→ RELEASING ── response ─→ IDLE
+                        │     ↑                ↑  │
+                 queued │     │ retry          │  ├── lose ─→ LOST ── release ─→ IDLE
+                        ↓     │                │  │
+                        WAITING ─── granted ───┘  └── release_lazily, disown, session closed ─→ IDLE
 
-This module acquires the lock. A failed acquire cancels its request and returns to IDLE. The base class in
-:mod:`holdfast.core.grant` keeps, loses and releases it.
+ACQUIRING and WAITING return to IDLE when the acquire fails or is cancelled. RELEASING also ends if the lease has
+expired when a retry is due. A LOST hold may acquire again without a release.
+
+This module acquires the lock. The base class in :mod:`holdfast.core.grant` keeps, loses and releases it. A lock ends
+through one of these actions:
+
+- ``release`` returns the grant to the service. A suffix says how or when: ``_lazily``, ``_by_token``, ``_at_exit``.
+- ``cancel`` undoes an acquire, even if it was granted meanwhile. It names the request, so it needs no token.
+- ``cancel_or_release`` does whichever of the two applies, without waiting.
+- ``disown`` stops renewing and tracking the grant, which stays held in the service.
+- ``hand_over`` disowns the grant, and notifies the group that this client no longer relies on it.
+- ``lose`` ends the grant without the holder's consent, as after an expiry or a steal, and notifies the listener.
 """
 
 from __future__ import annotations
