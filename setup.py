@@ -18,9 +18,9 @@ COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
         _util/sampling agent/connection agent/core agent/flush_delay agent/idle agent/key_client agent/locks
-        agent/quiet core/batch core/channel core/claim core/client core/clocks core/confirmations core/delegated
-        core/grant core/lease core/lock core/read_channel core/refusals core/runtime core/session core/watch
-        protocol/_distance protocol/names protocol/stream
+        agent/quiet core/base_channel core/batch core/claim core/client core/clocks core/confirmations
+        core/delegated core/grant core/lease core/lock core/refusals core/runtime core/session core/watch
+        core/write_channel protocol/_distance protocol/names protocol/stream
     """,
     "shard/holdfast_shard": """
         machine/base machine/handlers/acquire machine/handlers/backlog machine/handlers/claims

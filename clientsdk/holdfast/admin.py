@@ -16,7 +16,7 @@ from ._client.reprs import client_repr
 from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
 from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, key_lifetime_ms_of, overlap_ms_of, pause_ms_of
-from .protocol.admin import requests as administration
+from .protocol.admin import requests
 from .protocol.admin.cluster import (
     ClusterInfo,
     CreateJoinToken,
@@ -140,7 +140,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If a tenant with this id already exists.
         """
-        return await self._request(administration.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
+        return await self._request(requests.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
         """Iterate over all tenants in the order of their ids. This requires the operator's key.
@@ -150,7 +150,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(administration.ListTenants(cursor, PAGE), administration.TenantPage)
+            page = await self._page(requests.ListTenants(cursor, PAGE), requests.TenantPage)
             for tenant in page.tenants:
                 yield tenant
             if not (cursor := page.cursor):
@@ -168,7 +168,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._request(administration.ShowTenant(tenant), TenantInfo)
+        return await self._request(requests.ShowTenant(tenant), TenantInfo)
 
     async def set_tenant(
         self,
@@ -198,7 +198,7 @@ class Admin(AdminTransport):
             NotFound: If the tenant does not exist.
             Conflict: If the tenant no longer has the given ``version``.
         """
-        return await self._request(administration.SetTenant(tenant, display, plan, weight, quotas, version), TenantInfo)
+        return await self._request(requests.SetTenant(tenant, display, plan, weight, quotas, version), TenantInfo)
 
     async def suspend_tenant(self, tenant: str) -> TenantInfo:
         """Suspend a tenant. Routers close its connections and reject its requests, so its leases expire.
@@ -271,7 +271,7 @@ class Admin(AdminTransport):
         """
         if role not in tuple(KeyRole):
             raise InvalidArgument(f"role must be one of {', '.join(KeyRole)}, got {quoted(role)}")
-        request = administration.CreateKey(tenant, name, KeyRole(role), prefix, key_lifetime_ms_of(expires))
+        request = requests.CreateKey(tenant, name, KeyRole(role), prefix, key_lifetime_ms_of(expires))
         return await self._request_newer(request, KeyMade)
 
     async def rotate_key(self, key: str, *, overlap: Seconds = 0, expires: Seconds | None = None) -> KeyMade:
@@ -291,7 +291,7 @@ class Admin(AdminTransport):
             Conflict: If there is no room for both keys, if all of the operator's admin keys would expire, or if
                 ``overlap`` or ``expires`` is given below level 6.
         """
-        request = administration.RotateKey(key, overlap_ms_of(overlap), key_lifetime_ms_of(expires))
+        request = requests.RotateKey(key, overlap_ms_of(overlap), key_lifetime_ms_of(expires))
         return await self._request_newer(request, KeyMade)
 
     async def revoke_key(self, key: str) -> None:
@@ -322,7 +322,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(administration.ListUsage(tenant, cursor, PAGE), administration.UsageList)
+            page = await self._page(requests.ListUsage(tenant, cursor, PAGE), requests.UsageList)
             for tenant_usage in page.tenants:
                 yield tenant_usage
             if not (cursor := page.cursor):
@@ -337,7 +337,7 @@ class Admin(AdminTransport):
         Raises:
             Unavailable: If no router responds.
         """
-        return await self._request_newer(administration.ShowStatus(), ClusterHealth)
+        return await self._request_newer(requests.ShowStatus(), ClusterHealth)
 
     async def key_usage(self, tenant: str = "") -> list[KeyUsage]:
         """Return how often, when and from which addresses API keys were used.
@@ -351,7 +351,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return (await self._request_newer(administration.ListKeyUsage(tenant), administration.KeyUsageList)).keys
+        return (await self._request_newer(requests.ListKeyUsage(tenant), requests.KeyUsageList)).keys
 
     # Locks and sessions.
 
@@ -376,8 +376,8 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            request = administration.ListLocks(tenant, prefix, cursor, PAGE, order)
-            page = await self._page(request, administration.LockList)
+            request = requests.ListLocks(tenant, prefix, cursor, PAGE, order)
+            page = await self._page(request, requests.LockList)
             if page.incomplete_groups:
                 raise Unavailable(
                     f"groups {page.incomplete_groups} could not be read completely: see 'holdfast status'"
@@ -400,7 +400,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return await self._request(administration.ShowLock(name, tenant), LockDetail)
+        return await self._request(requests.ShowLock(name, tenant), LockDetail)
 
     async def history(self, name: str, tenant: str = "", *, limit: int = 20) -> LockHistory:
         """Return the current holders, the waiters and the recent holders of a lock.
@@ -416,7 +416,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._request_newer(administration.ShowHistory(name, tenant, limit), LockHistory)
+        return await self._request_newer(requests.ShowHistory(name, tenant, limit), LockHistory)
 
     async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> ContendedList:
         """Return the locks that callers waited for most in the last minute. The figures are based on a sample.
@@ -432,7 +432,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._request_newer(administration.ListContended(tenant, prefix, limit), ContendedList)
+        return await self._request_newer(requests.ListContended(tenant, prefix, limit), ContendedList)
 
     async def deadlocks(self, tenant: str = "") -> list[DeadlockInfo]:
         """Return the current deadlocks and those of the last hour.
@@ -446,7 +446,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return (await self._request_newer(administration.ListDeadlocks(tenant), administration.DeadlockList)).deadlocks
+        return (await self._request_newer(requests.ListDeadlocks(tenant), requests.DeadlockList)).deadlocks
 
     async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
         """Remove the gate, window and offer marks of a name.
@@ -460,7 +460,7 @@ class Admin(AdminTransport):
             NotFound: If the name has no marks.
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        await self._request_newer(administration.UnmarkLock(name, tenant, reason), Done)
+        await self._request_newer(requests.UnmarkLock(name, tenant, reason), Done)
 
     async def break_lock(
         self, name: str, tenant: str = "", *, token: int = 0, reason: str = "", now: bool = False
@@ -478,7 +478,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the lock is not held, or not under ``token``.
         """
-        await self._request(administration.BreakLock(name, tenant, token, reason, now), Done)
+        await self._request(requests.BreakLock(name, tenant, token, reason, now), Done)
 
     async def sessions(self, tenant: str = "") -> AsyncIterator[SessionDetail]:
         """Iterate over the sessions of a tenant.
@@ -494,7 +494,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(administration.ListSessions(tenant, cursor, PAGE), administration.SessionList)
+            page = await self._page(requests.ListSessions(tenant, cursor, PAGE), requests.SessionList)
             for session in page.sessions:
                 yield session
             if not (cursor := page.cursor):
@@ -511,7 +511,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the session does not exist.
         """
-        await self._request(administration.EndSession(session, tenant, reason), Done)
+        await self._request(requests.EndSession(session, tenant, reason), Done)
 
     async def audit(
         self,
@@ -544,7 +544,7 @@ class Admin(AdminTransport):
         """
         cursor = 0
         while True:
-            request = administration.ListAudit(
+            request = requests.ListAudit(
                 cursor=cursor,
                 limit=PAGE,
                 tenant=tenant,
@@ -554,7 +554,7 @@ class Admin(AdminTransport):
                 since_ms=since_ms,
                 until_ms=until_ms,
             )
-            page = await self._page(request, administration.AuditList)
+            page = await self._page(request, requests.AuditList)
             for record in page.records:
                 yield record
             if not (cursor := page.cursor):
@@ -574,7 +574,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If a node or router runs a release that is too old.
         """
-        return await self._request_newer(administration.UpgradeCluster(), ClusterLevel)
+        return await self._request_newer(requests.UpgradeCluster(), ClusterLevel)
 
     async def cluster(self) -> ClusterInfo:
         """Return the nodes and groups of the cluster, and the changes under way. This requires the operator's key.

@@ -16,8 +16,7 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast._client import base_lock
-from holdfast._transport.agent import aio as agent_tasks
-from holdfast._transport.agent import stream as agent_stream
+from holdfast._transport.agent import aio, stream
 from holdfast.core.agent import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason
@@ -303,14 +302,14 @@ time.sleep({LONG_S})
 
 
 async def test_busy_client_holds_locks_itself_until_it_has_calmed_down(client, name, monkeypatch):
-    monkeypatch.setattr(agent_tasks, "PERIOD_MS", 60_000)
+    monkeypatch.setattr(aio, "PERIOD_MS", 60_000)
     locks = [client.lock(f"{name}/{number}") for number in range(600)]
     await asyncio.gather(*(lock.acquire() for lock in locks))
     assert [lock.held_by for lock in locks] == ["agent"] * 500 + ["client"] * 100
     await asyncio.gather(*(lock.release() for lock in locks))
     async with locks[0] as lock:
         assert lock.held_by == "client"
-    monkeypatch.setattr(agent_tasks, "boottime_ms", lambda clock=agent_tasks.boottime_ms: clock() + 120_000)
+    monkeypatch.setattr(aio, "boottime_ms", lambda clock=aio.boottime_ms: clock() + 120_000)
     assert client._transport.agent.admit_acquire()
 
 
@@ -411,8 +410,8 @@ async def test_waiter_keeps_its_place_while_the_agent_is_stopped(agent, rival, n
             await enqueue(rival)
             agent.process.send_signal(signal.SIGSTOP)
             with monkeypatch.context() as impatient:
-                impatient.setattr(agent_stream, "PING_MS", 0)
-                await asyncio.wait(tasks, timeout=3 * agent_stream.CHECK_MS / 1000)
+                impatient.setattr(stream, "PING_MS", 0)
+                await asyncio.wait(tasks, timeout=3 * stream.CHECK_MS / 1000)
             agent.process.send_signal(signal.SIGCONT)
         await asyncio.gather(*tasks)
     assert order == [client, rival]

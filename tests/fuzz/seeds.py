@@ -10,7 +10,7 @@ import msgspec
 from google.protobuf.duration_pb2 import Duration
 
 from holdfast.protocol import agent, changes, messages
-from holdfast.protocol.admin import requests as administration
+from holdfast.protocol.admin import requests
 from holdfast.protocol.frames import Answers, Event, Kind, LockView, MarkKind, Mode, OperationBatch, Options, encode
 from holdfast.protocol.security.api_keys import SECRET_CHARS
 from holdfast.protocol.security.join_tokens import JoinToken
@@ -163,10 +163,10 @@ def seeds() -> dict[str, list[bytes]]:
         "audit_filter": [encode(changes.AuditFilter("shop", 2, "key", "orders/7", "abcdefghijkl", 1, 2))],
         "change": [encode(changes.Change(bytes(16), "key", "address", 1, changes.RevokeKey("key")))],
         "admin_call": [
-            encode(administration.AdminCall(bytes(16), asked))
-            for asked in (administration.CreateTenant("shop", quotas={"rate": 1}), administration.ListAudit(7))
+            encode(requests.AdminCall(bytes(16), asked))
+            for asked in (requests.CreateTenant("shop", quotas={"rate": 1}), requests.ListAudit(7))
         ],
-        "admin_result": [encode(administration.Done("shop")), encode(administration.TenantPage([], ""))],
+        "admin_result": [encode(requests.Done("shop")), encode(requests.TenantPage([], ""))],
         "agent_request": [
             encode(agent.Acquire(7, "orders/7", 10_000, 5_000, options=Options(mode=2, permits=1, capacity=2))),
             encode(agent.LeaseQuery("orders/7", 1, renew=True, ttl_ms=1_000)),

@@ -16,7 +16,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from holdfast.protocol import changes, frames, layout, messages
-from holdfast.protocol.admin import requests as administration
+from holdfast.protocol.admin import requests
 from holdfast.protocol.errors import BadMessage, InvalidArgument, InvalidLockID, TooLarge
 from holdfast.protocol.frames import DECODE_ERRORS, QuotaShare, encode
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
@@ -108,9 +108,9 @@ def join_token(data: bytes) -> None:
 
 def admin_result(data: bytes) -> None:
     """Decode the bytes as the response to each kind of administrative request."""
-    for kind in get_args(administration.AdminResult):
+    for kind in get_args(requests.AdminResult):
         try:
-            found = administration.decode_result(data, kind)
+            found = requests.decode_result(data, kind)
         except DECODE_ERRORS:
             continue
         encode(found)
@@ -324,7 +324,7 @@ TARGETS: Final[dict[str, Target]] = {
     "watched": _msgpack(messages.decode_watched),
     "audit_filter": _msgpack(changes.decode_audit_filter),
     "change": _msgpack(changes.decode_change),
-    "admin_call": _msgpack(administration.decode_call),
+    "admin_call": _msgpack(requests.decode_call),
     "admin_result": admin_result,
     "agent_request": agent_request,
     "http_request": http_request,

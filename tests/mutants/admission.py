@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from holdfast.core.channel import Batch, Channel, WriteChannel
+from holdfast.core.base_channel import Channel
+from holdfast.core.batch import Batch
+from holdfast.core.write_channel import WriteChannel
 from holdfast.protocol.messages import Refusal
 
 from .mutant import Mutant, Promise, Selection, patch

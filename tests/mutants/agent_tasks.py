@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast._transport.agent import blocking as agent_socket
-from holdfast._transport.agent import stream as agent_stream
+from holdfast._transport.agent import blocking, stream
 from holdfast._transport.agent.aio import TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -19,12 +18,12 @@ MUTANTS = (
     ),
     Mutant(
         "a task leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
-        patch(agent_stream, "extra_timeout_ms", lambda kind, body: 0),
+        patch(stream, "extra_timeout_ms", lambda kind, body: 0),
         (Selection((f"{_TASKS}::test_waiter_keeps_its_place_while_the_agent_is_stopped",)),),
     ),
     Mutant(
         "a thread leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
-        patch(agent_socket, "extra_timeout_ms", lambda kind, body: 0),
+        patch(blocking, "extra_timeout_ms", lambda kind, body: 0),
         (Selection(("tests/agent/test_threads.py::test_waiter_keeps_its_place_while_agent_is_paused",)),),
     ),
 )  # fmt: skip

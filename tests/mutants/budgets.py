@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_shard.machine.handlers.expiry import Expiry
-from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots import writer
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -14,7 +14,7 @@ _BACKLOG = Selection(("tests/shard/machine/handlers/test_backlog.py::TestWithUnp
 MUTANTS = (
     Mutant(
         "deferred grants are lost in a snapshot", Promise.ALIKE,
-        patch(snapshot_writer, "_deferred_rows", lambda lock_table: []), (_WORK,),
+        patch(writer, "_deferred_rows", lambda lock_table: []), (_WORK,),
     ),
     Mutant(
         "an operation meets deadlines that are not marked", Promise.GATE,

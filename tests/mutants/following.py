@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast._steps import claims, once
-from holdfast.core.channel import WriteChannel
+from holdfast.core.write_channel import WriteChannel
 
 from .mutant import Mutant, Promise, Selection, patch
 

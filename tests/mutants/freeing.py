@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast_shard.machine.snapshots import reader as snapshot_reader
+from holdfast_shard.machine.snapshots import reader
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Hold, Lease, Session, Waiter
 
@@ -50,6 +50,6 @@ MUTANTS = (
     ),
     Mutant(
         "a restored replica takes waiters that are over for waiting ones", Promise.ALIKE,
-        patch(snapshot_reader, "LockTable", _KnowsNoneThatAreOver), (_REPLICAS,),
+        patch(reader, "LockTable", _KnowsNoneThatAreOver), (_REPLICAS,),
     ),
 )  # fmt: skip

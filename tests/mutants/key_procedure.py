@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.core import call, read_channel
+from holdfast.core import base_channel, call
 from holdfast.protocol.frames import Kind
 from holdfast_router.operations import key_procedure, keys
 from holdfast_router.operations.key_state import Key
@@ -55,7 +55,7 @@ MUTANTS = (
     Mutant(
         "key procedure: a delayed deletion removes a later key",
         Promise.KEPT,
-        patch(read_channel, "_PARKED", read_channel._PARKED.replace(bytes([Kind.CREATE]), b"")),
+        patch(base_channel, "_PARKED", base_channel._PARKED.replace(bytes([Kind.CREATE]), b"")),
         _caught_by(f"{_UNANSWERED}[take]"),
     ),
     Mutant(

@@ -4,8 +4,7 @@ from msgspec.structs import replace
 
 from holdfast_shard.backup import contents
 from holdfast_shard.backup import keys as backed_up
-from holdfast_shard.machine.handlers import dispatch, leases, release
-from holdfast_shard.machine.handlers import redis_keys as keys
+from holdfast_shard.machine.handlers import dispatch, leases, redis_keys, release
 from holdfast_shard.machine.handlers.moves import Moves
 from holdfast_shard.machine.handlers.redis_keys import Keys
 from holdfast_shard.machine.handlers.responses import DONE
@@ -16,7 +15,7 @@ _KEYS = Selection(("tests/shard/machine/handlers/test_redis_keys.py",))
 _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
-_matches, _change, _exported, _pins = keys._matches, Keys._change, Keys.export_key, Moves._pins_slot
+_matches, _change, _exported, _pins = redis_keys._matches, Keys._change, Keys.export_key, Moves._pins_slot
 _release = release.Release.release
 
 
@@ -48,10 +47,10 @@ def _mutant(name, breaks, apply, catcher=_KEYS):
 MUTANTS = (
     _mutant(
         "an update ignores the deadline", Promise.ONE_HOLDER,
-        patch(keys, "_matches", lambda key, token, deadline, digest: _matches(key, token, 0, digest)),
+        patch(redis_keys, "_matches", lambda key, token, deadline, digest: _matches(key, token, 0, digest)),
     ),
     _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(Keys, "_change", _keeps_its_token)),
-    _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(keys, "_may_replace", lambda *_: True)),
+    _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(redis_keys, "_may_replace", lambda *_: True)),
     _mutant("a release by token frees a key", Promise.ONE_HOLDER, patch(release.Release, "release", _frees_at_once)),
     _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_KEY", DONE)),
     _mutant(

@@ -7,8 +7,7 @@ from msgspec.structs import replace
 from holdfast_shard.machine.meta_state import layout
 from holdfast_shard.machine.meta_state.joins import JoinTokens
 from holdfast_shard.machine.meta_state.layout import Committed, LayoutState
-from holdfast_shard.node.control import placement
-from holdfast_shard.node.control import voter_plan as membership
+from holdfast_shard.node.control import placement, voter_plan
 from holdfast_shard.node.control.leader_plan import _LeaderPlan
 from holdfast_shard.node.control.placement import _Placement
 from holdfast_shard.node.control.voter_plan import MembershipPlan
@@ -66,11 +65,11 @@ MUTANTS = (
     _mutant("any new list ends a withdrawal", patch(layout, "_may_be_promoted", lambda *_: False), _MACHINE),
     _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "has_synced_layout", lambda *_: True)),
     _mutant("a newcomer that may not vote is promoted", patch(MembershipPlan, "may_vote", lambda *_: True)),
-    _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
+    _mutant("a voter is removed before its replacement", patch(voter_plan, "_has_surplus", lambda g, _: g.outgoing)),
     _mutant(
         "a majority needs a dead node's replacement", patch(MembershipPlan, "dead_outgoing", lambda *_: []), _PLACEMENT
     ),
-    _mutant("a group waits at an even size", patch(membership, "_ready_newcomers_needed", lambda _: 1)),
+    _mutant("a group waits at an even size", patch(voter_plan, "_ready_newcomers_needed", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),
     _mutant("a node joins without a valid token", patch(JoinTokens, "check", lambda *_: None), _JOINS),
     _mutant("a newcomer replaces a node that is up", patch(LayoutState, "check_join", _counts_all_as_down), _JOINS),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.core import read_channel
+from holdfast.core import base_channel
 from holdfast.core.batch import Batch
 from holdfast_router import operation_kinds
 from holdfast_router.meta.directory import Directory
@@ -44,7 +44,7 @@ MUTANTS = (
     ),
     Mutant(
         "meta outage: rejected acquires fill the window", Promise.FULL_TIME,
-        patch(read_channel, "NO_NEW_WORK", None), (Selection(("tests/sdk/core/test_no_new_work.py",)),),
+        patch(base_channel, "NO_NEW_WORK", None), (Selection(("tests/sdk/core/test_no_new_work.py",)),),
     ),
     Mutant(
         "meta outage: a write in flight during a move fills the window", Promise.FULL_TIME,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node import replica_manager as keeper
+from holdfast_shard.node import replica_manager
 from holdfast_shard.node.cluster.joins import JoinServer
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft.compaction import SnapshotTransfer
@@ -48,6 +48,8 @@ MUTANTS = (
         "test_newcomer_replaces_the_node_at_its_address_only_if_that_is_down",
     ),
     _mutant(
-        "an old layout deletes a replica", patch(keeper.ReplicaManager, "is_outdated", lambda *_: False), _SIMULATED
+        "an old layout deletes a replica",
+        patch(replica_manager.ReplicaManager, "is_outdated", lambda *_: False),
+        _SIMULATED,
     ),
 )

@@ -11,15 +11,16 @@ from holdfast._client.lock import Lock
 from holdfast._client.negative_cache import NegativeCache
 from holdfast._util import clock
 from holdfast.core import lease as leases
+from holdfast.core.base_channel import Channel
 from holdfast.core.batch import NO_CALLER, Batch
 from holdfast.core.call import Call
-from holdfast.core.channel import Channel, WriteChannel
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import State
 from holdfast.core.lease import GroupClient, Lease
 from holdfast.core.lock import Hold, PlainLease
 from holdfast.core.runtime import fail
 from holdfast.core.session import SessionCore, SessionPart
+from holdfast.core.write_channel import WriteChannel
 from holdfast.errors import HoldfastError, LockTimeout
 from holdfast.protocol.frames import Event, EventKind, HoldsView, Kind, Reason, Status
 

@@ -12,7 +12,7 @@ from holdfast_router.operations.key_procedure import Procedure
 from holdfast_router.operations.key_state import Key
 from holdfast_router.resp.commands import Context
 from holdfast_shard.backup import contents
-from holdfast_shard.machine.handlers import redis_keys as keys
+from holdfast_shard.machine.handlers import redis_keys
 from holdfast_shard.machine.handlers.moves import Moves
 from holdfast_shard.machine.handlers.redis_keys import Keys
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -69,7 +69,7 @@ MUTANTS = (
         patch(Lock, "key", property(lambda lock: next(iter(lock.holders), None))), _NATIVE,
     ),
     _mutant(
-        "an update ignores its conditions", Promise.ONE_HOLDER, patch(keys, "_matches", lambda *_: True),
+        "an update ignores its conditions", Promise.ONE_HOLDER, patch(redis_keys, "_matches", lambda *_: True),
         "test_late_release_of_an_expired_key_leaves_the_next_key_alone",
     ),
     _mutant(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from holdfast_shard.machine import meta
 from holdfast_shard.machine.meta_state.slot_moves import MoveEnd
-from holdfast_shard.node.control import moves
-from holdfast_shard.node.control import slot_plan as slot_planning
+from holdfast_shard.node.control import moves, slot_plan
 from holdfast_shard.node.replica_manager import ReplicaManager
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
@@ -16,12 +15,12 @@ _KEEPER = Selection(("tests/shard/node/test_replica_manager.py",))
 
 
 def _ends_before_the_import(move, layout, source, target):
-    step = slot_planning.next_step(move, layout, source, target)
+    step = slot_plan.next_step(move, layout, source, target)
     return MoveEnd(move.number, source.last.slots) if step == "import" else step
 
 
 def _ends_with_all_slots(move, layout, source, target):
-    step = slot_planning.next_step(move, layout, source, target)
+    step = slot_plan.next_step(move, layout, source, target)
     return MoveEnd(move.number, move.slots, step.held) if isinstance(step, MoveEnd) else step
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast.core import call, read_channel
-from holdfast.core.read_channel import Channel
+from holdfast.core import base_channel, call
+from holdfast.core.base_channel import Channel
 from holdfast_router.admission import priority
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -19,7 +19,7 @@ MUTANTS = (
     ),
     Mutant(
         "keepalives wait behind delayed batches", Promise.FULL_TIME,
-        patch(read_channel, "KEEPALIVE_BATCHES_MAX", -1), (_ORDER,),
+        patch(base_channel, "KEEPALIVE_BATCHES_MAX", -1), (_ORDER,),
     ),
     Mutant(
         "a cancelled write is sent again", Promise.KEPT,

@@ -19,8 +19,7 @@ from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.grpc.admin import AdminService
 from holdfast_router.grpc.locks import LockService
 from holdfast_router.http import endpoints
-from holdfast_router.operations import local_transport as local_link
-from holdfast_router.operations import locks, streams
+from holdfast_router.operations import local_transport, locks, streams
 from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Get, GetOne, ReleaseOne, Watch
 from holdfast_router.process import Router
 from tests.router.routers import Node
@@ -115,7 +114,7 @@ async def test_change_reaches_many_watchers_over_several_iterations(
         watches = [await router.operations.watch(node.caller(router), Watch(name="watched")) for _ in range(3)]
         for watch in watches:
             await anext(await closing.enter_async_context(aclosing(watch)))
-        monkeypatch.setattr(local_link, "DELIVERED_BYTES_PER_TURN", 1)
+        monkeypatch.setattr(local_transport, "DELIVERED_BYTES_PER_TURN", 1)
         calls = calls_per_iteration(core_watch, "decode_watched")
         grant = await router.operations.acquire(node.caller(router), Acquire(name="watched"))
         states = await asyncio.gather(*map(anext, watches))
@@ -128,7 +127,7 @@ async def test_watchers_catch_up_after_their_link_was_too_far_behind(node: Node,
         watches = [await router.operations.watch(node.caller(router), Watch(name="behind")) for _ in range(3)]
         for watch in watches:
             await anext(await closing.enter_async_context(aclosing(watch)))
-        monkeypatch.setattr(local_link, "UNSENT_BYTES_MAX", 1)
+        monkeypatch.setattr(local_transport, "UNSENT_BYTES_MAX", 1)
         grant = await router.operations.acquire(node.caller(router), Acquire(name="behind"))
         states = await asyncio.gather(*map(anext, watches))
     assert [state.holders[0].token for state in states] == [grant.token] * 3
@@ -139,7 +138,7 @@ async def test_many_watchers_of_a_large_lock_need_no_further_read(node: Node, ro
         watches = [await router.operations.watch(node.caller(router), Watch(name="large")) for _ in range(20)]
         for watch in watches:
             await anext(await closing.enter_async_context(aclosing(watch)))
-        monkeypatch.setattr(local_link, "UNSENT_BYTES_MAX", 8000)  # less than one body for each watcher
+        monkeypatch.setattr(local_transport, "UNSENT_BYTES_MAX", 8000)  # less than one body for each watcher
         monkeypatch.setattr(core_watch, "Call", None)
         await router.operations.acquire(node.caller(router), Acquire(name="large", metadata="m" * 1000))
         states = await asyncio.gather(*map(anext, watches))

@@ -19,7 +19,7 @@ import msgspec
 from holdfast._transport.url import Address, parse_url
 from holdfast.cluster import ClusterStatus, Guardian, fetch_status
 
-from . import processes as counted
+from . import processes as procfs
 from . import report
 from .report import CpuPerCycle, Report
 from .spec import LoadShare, Measurements, Spec, Window
@@ -72,7 +72,7 @@ class _ComponentPids:
     @classmethod
     def from_status(cls, status: ClusterStatus, clients: list[int]) -> _ComponentPids:
         def if_local(pids: list[int]) -> list[int] | None:
-            return pids if pids and all(map(counted.server_is_local, pids)) else None
+            return pids if pids and all(map(procfs.server_is_local, pids)) else None
 
         return cls(clients, if_local([status.router.pid]), if_local([node.pid for node in status.nodes if node.up]))
 
@@ -82,7 +82,7 @@ class _ComponentPids:
 
     def cpu_seconds(self) -> list[float | None]:
         return [
-            None if pids is None else counted.read_cpu_seconds(pids) for pids in (self.client, self.router, self.nodes)
+            None if pids is None else procfs.read_cpu_seconds(pids) for pids in (self.client, self.router, self.nodes)
         ]
 
 

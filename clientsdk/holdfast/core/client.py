@@ -21,12 +21,12 @@ from holdfast.protocol.security.permissions import check_operations, kinds_allow
 from holdfast.protocol.tenants import KeyRole, Principal
 
 from ._stalls import Stalls
-from .channel import WriteChannel
 from .clocks import Clocks
 from .lease import AbstractHold, GroupClient, Lease
 from .local_refusals import LocalRefusals
 from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail, settle
 from .saved import SavedClient, SavedGroup
+from .write_channel import WriteChannel
 
 LOOK_MS: Final = 1000.0
 """The longest sleep while a request is pending or a lock is held.

@@ -30,11 +30,11 @@ from holdfast.protocol.levels import DISTRIBUTED, HARDENED
 from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
+from .base_channel import OVERDUE_MS, Channel
 from .batch import NO_CALLER
-from .channel import WriteChannel
-from .read_channel import OVERDUE_MS, Channel
 from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, fail, settle
 from .trace import TraceContext
+from .write_channel import WriteChannel
 
 MOVED_RETRY_MS: Final = 20.0
 """The pause before retrying an operation that was routed with an outdated slot table, so that the new table can

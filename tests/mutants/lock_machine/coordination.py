@@ -13,8 +13,7 @@ from holdfast_shard.machine.handlers.claims import Claims
 from holdfast_shard.machine.handlers.dispatch import Dispatcher
 from holdfast_shard.machine.handlers.leases import Leases
 from holdfast_shard.machine.handlers.marks import Marks
-from holdfast_shard.machine.snapshots import reader as snapshot_reader
-from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots import reader, writer
 from holdfast_shard.machine.snapshots.format import GlobalsRow
 from holdfast_shard.machine.table import tree
 from holdfast_shard.machine.table.account import Account
@@ -75,8 +74,8 @@ def life_of_a_mark_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def mark_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_writer._lock_row
-    monkeypatch.setattr(snapshot_writer, "_lock_row", lambda lock, level: real(lock, level)[:6])
+    real = writer._lock_row
+    monkeypatch.setattr(writer, "_lock_row", lambda lock, level: real(lock, level)[:6])
 
 
 @MUTANTS.add
@@ -176,14 +175,14 @@ def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_reader._SnapshotReader._load_globals
+    real = reader._SnapshotReader._load_globals
 
-    def read_globals(self: snapshot_reader._SnapshotReader, row: GlobalsRow) -> None:
+    def read_globals(self: reader._SnapshotReader, row: GlobalsRow) -> None:
         for tenant in row.tenants:
             tenant.last_order = 0
         real(self, row)
 
-    monkeypatch.setattr(snapshot_reader._SnapshotReader, "_load_globals", read_globals)
+    monkeypatch.setattr(reader._SnapshotReader, "_load_globals", read_globals)
 
 
 # Metadata, callers and accounts.
@@ -230,4 +229,4 @@ def lock_time_from_before_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def history_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_writer, "_history_rows", lambda lock_table: [])
+    monkeypatch.setattr(writer, "_history_rows", lambda lock_table: [])

@@ -11,8 +11,7 @@ from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
 from holdfast_shard.machine.handlers import dispatch
 from holdfast_shard.machine.handlers.expiry import Expiry
 from holdfast_shard.machine.handlers.release import Release
-from holdfast_shard.machine.snapshots import reader as snapshot_reader
-from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots import reader, writer
 from holdfast_shard.machine.snapshots.writer import Export
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
@@ -192,23 +191,23 @@ def piece_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def snapshot_without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_writer._client_row
+    real = writer._client_row
 
-    monkeypatch.setattr(snapshot_writer, "_client_row", lambda client, answers: real(client, []))
+    monkeypatch.setattr(writer, "_client_row", lambda client, answers: real(client, []))
 
 
 @MUTANTS.add
 def snapshot_without_what_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_writer, "_unfreed_items", lambda lock_table: [])
+    monkeypatch.setattr(writer, "_unfreed_items", lambda lock_table: [])
 
 
 @MUTANTS.add
 def restored_waiters_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot_reader._SnapshotReader._load_waiter
+    real = reader._SnapshotReader._load_waiter
 
-    def waiter(self: snapshot_reader._SnapshotReader, lock: Lock, row: Any) -> None:
+    def waiter(self: reader._SnapshotReader, lock: Lock, row: Any) -> None:
         real(self, lock, row)
         assert lock.queue is not None
         lock.tenant.timers.discard(next(reversed(lock.queue.values())))
 
-    monkeypatch.setattr(snapshot_reader._SnapshotReader, "_load_waiter", waiter)
+    monkeypatch.setattr(reader._SnapshotReader, "_load_waiter", waiter)

@@ -9,7 +9,7 @@ import weakref
 import pytest
 
 from holdfast.core.lease import GroupClient
-from holdfast_router.operations import local_transport as local_link
+from holdfast_router.operations import local_transport
 from holdfast_router.operations.requests import (
     Acquire,
     CreateSession,
@@ -86,7 +86,7 @@ async def test_dropped_link_is_freed_without_the_garbage_collector(node: Node, r
 async def test_only_a_tenant_that_returns_keeps_its_link_when_others_arrive(
     node: Node, router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_link, "NEW_LINKS_MAX", 1)
+    monkeypatch.setattr(local_transport, "NEW_LINKS_MAX", 1)
     seen = []
     for key in (node.key, OTHER, node.key, OTHER):
         await router.operations.get(node.caller(router, key), Get(name="a"))

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import holdfast
-from holdfast.core import read_channel
+from holdfast.core import base_channel
 from holdfast.errors import HoldfastError, InvalidArgument, QuotaExceeded
 from holdfast.protocol.admin.requests import BreakLock, CreateTenant, ListAudit, ShowLock
 from holdfast.protocol.frames import Kind
@@ -99,14 +99,14 @@ def user(node, router):
 @pytest.fixture
 def sent(monkeypatch):
     """Record the kinds of the operations that the router issues."""
-    kinds, call = [], read_channel.Channel.call
+    kinds, call = [], base_channel.Channel.call
 
     def record(channel, caller, kind, *rest, **more):
         if kind != Kind.REGISTER:
             kinds.append(Kind(kind))
         return call(channel, caller, kind, *rest, **more)
 
-    monkeypatch.setattr(read_channel.Channel, "call", record)
+    monkeypatch.setattr(base_channel.Channel, "call", record)
     return kinds
 
 
@@ -341,7 +341,7 @@ async def test_command_that_has_waited_until_its_deadline_is_not_sent(user, sent
 async def test_unanswered_write_is_unknown_and_cannot_undo_a_later_one(user, monkeypatch, later):
     name = f"{{delayed}}/{later.__name__}"
     await user.run(name if later is extend else f"{name}/register", take)
-    monkeypatch.setattr(read_channel, "OUT_LONG_MS", 0.0)
+    monkeypatch.setattr(base_channel, "OUT_LONG_MS", 0.0)
     delayed, send = [], LocalTransport.send
     with monkeypatch.context() as patch:
         patch.setattr(LocalTransport, "send", lambda *message: delayed.append(message))

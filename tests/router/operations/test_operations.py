@@ -32,8 +32,7 @@ from holdfast.errors import (
 from holdfast.protocol.admin.requests import CreateTenant, DeleteTenant, SuspendTenant, TenantMade
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, LockPage, Options, Status
-from holdfast_router.operations import Caller, Operations, locks, session_parts, sessions
-from holdfast_router.operations import local_transport as local_link
+from holdfast_router.operations import Caller, Operations, local_transport, locks, session_parts, sessions
 from holdfast_router.operations.local_transport import Answer, ask
 from holdfast_router.operations.requests import (
     Acquire,
@@ -449,7 +448,7 @@ async def test_list_page_reads_each_group_at_most_once(
         asked.append(group.number)
         return Answer(Status.OK, 0, 0.0, LockPage([], "7:" if not options.cursor else ""))
 
-    monkeypatch.setattr(local_link, "ask", short)
+    monkeypatch.setattr(local_transport, "ask", short)
     first = await one.operations.list_locks(node.caller(one), ListLocks())
     assert (first.locks, len(asked), bool(first.cursor)) == ([], 1, True)
     await one.operations.list_locks(node.caller(one), ListLocks(cursor=first.cursor))

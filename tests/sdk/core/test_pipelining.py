@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core import read_channel
-from holdfast.core.read_channel import PIPELINED_BATCHES_MAX
+from holdfast.core import base_channel
+from holdfast.core.base_channel import PIPELINED_BATCHES_MAX
 from holdfast.core.refusals import SHARE_PAUSES_MS
 from holdfast.protocol.frames import Kind, QuotaShare
 from tests.sdk.service import TENANT, name_in
@@ -37,7 +37,7 @@ def test_only_a_distant_group_gets_several_small_batches(peer: Peer, far: Peer) 
 
 
 def test_pipelining_stops_at_the_limit_of_the_connection(far: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_channel, "PIPELINED_REQUESTS_MAX", 5)
+    monkeypatch.setattr(base_channel, "PIPELINED_REQUESTS_MAX", 5)
     acquire_many(far)
     assert len(far.sent) == 5
 

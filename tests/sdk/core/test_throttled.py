@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
+from holdfast.core.base_channel import THROTTLE_JITTER
 from holdfast.core.call import Call
 from holdfast.core.grant import State
-from holdfast.core.read_channel import THROTTLE_JITTER
 from holdfast.core.runtime import RETRIES_PER_S, RETRIES_PER_SEND, RETRIES_SAVED_MAX, RetryPace
 from holdfast.errors import HoldfastError, OutcomeUnknown, SessionLost, Throttled
 from holdfast.protocol.errors import Code

@@ -19,8 +19,7 @@ from holdfast.protocol.frames import (
     Status,
 )
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.snapshots import reader as snapshot_reader
-from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots import reader, writer
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.measures import bytes_of, work_max
@@ -178,7 +177,7 @@ def test_tenants_take_turns_at_deferred_grants(cluster, one, monkeypatch) -> Non
 
 @pytest.mark.parametrize("shape", ["offers", "sessions", "unfreed"])
 def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, monkeypatch, shape) -> None:
-    monkeypatch.setattr(snapshot_writer, "CHUNK_ROWS", 50)
+    monkeypatch.setattr(writer, "CHUNK_ROWS", 50)
     if shape == "offers":
         many(one, Kind.MARK, "{q}/#", lease=MarkKind.OFFER)
     elif shape == "sessions":
@@ -186,7 +185,7 @@ def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, mon
     else:
         one.batch([Op(Kind.END, lease=lease) for lease in many(one, Kind.ACQUIRE, "{q}/#")])
     encoded = []
-    monkeypatch.setattr(snapshot_writer, "encode", lambda row: encoded.append(row) or msgspec.msgpack.encode(row))
+    monkeypatch.setattr(writer, "encode", lambda row: encoded.append(row) or msgspec.msgpack.encode(row))
     rows, export = cluster.machine.rows_digest(), cluster.machine.export()
     chunks = [next(export)]
     assert len(chunks[0]) < limits.SLOTS + 1000
@@ -204,8 +203,8 @@ def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, mon
 
 
 def test_snapshot_is_loaded_with_few_rows_decoded_or_sorted_in_a_step(cluster, one, monkeypatch) -> None:
-    monkeypatch.setattr(snapshot_writer, "CHUNK_ROWS", 50)
-    monkeypatch.setattr(snapshot_reader, "ORDERS_PER_RUN", 50)
+    monkeypatch.setattr(writer, "CHUNK_ROWS", 50)
+    monkeypatch.setattr(reader, "ORDERS_PER_RUN", 50)
     many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER)
     rows, chunks, handled = cluster.machine.rows_digest(), list(cluster.machine.export()), []
 
@@ -216,8 +215,8 @@ def test_snapshot_is_loaded_with_few_rows_decoded_or_sorted_in_a_step(cluster, o
 
         return call
 
-    monkeypatch.setattr(snapshot_reader, "_decode_locks", counted(snapshot_reader._decode_locks))
-    monkeypatch.setattr(snapshot_reader, "sorted", counted(sorted), raising=False)
+    monkeypatch.setattr(reader, "_decode_locks", counted(reader._decode_locks))
+    monkeypatch.setattr(reader, "sorted", counted(sorted), raising=False)
     for _ in cluster.machine.load(chunks):
         assert len(handled) <= 100
         handled.clear()

@@ -26,7 +26,7 @@ import asyncio, json, subprocess, sys
 from pathlib import Path
 import holdfast
 import holdfast.sync
-from holdfast.core import channel
+from holdfast.core import write_channel
 from holdfast.protocol.installation import uncompiled_advice
 from holdfast_router.dispatch import group
 from holdfast_shard.machine import lock_table
@@ -39,7 +39,7 @@ first = asyncio.run(main())
 with holdfast.sync.connect() as client, client.lock("elsewhere") as lock:
     assert lock.token > first
 status = subprocess.run([Path(sys.executable).with_name("holdfast"), "status", "--json"], stdout=subprocess.PIPE)
-files = [channel.__file__, group.__file__, lock_table.__file__]
+files = [write_channel.__file__, group.__file__, lock_table.__file__]
 compiled = json.loads(status.stdout)["nodes"][0]["compiled"]
 print(json.dumps({"files": files, "compiled": compiled, "advice": uncompiled_advice()}))
 """

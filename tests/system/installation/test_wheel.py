@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core import channel
+from holdfast.core import write_channel
 from holdfast_router.dispatch import group
 from holdfast_shard.machine.table import lock_table
 
@@ -74,6 +74,6 @@ def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> N
 
 def test_editable_install_runs_uncompiled_sources() -> None:
     """``make`` installs the checkout in editable mode, which compiles nothing, so edits take effect at once."""
-    for module in (channel, group, lock_table):
+    for module in (write_channel, group, lock_table):
         assert Path(str(module.__file__)).is_relative_to(ROOT)
         assert Path(str(module.__file__)).suffix == ".py"

@@ -20,10 +20,10 @@ from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.parallel import Attempt, Parallel, Pending, check_accepted
 from holdfast._transport.base import Transport
 from holdfast._util.arguments import Seconds, ttl_ms_of
+from holdfast.core.base_channel import THROTTLE_BACKOFF_MS
 from holdfast.core.duration import DurationLimit
 from holdfast.core.grant import HELD, LOST
 from holdfast.core.lock import Hold
-from holdfast.core.read_channel import THROTTLE_BACKOFF_MS
 from holdfast.errors import (
     InvalidArgument,
     LockLost,

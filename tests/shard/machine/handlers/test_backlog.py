@@ -13,7 +13,7 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
-from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots import writer
 from holdfast_shard.machine.table import name_index, work
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Client, Cluster, Op
@@ -44,7 +44,7 @@ class CheckedWorld(World):
 def test_random_traces_keep_all_invariants_with_tiny_work_budgets(
     seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot_writer, "CHUNK_ROWS", 1)
+    monkeypatch.setattr(writer, "CHUNK_ROWS", 1)
     monkeypatch.setattr(name_index, "PAGE_MAX", 2)
     for seed in seeds:
         rng = Random(seed)

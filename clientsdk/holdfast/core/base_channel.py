@@ -1,7 +1,7 @@
 """Sends operations to one shard group in batches and delivers the responses.
 
 Operations are collected into a batch while the in-flight window is full. A batch is retried until it gets a response or
-its deadline passes. The subclass in :mod:`holdfast.core.channel` adds what makes it safe to retry writes.
+its deadline passes. The subclass in :mod:`holdfast.core.write_channel` adds what makes it safe to retry writes.
 """
 
 from __future__ import annotations
@@ -103,8 +103,11 @@ def pending_write_error(name: str) -> Unavailable:
 
 
 class Channel:
-    """The channel for reads. Reads change nothing, so they need no sequence numbers and are dropped at their
-    deadline."""
+    """Batches, sends and retries operations.
+
+    Reads use this class directly. They change nothing, so they need no sequence numbers and are dropped at their
+    deadline.
+    """
 
     message: int = Msg.READ
 

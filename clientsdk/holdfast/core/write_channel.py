@@ -1,7 +1,7 @@
 """Numbers the writes to one shard group, and defers lazy releases.
 
 Every copy of a write batch has the same sequence numbers, so any hop may safely lose or duplicate it. The base class in
-:mod:`holdfast.core.read_channel` batches, sends and retries the operations.
+:mod:`holdfast.core.base_channel` batches, sends and retries the operations.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from holdfast.protocol.frames import Options, Status
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg
 
+from .base_channel import BATCH_OPEN_DIVISOR, Channel
 from .batch import RELEASE, Batch, OperationCaller
-from .read_channel import BATCH_OPEN_DIVISOR, Channel
 from .runtime import Runtime
 
 _UNREGISTERED: Final = int(Status.UNREGISTERED)
