@@ -46,6 +46,7 @@ def run_release(version: str, options: list[str]) -> int:
         command = [
             *(sys.executable, "-m", "pytest", "-p", "expected_failures", f"--release={version}"),
             *("-o", f"testpaths={' '.join(PUBLIC_TESTS)}", "-m", "not soak", "--continue-on-collection-errors"),
+            "--tb=native",  # Other styles parse the source of each expected failure, which can crash Python 3.11.2.
         ]
         return subprocess.run([*command, *options], cwd=tree, check=False).returncode
 

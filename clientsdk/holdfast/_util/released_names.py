@@ -292,6 +292,7 @@ RENAMED: Final = {
 RENAMED_IN_MODULE: Final = {
     "holdfast._client.agent_lock": {"Lock.take": "run_acquire"},
     "holdfast._client.base_lock": {
+        "BaseLock._link": "_transport",
         "BaseLock.abandon": "cancel_or_release",
         "BaseLock.give_up": "release_or_raise",
         "BaseLock.leave": "exit_block",
@@ -299,6 +300,7 @@ RENAMED_IN_MODULE: Final = {
         "BaseLock.link": "transport",
         "BaseLock.take": "run_acquire",
     },
+    "holdfast._client.client": {"Client._link": "_transport"},
     "holdfast._client.connecting": {
         "Claim": "holdfast._client.recipes.claims.Claim",
         "Election": "holdfast._client.recipes.election.Election",
@@ -1490,7 +1492,6 @@ RENAMED_IN_MODULE: Final = {
     },
     "holdfast_shard.node.cluster.old_copies": {"WriteNumbers.learn": "merge"},
     "holdfast_shard.node.cluster.peers": {
-        "Peers.__init__(requires=)": "required_level",
         "Peers.accepted": "on_accepted",
         "Peers.closed": "on_closed",
         "Peers.down": "down_nodes",

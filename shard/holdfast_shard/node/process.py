@@ -151,7 +151,7 @@ class Node:
             tls=tls,
             members=self.members,
             writes=self._write_numbers,
-            required_level=lambda: self.formation.requires,
+            requires=lambda: self.formation.requires,
             clocks=self.clocks,
             on_connected=self._on_peer_connected,
             on_disconnected=self._on_peer_disconnected,

@@ -51,7 +51,7 @@ class Peers:
         tls: Certificates | None,
         members: Members,
         writes: WriteNumbers,
-        required_level: Callable[[], int],
+        requires: Callable[[], int],
         clocks: Clocks,
         on_connected: Callable[[int], None],
         on_disconnected: Callable[[int], None],
@@ -59,7 +59,7 @@ class Peers:
         on_unfinished: Callable[[int], None] = lambda _: None,
         silence_s_min: float = 0.0,
     ) -> None:
-        """Create the connection set. ``required_level`` returns the level that every peer must support.
+        """Create the connection set. ``requires`` returns the level that every peer must support.
 
         ``on_message`` receives the peer's node number, followed by the arguments of a :attr:`Connection.receivers`
         callback. It may also be assigned later, but before the first connection. ``on_unfinished`` receives the
@@ -71,7 +71,7 @@ class Peers:
         self._tls = tls
         self._members = members
         self._write_numbers = writes
-        self._required_level = required_level
+        self._required_level = requires
         self._clocks = clocks
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected

@@ -46,7 +46,7 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        required_level=lambda: formation.requires,
+        requires=lambda: formation.requires,
         clocks=Clocks(lambda: 0.0, lambda: 0.0), on_connected=lambda peer: came.put_nowait("taken"),
         on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
@@ -65,7 +65,7 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        required_level=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
     peers.start()
@@ -88,7 +88,7 @@ async def test_peer_that_stops_inside_a_message_is_reported_and_kept_for_the_min
     )
     peers = Peers(
         formation, 2, tls=None, members=members, writes=no_writes(),
-        required_level=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
         on_unfinished=unfinished.append, silence_s_min=0.2,
     )  # fmt: skip
