@@ -1,4 +1,4 @@
-"""The examples in the README and docs/guide/sdk.md run as written, against a local cluster."""
+"""The examples in the README and the SDK's guide and reference run as written, against a local cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.optional import needs
 from tests.system.integration.examples import BIN, ROOT, blocks, run
 
 README = (ROOT / "README.md").read_text()
-SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text()
+SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text() + (ROOT / "docs" / "reference" / "sdk.md").read_text()
 TESTING = (ROOT / "docs" / "internals" / "testing.md").read_text()
 
 
@@ -61,20 +61,20 @@ def test_readme_program_prints_token(settings: dict[str, str]) -> None:
 
 
 SAID = [
-    "",
     r"token \d+ remaining 30\nheld True \S+\ntried True\n",
+    "",
     r"lost STOLEN maintenance\n",
+    r"token \d+\n",
+    r"\{'token': \d+\}\n",
+    r"\{'token': \d+\}\n",
     r"shipping 7 with token \d+\n",
-    r"task 0 holds it\ntask 1 holds it\ntask 2 holds it\n",
     r"reindexing with token \d+\nediting with token \d+\n",
     "",
     r"held 100\n",
     r"holder b'ada' free 0\ncheck True True\nnames \['reports/1'\]\nlost FORCED\n",
     r"held True 0\n",
-    r"token \d+\n",
-    r"\{'token': \d+\}\n",
-    r"\{'token': \d+\}\n",
     r"holdfast acquire\nholdfast release\ncheckout\n",
+    r"task 0 holds it\ntask 1 holds it\ntask 2 holds it\n",
 ]
 
 
