@@ -131,8 +131,9 @@ class Admin(AdminTransport):
             plan: The plan that provides the default weight and quotas: ``free``, ``standard`` or ``unlimited``.
             weight: The tenant's share of a busy shard group relative to other tenants, from 1 to 1,000. The default
                 comes from the plan.
-            **quotas: The quotas that differ from the plan, such as ``rate=500``. The names are the fields of
-                ``holdfast.protocol.tenants.Quotas``.
+            **quotas: The quotas that differ from the plan, such as ``rate=500``. The names are ``rate``, ``burst``,
+                ``in_flight``, ``held``, ``sessions``, ``waiters``, ``waiters_per_lock``, ``ttl_ms`` and
+                ``metadata_bytes``.
 
         Returns:
             The tenant and its first API key, which has the role ``admin``. The key cannot be retrieved again.
@@ -143,7 +144,7 @@ class Admin(AdminTransport):
         return await self._request(requests.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
-        """Iterate over all tenants in the order of their ids. This requires the operator's key.
+        """Iterate over all tenants in the order of their ids. A tenant's key lists only its own tenant.
 
         Yields:
             The settings, quotas and keys of each tenant.

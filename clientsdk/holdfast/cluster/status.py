@@ -14,7 +14,7 @@ import msgspec
 from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import STAGGER_S_MAX
-from holdfast._transport.url import Address
+from holdfast._transport.url import Address, parse_url
 from holdfast._util.fork import delaying_forks
 from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import DECODE_ERRORS, encode
@@ -30,12 +30,12 @@ _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
 
 def fetch_status(
-    address: Address, api_key: str, *, timeout_s: float = 10.0, tls: ssl.SSLContext | None = None
+    address: str | Address, api_key: str, *, timeout_s: float = 10.0, tls: ssl.SSLContext | None = None
 ) -> ClusterStatus:
     """Fetch the status of a cluster from the first router that responds.
 
     Args:
-        address: The addresses of the routers.
+        address: The service URL, such as ``holdfast://10.0.0.1:8420,10.0.0.2:8420``.
         api_key: The operator key for the full status, or a tenant's key for a summary.
         timeout_s: The seconds to wait for each router. The next router is tried while a slow one is still awaited.
         tls: The TLS context to use instead of the default, if the address requires TLS.
@@ -44,9 +44,12 @@ def fetch_status(
         The status of the router and of every node and replica.
 
     Raises:
+        holdfast.InvalidArgument: The URL is invalid.
         holdfast.Unavailable: No router responded in time.
         holdfast.HoldfastError: The router rejected the request, for example because the key is invalid.
     """
+    if isinstance(address, str):
+        address = parse_url(address)
     trust = as_trust_store(tls) if address.tls else None
     results: SimpleQueue[ClusterStatus | Exception] = SimpleQueue()
 

@@ -15,7 +15,6 @@ import msgspec
 import pytest
 
 from holdfast._transport.discovery import Credentials
-from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
 from holdfast.protocol.installation import compile_command
 from tests.cli.processes import gone
@@ -74,7 +73,7 @@ def test_commands_in_another_terminal_find_cluster_without_settings(up: Up) -> N
 def test_up_reports_dead_node_and_keeps_running(up: Up) -> None:
     up.await_ready()
     found = up.credentials()
-    victim = fetch_status(parse_url(found.url), found.operator_key).nodes[1].pid
+    victim = fetch_status(found.url, found.operator_key).nodes[1].pid
     os.kill(victim, signal.SIGKILL)
     up.await_said(f"node 2 (pid {victim}) has exited")
     assert holdfast("status", environment=up.environment).returncode == 1
