@@ -420,7 +420,7 @@ class Admin(AdminTransport):
         return await self._request_newer(requests.ShowHistory(name, tenant, limit), LockHistory)
 
     async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> ContendedList:
-        """Return the locks that callers waited for most in the last minute. The figures are based on a sample.
+        """Return the locks that callers waited for most in the last minute. The results are based on a sample.
 
         Args:
             tenant: The id of the tenant. The default is the tenant of the API key.

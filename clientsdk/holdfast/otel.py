@@ -223,7 +223,7 @@ def _instruments_of(configured: MeterProvider | None) -> _Instruments:
 
 
 class Reporter:
-    """Runs the calls of one link and reports their spans and metrics. After construction, provider errors are only
+    """Runs the calls of one transport and reports their spans and metrics. After construction, provider errors are only
     logged."""
 
     def __init__(

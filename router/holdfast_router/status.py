@@ -170,7 +170,7 @@ def _unreported_router(router: RouterRecord) -> dict[str, Any]:
 
 
 class GroupStats(NamedTuple):
-    """A tenant's figures, as the groups report them."""
+    """A tenant's stats, as the groups report them."""
 
     used: Amounts
     failures: dict[str, int]

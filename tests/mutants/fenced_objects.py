@@ -15,7 +15,7 @@ def _deletes_any_content(store: object, bucket: str, key: str, content: str | No
 
 
 def _ignores_the_history(self: s3._PointerSwap, current: s3._Pointer) -> bool:
-    return current.content is not None and current.content == self._content_key
+    return current.content_key is not None and current.content_key == self._content_key
 
 
 _DELETE_CONTENT = s3._delete_content

@@ -87,8 +87,8 @@ class LockTransport(Protocol):
 class BaseLock(SharedLockObject[Owner]):
     """The base class of all lock objects.
 
-    When tasks or threads share a lock object, each acquires through its own copy, called its *place* (see
-    :meth:`_for_caller`). Public properties describe the caller's place. The step coroutines act on the object itself
+    When tasks or threads share a lock object, each acquires through its own copy, called its *handle* (see
+    :meth:`_for_caller`). Public properties describe the caller's handle. The step coroutines act on the object itself
     and never check the current task or thread, because another thread may run them.
     """
 
@@ -173,7 +173,7 @@ class BaseLock(SharedLockObject[Owner]):
         it."""
 
     def _for_caller(self) -> Self:
-        """Return the lock object (the place) through which the calling task or thread has acquired."""
+        """Return the lock object (the handle) through which the calling task or thread has acquired."""
         raise NotImplementedError
 
     def _notify_loss(self, reason: Reason) -> None:
@@ -394,7 +394,7 @@ class BaseLock(SharedLockObject[Owner]):
     # Steps: acquiring.
 
     async def _wait_ready(self, wait_ms: int | None = None) -> None:
-        """Wait until the link can send an acquire."""
+        """Wait until the transport can send an acquire."""
         await self._transport.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
 
     async def run_acquire(self, wait_ms: int | None = None) -> None:

@@ -1,4 +1,7 @@
-"""Validates the arguments of locks and recipes and creates them. ``kind`` is the class for asyncio or for threads."""
+"""Validates the arguments of locks and recipes and creates them.
+
+``lock_class`` is the class for asyncio or for threads.
+"""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ class Lock(BaseLock[_Task]):
         if transport is self._transport or any(not task.get_loop().is_closed() for task in blocks):
             return
         if not old.core.closed and any(handle._remaining() or not handle.idle for handle in self._handles):
-            return  # The kit keeps the old link open for this lock.
+            return  # The kit keeps the old transport open for this lock.
         # The listener is the ``Session``, whose module imports this one.
         session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
         self._transport, self._task, self._awaiter, self._callers, self._cancelled = transport, None, None, (), False
@@ -361,7 +361,7 @@ class Lock(BaseLock[_Task]):
                 self._owner = task
             else:
                 awaiter = direct_awaiter(task) if not self.idle else None
-                # Reuse the place of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
+                # Reuse the handle of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
                 handle = self._handle_for(awaiter if self._is_owned_by(awaiter) else task)
                 self._share_with_child_tasks(handle)
             if (

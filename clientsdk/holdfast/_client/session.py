@@ -88,7 +88,7 @@ class Session:
 
     @property
     def core(self) -> SessionCore:
-        """The protocol state of the session on the client's current link.
+        """The protocol state of the session on the client's current transport.
 
         :meta private:
         """

@@ -36,7 +36,7 @@ class _LostGrant:
 
 
 class SharedLockObject(Generic[Owner]):
-    """Gives each task or thread (an *owner*) its own *place*, which is the lock object through which it acquires.
+    """Gives each task or thread (an *owner*) its own *handle*, which is the lock object through which it acquires.
 
     The first owner uses the object itself. An owner that arrives while the object is in use gets another object with
     the same arguments, which waits for its turn in the service like any other lock.
@@ -134,7 +134,7 @@ class SharedLockObject(Generic[Owner]):
         """Whether this object itself holds the lock at this moment, according to the local clock."""
         raise NotImplementedError
 
-    # The state of one place.
+    # The state of one handle.
 
     @property
     def _admits_first_block(self) -> bool:
@@ -158,7 +158,7 @@ class SharedLockObject(Generic[Owner]):
         """Whether this object itself has a grant that its task or thread has not released. The grant may have ended."""
         return self._is_granted or (self._awaits_release and not self._is_orphaned)
 
-    # Choosing a place.
+    # Choosing a handle.
 
     @property
     def _handles(self) -> tuple[Self, ...]:

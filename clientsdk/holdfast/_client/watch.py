@@ -60,5 +60,5 @@ class Watching:
     def __del__(self) -> None:
         watch = getattr(self, "_watch", None)
         if watch is not None and watch.lives:
-            # The finalizer can run in any thread, so pass the work to the link.
+            # The finalizer can run in any thread, so pass the work to the transport.
             self._transport.call_soon(watch.end)

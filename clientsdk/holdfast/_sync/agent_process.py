@@ -57,7 +57,7 @@ class AgentProcess(ProcessClient):
             if transport is None or transport.core.closed:
                 transport = self._agent = BlockingAgentTransport(address, api_key, timeout_s, router_client, telemetry)
                 transport.core.pool.describe(process())
-                # This finalizer only keeps the link alive. Otherwise the garbage collector would close its sockets
+                # This finalizer only keeps the transport alive. Otherwise the garbage collector would close its sockets
                 # before __del__ runs.
                 weakref.finalize(self, id, transport)
             if address.hosts and not transport.is_there():
@@ -79,7 +79,7 @@ class AgentProcess(ProcessClient):
         return super().transport
 
     def _own_transport(self) -> ThreadTransport | None:
-        return self._agent  # The link to a router belongs to ``_router_client``.
+        return self._agent  # The transport to a router belongs to ``_router_client``.
 
     @property
     def agent_core(self) -> AgentCore | None:
@@ -102,7 +102,7 @@ class AgentProcess(ProcessClient):
         super().forked()
 
     def release_at_exit(self) -> None:
-        # The agent's link may hold locks even during a fallback. The router's client releases its own locks.
+        # The agent's transport may hold locks even during a fallback. The router's client releases its own locks.
         agent = self._agent
         if agent is not None and not agent.core.closed and agent.core.keeps_alive:
             agent.run(agent.release_at_exit())

@@ -1,4 +1,4 @@
-"""The lock for threads. It adds the blocking calls to ``BaseLock``, and handles interruptions, forks and link
+"""The lock for threads. It adds the blocking calls to ``BaseLock``, and handles interruptions, forks and transport
 changes."""
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Lock(BaseLock[threading.Thread]):
     def _bind(
         self, process: ProcessClient, session: Callable[[], SessionOfLocks] | None = None, max_hold_ms: int = 0
     ) -> Self:
-        """Finish initialising a new lock. ``process`` provides the link and ``session`` the lease, also after a
+        """Finish initialising a new lock. ``process`` provides the transport and ``session`` the lease, also after a
         fork."""
         self._process = process
         self._session = session
@@ -80,7 +80,7 @@ class Lock(BaseLock[threading.Thread]):
     def _schedule_expiry_check(self) -> None:
         self._process.schedule_expiry_check(self._transport, self._hold)
 
-    # Changing the link: after a fork, after a restart of the client, and when an agent comes or goes.
+    # Changing the transport: after a fork, after a restart of the client, and when an agent comes or goes.
 
     def _follow_transport(self) -> None:
         """Switch to the current transport. A held lock stays on its old one until it is released, except in a forked
@@ -113,7 +113,7 @@ class Lock(BaseLock[threading.Thread]):
         )
 
     def _switch_transport(self) -> None:
-        """Replace the hold with an unused one on the current link."""
+        """Replace the hold with an unused one on the current transport."""
         old, transport = self._hold, self._process.transport
         if old.state is not IDLE and not old.core.closed:
             # Another object takes over the old hold, so that its end is not mistaken for the end of the new one.
@@ -140,7 +140,7 @@ class Lock(BaseLock[threading.Thread]):
         self.cancel_or_release()
 
     def _run(self, step: Coroutine[Any, Any, T]) -> T:
-        """Run a step on the link through which the lock is held."""
+        """Run a step on the transport through which the lock is held."""
         transport = self._transport if not self._transport.core.closed else self._process.transport
         return transport.run(step)
 
@@ -309,7 +309,7 @@ class Lock(BaseLock[threading.Thread]):
     def _acquire_here(self, wait_ms: int | None, transport: ThreadTransport) -> None:
         """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names one.
 
-        ``transport`` is the process's current link, which the caller has just looked up.
+        ``transport`` is the process's current transport, which the caller has just looked up.
         """
         if self._transport is not transport and not self._remaining():
             self._switch_transport()
@@ -330,7 +330,7 @@ class Lock(BaseLock[threading.Thread]):
                 started_ms = now_ms
                 self._switch_transport()
         if self._lost is not None or self._callbacks:
-            self._transport.watch()  # the program may have subscribed to losses on an earlier link
+            self._transport.watch()  # the program may have subscribed to losses on an earlier transport
         if self._lost is not None and self._lost.is_set():
             with self._handles_mutex:
                 if not self._hold.reason:  # else it has been lost again

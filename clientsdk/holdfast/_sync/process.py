@@ -40,7 +40,7 @@ _creation_mutex = threading.RLock()
 
 
 class ThreadCore(Backend, Protocol):
-    """The part of a link's core that the client for threads uses."""
+    """The part of a transport's core that the client for threads uses."""
 
     @property
     def keeps_alive(self) -> bool: ...
@@ -74,7 +74,7 @@ class ThreadTransport(LockTransport, Protocol):
 def client_of(transport: ThreadTransport) -> Client:
     """Return an asyncio client whose calls run through ``transport``.
 
-    An agent's link supports only some of these calls.
+    An agent's transport supports only some of these calls.
     """
     return Client(cast(Transport, transport))
 
@@ -112,14 +112,14 @@ class ProcessClient:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the client of this process has been closed. Unlike ``transport``, this never creates a link."""
+        """Whether the client of this process has been closed. Unlike ``transport``, this never creates a transport."""
         return self._transport is not None and self._transport.core.closing
 
     def _new_transport(self) -> ThreadTransport:
         return self._create_transport() if self._substitute is None else self._substitute(self)
 
     def restart(self, substitute: Callable[[ProcessClient], ThreadTransport]) -> ThreadTransport | None:
-        """Switch to the test kit's links, as after a fork. Return the previous link, which the caller must close."""
+        """Switch to the test kit's transports, as after a fork. Return the previous one for the caller to close."""
         with _creation_mutex:
             transport, self._transport, self._substitute = self._transport, None, substitute
             self.restarts += 1
@@ -132,7 +132,7 @@ class ProcessClient:
         return self._client
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on this process's link, and block until it returns."""
+        """Run a coroutine on this process's transport, and block until it returns."""
         return self.transport.run(work)
 
     def iterate(self, items: AsyncIterator[T]) -> Generator[T, None, None]:
@@ -202,7 +202,7 @@ class ProcessClient:
         warn_of_forgotten_client()
 
     def _close_when_idle(self, transport: ThreadTransport) -> None:
-        """Close the link once it holds no locks. A thread may still rely on a lock whose object was garbage
+        """Close the transport once it holds no locks. A thread may still rely on a lock whose object was garbage
         collected."""
         while transport.core.holds_locks and not transport.core.closed:
             time.sleep(RECHECK_S)

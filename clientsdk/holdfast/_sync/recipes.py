@@ -152,7 +152,7 @@ class Election:
     def __init__(self, process: ProcessClient, make: Callable[[], election.Election]) -> None:
         self._process = process
         self._create_election = make
-        """The function that returns the election on the current link, also in a forked child."""
+        """The function that returns the election on the current transport, also in a forked child."""
         self.name = make().name
 
     def __repr__(self) -> str:

@@ -36,7 +36,7 @@ class Session:
     def __init__(self, process: ProcessClient, make: Callable[[], holdfast.Session]) -> None:
         self._process = process
         self._create_session = make
-        """The function that creates a new session on the current link, also in a forked child."""
+        """The function that creates a new session on the current transport, also in a forked child."""
         self._callbacks: list[SessionLostCallback] = []
         self._block: Block | None = None
         self._start()
@@ -79,7 +79,7 @@ class Session:
 
     @property
     def wrapped(self) -> holdfast.Session:
-        """The asyncio session that implements this one on the current link.
+        """The asyncio session that implements this one on the current transport.
 
         :meta private:
         """
@@ -234,7 +234,9 @@ class Session:
 
     def _end_in_background(self) -> None:
         self._block = None
-        if self._transport is self._process.transport:  # else its locks have ended with their link, or are a parent's
+        if (
+            self._transport is self._process.transport
+        ):  # else its locks have ended with their transport, or are a parent's
             self._transport.call_in_background(partial(self._session.core.end, None))
 
     def __enter__(self) -> Self:

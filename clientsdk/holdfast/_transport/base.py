@@ -158,7 +158,7 @@ class Transport(Dialer):
         raise NotImplementedError
 
     def notify(self, callback: Callable[[T], object], value: T) -> None:
-        """Schedule ``callback(what)``. If the callback returns a coroutine, run that too."""
+        """Schedule ``callback(value)``. If the callback returns a coroutine, run that too."""
         raise NotImplementedError
 
     def log(self, level: int, text: str, *args: object) -> None:

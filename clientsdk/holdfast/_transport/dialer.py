@@ -40,7 +40,7 @@ URGENT_MS: Final = 7000.0
 JITTER_DIVISOR: Final = 16
 JITTER_MS_MAX: Final = 2000.0
 """The longest random pause before a client with nothing to send reconnects, so that a router's clients do not all
-arrive at the next one together. The pause is at most ``1 / SPREAD_PART`` of the shortest remaining lease."""
+arrive at the next one together. The pause is at most ``1 / JITTER_DIVISOR`` of the shortest remaining lease."""
 BACKLOG_MAX: Final = 1024
 """The most slot tables and announcements that a router may send during a probe."""
 

@@ -71,7 +71,7 @@ class Origin:
         return self._packed
 
     def register(self, *parts: Any) -> None:
-        """Record the objects that the kit restarts: an asyncio client and its link, or the ``ProcessClient``
+        """Record the objects that the kit restarts: an asyncio client and its transport, or the ``ProcessClient``
         objects."""
         for part in parts:
             part.origin = self

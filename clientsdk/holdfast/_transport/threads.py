@@ -7,7 +7,7 @@ them.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # typeshed leaves it out; see _mask
+import _signal  # type: ignore[import-not-found]  # typeshed leaves it out; see _sigmask
 import _thread
 import contextlib
 import logging

@@ -176,7 +176,7 @@ class HeldLock:
         core, options = self.upstream.core, Options(metadata=self.disown())
         if core.group_of(self.name).level < DELEGATING:
             waiter.set_result(None)
-        else:  # drop() may also send a SETTLE, but that one does not report its result.
+        else:  # disown() may also send a SETTLE, but that one does not report its result.
             Call(core, _HandOverWaiter(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
 
     def renewal_changed(self) -> None:

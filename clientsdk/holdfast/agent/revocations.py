@@ -1,7 +1,8 @@
 """Decides which processes keep their locks when an API key is revoked or expires.
 
-A lock cannot leave the link that acquired it. That link therefore reconnects with the key to which one of its processes
-has changed. Its other processes have shown no valid key, so the agent stops serving them, as a router would.
+A lock cannot leave the transport that acquired it. That transport therefore reconnects with the key to which one of
+its processes has changed. Its other processes have shown no valid key, so the agent stops serving them, as a
+router would.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from .upstream import KeyTransport
 def apply_revocations(
     transports: Collection[KeyTransport], processes: Iterable[Process], has_key_file: Callable[[Process], bool]
 ) -> None:
-    """Give each revoked link a successor, and bar the processes that have only revoked keys."""
+    """Give each revoked transport a successor, and bar the processes that have only revoked keys."""
     keys = {transport.upstream: transport.keys for transport in transports}
     is_any_revoked = any(each.revocation is not None for each in keys.values())
     for process in processes:

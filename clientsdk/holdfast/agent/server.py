@@ -449,7 +449,7 @@ class AgentServer:
                 self._change_key(process, key)
 
     def _change_key(self, process: Process, key: str) -> None:
-        """Use this key for the process's new requests. Its existing locks stay with the link that acquired them."""
+        """Use this key for the process's new requests. Its existing locks stay with their transport."""
         record, transport = self._records[process], self._links[key]
         if key == record.key:
             return
@@ -471,7 +471,7 @@ class AgentServer:
                 await transport.ready()
             except (Unauthenticated, Forbidden):
                 self._logins.failed(handshake.caller, hello.key)
-                self._close_unused(hello.key)  # Otherwise the link would keep retrying the rejected key.
+                self._close_unused(hello.key)  # Otherwise the transport would keep retrying the rejected key.
                 raise
             _check_transport_key(transport, hello.key_file_tenant)
             self._logins.succeeded(hello.key)
@@ -535,7 +535,8 @@ class AgentServer:
             self._restart_idle_timer(key)
         else:
             del self._links[key]
-            transport.upstream.idle.close()  # Otherwise closing the link would release locks during their lock delay.
+            # Otherwise closing the transport would release locks during their lock delay.
+            transport.upstream.idle.close()
             closing = self._loop.create_task(transport.close())
             self._closing_tasks.add(closing)
             closing.add_done_callback(self._closing_tasks.discard)
@@ -710,7 +711,7 @@ class AgentServer:
 
 
 def _check_transport_key(transport: KeyTransport, tenant: int | None) -> None:
-    """Raise an error if the link's key is rejected, or belongs to another tenant than the process requires."""
+    """Raise an error if the transport's key is rejected, or belongs to another tenant than the process requires."""
     if transport.refusal is not None:
         raise copy(transport.refusal)
     if tenant and tenant != transport.tenant:

@@ -21,12 +21,12 @@ TIMEOUT_S: Final = 5.0
 
 
 class TransportKeys(KeySource):
-    """The key of a link, and the key with which the link keeps its locks after a revocation."""
+    """The key of a transport, and the key with which the transport keeps its locks after a revocation."""
 
     def __init__(self, key: str) -> None:
         super().__init__(key)
         self.successor = ""
-        """A key of the same tenant to which a process of the link has changed."""
+        """A key of the same tenant to which a process of the transport has changed."""
         self.revocation: HoldfastError | None = None
         self.revoked_ms = inf
 
@@ -51,7 +51,7 @@ class KeyTransport(AsyncTransport):
         settings: Settings = DEFAULTS,
         **kwargs: Any,
     ) -> None:
-        """Create the link. Additional keyword arguments are passed to :class:`AsyncTransport`."""
+        """Create the transport. Additional keyword arguments are passed to :class:`AsyncTransport`."""
         super().__init__(address, api_key, TIMEOUT_S, tls, **kwargs)
         self.upstream = Upstream(self.core, settings)
         self.welcome: Welcome | None = None

@@ -1,7 +1,7 @@
 """One load process, run as ``python -m holdfast.bench.load``.
 
 The process reads a `LoadShare` and prints ``ready``. It generates load until it reads a `Window`, and only then
-evaluates its measurements and writes them as a `Measurements`.
+evaluates and writes its `Measurements`.
 """
 
 from __future__ import annotations

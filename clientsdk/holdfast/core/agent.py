@@ -290,7 +290,7 @@ class AgentCore:
     def _note_loss(self, lost: Lost) -> None:
         key = (lost.name, lost.token)
         if key not in self.held:
-            # Store the loss before the second check, so that either this method or granted() sees it.
+            # Store the loss before the second check, so that either this method or on_granted() sees it.
             self._early_losses[key] = lost
             if len(self._early_losses) > EARLY_LOSSES_MAX:
                 self._early_losses.pop([*self._early_losses][0], None)  # noqa: RUF015 - another thread may change it during a loop

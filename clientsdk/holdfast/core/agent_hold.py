@@ -560,7 +560,7 @@ class AgentHold:
         if self.state is not LOST or core.closing:  # close() releases every lock itself.
             return
         if (self.name, self.token) in core.breaking:
-            pass  # AgentCore.broken_first releases it.
+            pass  # AgentCore.losing_before_break releases it.
         elif self._releases_later:
             core.release_later(self.name, self.token)
         else:

@@ -65,14 +65,14 @@ KEEPALIVE_BATCHES_MAX: Final = 2
 """The number of keepalive-only batches that may be in flight beyond the window.
 
 A router may delay the batches in flight. A keepalive therefore waits for room in the window for at most ``1 /
-KEEPALIVE_WAIT_PART`` of its TTL, and is then sent in a keepalive-only batch.
+KEEPALIVE_WAIT_DIVISOR`` of its TTL, and is then sent in a keepalive-only batch.
 """
 TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
 """The time past a request's deadline after which the request counts as lost. A router responds by the deadline."""
 RETRY_MS: Final = 10.0
 BATCH_OPEN_DIVISOR: Final = 8
-"""A queued batch accepts new operations only during the first ``1 / SHARED_TIME`` of the timeout.
+"""A queued batch accepts new operations only during the first ``1 / BATCH_OPEN_DIVISOR`` of the timeout.
 
 All operations in a batch share its deadline, so later ones would have too little time.
 """

@@ -408,7 +408,7 @@ class ClientCore(Runtime):
     # Input.
 
     def message(self, kind: int, group: int, request_id: int, body: bytes) -> None:
-        """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
+        """Handle a message from the router. If this raises one of ``DECODE_ERRORS``, the connection must be closed."""
         self.now_ms = self._received_ms = self.clock()
         stalls = self.stalls
         if kind == _ANSWERS:

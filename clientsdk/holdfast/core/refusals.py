@@ -59,7 +59,7 @@ def share_pause_ms(status: int, retries: int, rng: Random, round_trip_s: float =
 
 
 POSTPONED_DIVISOR: Final = 8
-"""An acquire that keeps getting ``MOVED`` pauses for ``1 / POSTPONED_SHARE`` of the time that has passed so far."""
+"""An acquire that keeps getting ``MOVED`` pauses for ``1 / POSTPONED_DIVISOR`` of the time that has passed so far."""
 
 
 def postponed_pause_ms(postponed_ms: float, left_ms: float) -> float:

@@ -233,7 +233,7 @@ class _Part:
     # Messages from the router.
 
     def on_response(self, request_id: int, body: bytes) -> None:
-        """Handle a WATCHED message. Raise one of ``UNREADABLE`` if it is invalid."""
+        """Handle a WATCHED message. Raise one of ``DECODE_ERRORS`` if it is invalid."""
         pushed = decode_watched(body)
         if pushed.refusal is not None:
             self.on_refusal(request_id, pushed.refusal)

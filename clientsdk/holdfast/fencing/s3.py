@@ -52,7 +52,7 @@ class _Pointer(NamedTuple):
     """The object at the caller's key. The defaults stand for a key that does not exist."""
 
     token: int = 0
-    content: str | None = None
+    content_key: str | None = None
     etag: str | None = None
     history: tuple[str, ...] = ("",)
     """The IDs of this pointer and its predecessors, newest first. Holdfast 0.4.0 writes no predecessors."""
@@ -85,7 +85,7 @@ def write(store: Any, bucket: str, key: str, data: bytes | BinaryIO, token: int)
     except (TokenTooOld, Conflict):  # After any other error the pointer may name the content, now or later.
         _delete_content(store, bucket, key, content_key)
         raise
-    _delete_content(store, bucket, key, replaced.content)
+    _delete_content(store, bucket, key, replaced.content_key)
 
 
 def remove(store: Any, bucket: str, key: str, token: int) -> None:
@@ -107,9 +107,9 @@ def remove(store: Any, bucket: str, key: str, token: int) -> None:
     _check_client(store)
     check_token(token)
     pointer = _read_pointer_to_replace(store, bucket, key, token)
-    if (pointer.token, pointer.content) != (token, None):
+    if (pointer.token, pointer.content_key) != (token, None):
         replaced = _replace_pointer(store, bucket, key, pointer, token, None)
-        _delete_content(store, bucket, key, replaced.content)
+        _delete_content(store, bucket, key, replaced.content_key)
 
 
 def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes | None:
@@ -137,14 +137,14 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
     missing_key = None
     for _ in range(_ATTEMPTS_MAX):
         pointer = _read_pointer(store, bucket, key) if token is None else _record_token(store, bucket, key, token)
-        if pointer.content is None:
+        if pointer.content_key is None:
             return None
         try:
-            return bytes(store.get_object(Bucket=bucket, Key=pointer.content)["Body"].read())
+            return bytes(store.get_object(Bucket=bucket, Key=pointer.content_key)["Body"].read())
         except store.exceptions.ClientError as error:
-            if pointer.content == missing_key or _error_code(error) not in {"NoSuchKey", *_DENIED}:
+            if pointer.content_key == missing_key or _error_code(error) not in {"NoSuchKey", *_DENIED}:
                 raise
-            missing_key = pointer.content  # A writer may have replaced and deleted it since the pointer was read.
+            missing_key = pointer.content_key  # A writer may have replaced and deleted it since the pointer was read.
     raise Conflict(f"{key!r} was replaced during each of {_ATTEMPTS_MAX} attempts to read it: try again")
 
 
@@ -213,7 +213,7 @@ def _record_token(store: Any, bucket: str, key: str, token: int) -> _Pointer:
     for _ in _attempts():
         if pointer.token == token:
             return pointer
-        swap = _PointerSwap(store, bucket, key, pointer, token, pointer.content)
+        swap = _PointerSwap(store, bucket, key, pointer, token, pointer.content_key)
         successor = swap.run()
         if successor is None:
             return pointer
@@ -292,10 +292,12 @@ class _PointerSwap:
 
     def was_stored(self, current: _Pointer) -> bool:
         """Find out whether the put took effect although it was refused, given the pointer that is there now."""
-        if self._id in current.history or (current.content is not None and current.content == self._content_key):
+        if self._id in current.history or (
+            current.content_key is not None and current.content_key == self._content_key
+        ):
             return True
         # The key of a content is never used again after it was replaced.
-        has_old_content = current.content is not None and current.content == self._old.content
+        has_old_content = current.content_key is not None and current.content_key == self._old.content_key
         if self._old.history[0] in current.history or has_old_content or not self._was_resent:
             return False
         raise OutcomeUnknown(

@@ -104,7 +104,10 @@ _connection_lock: Final = BoundedSemaphore()
 
 
 def host_connection() -> HostConnection:
-    """Return this process's link. The first call starts the host process, because Locust forks after the imports."""
+    """Return this process's connection.
+
+    The first call starts the host process, because Locust forks after the imports.
+    """
     with _connection_lock:
         if not _connections:
             _connections.append(HostConnection())
@@ -112,6 +115,9 @@ def host_connection() -> HostConnection:
 
 
 def close_host_connection(**_: object) -> None:
-    """Close this process's link, if it has one. In a container, the host process would be killed when Locust exits."""
+    """Close this process's connection, if it has one.
+
+    In a container, the host process would be killed when Locust exits.
+    """
     for connection in _connections:
         connection.close()

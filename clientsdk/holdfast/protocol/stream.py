@@ -244,7 +244,7 @@ class Connection(asyncio.Protocol):
     not dispatched.
 
     Args:
-        on_message: Called with ``(connection, kind, group, request, body)``. The body is ``None`` if it exceeds
+        on_message: Called with ``(connection, kind, group, request_id, body)``. The body is ``None`` if it exceeds
             ``body_bytes_max``.
         on_closed: Called exactly once, with ``(connection, error)``.
         unsent_bytes_max: The most data that may be buffered for the peer before the connection is aborted.
@@ -282,7 +282,7 @@ class Connection(asyncio.Protocol):
         peer."""
         self._message_count = 0
         self.receivers: dict[int, Callable[[int, int, bytes], None]] = {}
-        """Handlers for specific message kinds, which are called with ``(group, request, body)`` instead of
+        """Handlers for specific message kinds, which are called with ``(group, request_id, body)`` instead of
         ``on_message``.
 
         A decoding error in a handler closes the connection.

@@ -189,7 +189,7 @@ log = logging.getLogger("holdfast.listener")
 class Acceptor:
     """Accepts connections on one listening address.
 
-    ``tls`` returns the TLS context for the next connection, or is None for plaintext. ``on_failed(address, why)`` is
+    ``tls`` returns the TLS context for the next connection, or is None for plaintext. ``on_failed(address, reason)`` is
     called for each failed handshake, but not for a client that simply disconnects. Up to ``queued_max``
     connections wait while too many handshakes are in progress, as when a crowd reconnects through one load balancer.
     """

@@ -43,7 +43,7 @@ class Scope:
     rule: Confinement
     """The confinement rule, which contains the address and API key that the scope's clients use."""
     simulated_transports: TransportFactory | None = None
-    """The factory of simulated links, or None for a tenant of a real cluster."""
+    """The factory of simulated transports, or None for a tenant of a real cluster."""
 
 
 @dataclass(eq=False)

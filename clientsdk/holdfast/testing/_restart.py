@@ -32,7 +32,7 @@ LOOP_WAIT_S: Final = 5.0
 T = TypeVar("T")
 
 TransportFactory = Callable[[type[AsyncTransport | BlockingTransport], Origin], Any]
-"""A factory that returns a link of the given class for a client."""
+"""A factory that returns a transport of the given class for a client."""
 
 
 def real_transport_factory(settings: ConnectionSettings) -> TransportFactory:
@@ -48,44 +48,44 @@ class Restarter:
         self._factory: TransportFactory | None = None
         self._checks_threads = self._connects_eagerly = self._is_sealed = False
         self._parked: ParkedTaskClient | ParkedThreadClient | None = None
-        self._parked_links: list[Any] = []
+        self._parked_transports: list[Any] = []
         self._histories: weakref.WeakSet[History] = weakref.WeakSet()
         """The state that the client's claims have accumulated. A claim created at import time keeps its first
         history."""
         self._listeners: list[Callable[[bool], object]] = []
         """The ``on_connection`` callbacks of a client for threads."""
         self._transport = next(iter(self._parts_of_type(AsyncTransport)), None)
-        """The current link of an asyncio client."""
+        """The current transport of an asyncio client."""
         self._transport_class = AsyncTransport if self._transport is None else type(self._transport)
         """The class that ``connect`` chose for the client's own address. It depends on ``held_by``."""
 
     def _parts_of_type(self, kind: type[T]) -> list[T]:
         return list(dict.fromkeys(part for ref in self._origin.parts if isinstance(part := ref(), kind)))
 
-    def _links(self) -> list[Any]:
+    def _transports(self) -> list[Any]:
         processes = self._parts_of_type(ProcessClient)
         candidates = [self._transport, *(process._transport for process in processes)]
         candidates += [getattr(process, "_agent", None) for process in processes]
         return [
             transport
             for transport in dict.fromkeys(candidates)
-            if transport is not None and transport not in self._parked_links
+            if transport is not None and transport not in self._parked_transports
         ]
 
     @property
     def is_closed(self) -> bool:
-        transports = self._links()
+        transports = self._transports()
         return bool(transports) and all(transport.core.closed for transport in transports)
 
     def close(self) -> None:
         """Leave the client closed until the next restart."""
         self._factory = partial(_closed_transport, (NOWHERE, NO_KEY, self._origin.settings[2], None))
-        for transport in self._links():
+        for transport in self._transports():
             _disconnect(transport)
 
     def park(self) -> None:
-        """Keep the present links open if they renew locks. They return when the client restarts at its own address."""
-        transports, processes = self._links(), self._parts_of_type(ProcessClient)
+        """Keep the transports open if they renew locks. They return when the client restarts at its own address."""
+        transports, processes = self._transports(), self._parts_of_type(ProcessClient)
         if not any(map(renews_locks, transports)):
             return
         if processes:
@@ -93,7 +93,7 @@ class Restarter:
             self._parked = ParkedThreadClient(processes, transports)
         elif clients := self._parts_of_type(Client):
             self._parked = ParkedTaskClient(clients[0], self._current_transport())
-        self._parked_links = transports
+        self._parked_transports = transports
 
     def restart(
         self,
@@ -103,7 +103,7 @@ class Restarter:
         connects: bool = False,
         is_sealed: bool = False,
     ) -> None:
-        """Restart the client on links from ``factory``, or at its own address if that is None.
+        """Restart the client on transports from ``factory``, or at its own address if that is None.
 
         ``checks_threads`` means that threads of an earlier test are still running, so each call checks its thread. With
         ``connects``, a synchronous client waits for its connection on first use, so that ``connected`` is true.
@@ -111,7 +111,7 @@ class Restarter:
         """
         self._is_sealed = is_sealed
         transports, self._factory, self._checks_threads, self._connects_eagerly = (
-            self._links(),
+            self._transports(),
             factory,
             checks_threads,
             connects,
@@ -134,17 +134,17 @@ class Restarter:
             self._unpark()
 
     def _unpark(self) -> None:
-        parked, transports = self._parked, self._parked_links
+        parked, transports = self._parked, self._parked_transports
         if parked is None:
             return
-        self._parked, self._parked_links = None, []
+        self._parked, self._parked_transports = None, []
         if not parked.restore():
             for transport in transports:
                 _disconnect(transport)
         elif isinstance(parked, ParkedTaskClient):
             (self._transport,) = transports
         else:
-            self._listeners = []  # The restored links still have them.
+            self._listeners = []  # The restored transports still have them.
             for transport in transports if self._checks_threads else ():
                 _reject_leftover_threads(transport, self._origin.settings)
 
@@ -243,7 +243,7 @@ def _closed_transport(
 
 
 def _reject_leftover_threads(transport: ThreadTransport, settings: ConnectionSettings) -> ThreadTransport:
-    """Make the link refuse the calls of threads that an earlier test has left behind."""
+    """Make the transport refuse the calls of threads that an earlier test has left behind."""
 
     def run(coroutine: Coroutine[Any, Any, T]) -> T:
         try:

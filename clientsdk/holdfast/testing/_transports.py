@@ -1,4 +1,4 @@
-"""Simulated links for the SDK's asyncio and synchronous clients."""
+"""Simulated transports for the SDK's asyncio and synchronous clients."""
 
 from __future__ import annotations
 

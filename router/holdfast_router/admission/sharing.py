@@ -140,7 +140,7 @@ class Sharing:
         self._without_redis &= self._partners.keys()
         self._local.bypass_redis(bool(self._without_redis))
 
-    # Admission. ``own`` is the tenant's bucket in ``local``, which counts only the operations at this router.
+    # Admission. ``local_bucket`` is the tenant's bucket in ``local``, which counts only the operations at this router.
 
     def decide(self, tenant: int, quotas: Quotas, local_bucket: TokenBucket, operations: int, now: float) -> Decision:
         balance = self._balance(tenant, local_bucket, now)

@@ -1,4 +1,4 @@
-"""Describes which routers the console's figures cover, and limits how often a tenant makes all routers work."""
+"""Describes which routers the console's stats cover, and limits how often a tenant makes all routers work."""
 
 from __future__ import annotations
 

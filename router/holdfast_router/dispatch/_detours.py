@@ -16,7 +16,7 @@ OUTSIDERS_MAX: Final = 2
 
 
 class Liveness:
-    """Judges whether a link works in both directions, well before the link is closed for silence.
+    """Checks whether a link works in both directions, well before the link is closed for silence.
 
     It counts checks instead of seconds, so that a router does not mistake its own pause for a broken link.
     """
@@ -47,7 +47,7 @@ def choose_detours(
 ) -> set[tuple[int, int]]:
     """Return the tunnels to try, as (node, the node in the middle). ``forwarders`` are responsive and support tunnels.
 
-    If a group has no responsive leader, any member that the router does not reach may be leading it. All ways to those
+    If a group has no responsive leader, any member that the router does not reach may be leading it. All paths to those
     members are tried at once, because a follower that has just been cut off from its leader does not know that yet.
     """
     detours: set[tuple[int, int]] = set()

@@ -1,5 +1,5 @@
 """Support for the Idempotency-Key header. A retry gets the response of the first attempt, or waits for it if the first
-attempt is still running. The code calls the attempts of one request its copies.
+attempt is still running.
 
 Each router caches responses per API key. If a retried acquire reaches another router, the shard group finds the
 existing grant by the request id, which is derived from the Idempotency-Key.
@@ -51,8 +51,10 @@ response."""
 LARGE_ANSWER_BYTES: Final = 256 << 10
 LARGE_COPIES_AT_ONCE: Final = 2
 LARGE_COPY_EVERY_MS: Final = 1000
-"""The least time between two copies that get a large response, after the first ``LARGE_COPIES_AT_ONCE``. Copies do not
-count against any quota, but the router encodes the response for each of them."""
+"""The least time between two attempts that get a large response, after the first ``LARGE_COPIES_AT_ONCE``.
+
+Retries do not count against any quota, but the router encodes the response for each of them.
+"""
 UNDER_WAY_PER_TENANT_MAX: Final = 4_096
 """The per-tenant limit on idempotent requests in flight. They need their own limit because they keep running after
 their clients disconnect."""
@@ -193,7 +195,7 @@ class IdempotencyCache:
 
     async def _wait_for_outcome(self, entry: _Entry) -> _Outcome:
         try:
-            # Shield the task, so that later copies still get the result if the first client disconnects.
+            # Shield the task, so that later attempts still get the result if the first client disconnects.
             return await asyncio.shield(entry.task)
         except asyncio.CancelledError:
             if entry.cancel_error is None:

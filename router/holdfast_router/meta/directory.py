@@ -169,7 +169,7 @@ class Directory:
         invalid = {
             key.id: error for tenant, key in old_keys if (error := self._invalid_key_error(tenant, key)) is not None
         }
-        self._revoked.update((number, None) for number in invalid if number not in self._keys)
+        self._revoked.update((key_id, None) for key_id in invalid if key_id not in self._keys)
         while len(self._revoked) > KEYS_MAX:
             self._revoked.popitem(last=False)
         for version, future in [entry for entry in self._version_waiters if entry[0] <= record.version]:
@@ -271,7 +271,7 @@ class Directory:
         lose its lock.
 
         Args:
-            text: The API key.
+            api_key: The API key.
             address: The caller's host, or empty if the caller was authenticated before.
 
         Raises:

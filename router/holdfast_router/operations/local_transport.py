@@ -38,16 +38,16 @@ Leaders = Callable[[], Mapping[int, int]]
 FAREWELL_S: Final = 0.5
 """The time that ``close`` waits for the groups to cancel waiting requests."""
 IDLE_S: Final = 20.0
-"""The interval between sweeps. A link is dropped when it has not been used for a whole interval."""
+"""The interval between sweeps. A transport is dropped when it has not been used for a whole interval."""
 NEW_LINKS_MAX: Final = 32
-"""The number of links that are kept for tenants that have not shown that they call regularly.
+"""The number of transports that are kept for tenants that have not shown that they call regularly.
 
-An older one is dropped without waiting for a sweep. If its tenant returns, the next link stays until it is idle.
+An older one is dropped without waiting for a sweep. If its tenant returns, the next transport stays until it is idle.
 """
 DROPPED_PER_TURN: Final = 100
-"""The most links that a sweep drops before it lets the event loop do other work."""
+"""The most transports that a sweep drops before it lets the event loop do other work."""
 DELIVERED_BYTES_PER_TURN: Final = 256 << 10
-"""The bytes after which a link stops delivering messages and lets the event loop do other work."""
+"""The bytes after which a transport stops delivering messages and lets the event loop do other work."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """The memory that a waiting message takes without its body."""
 
@@ -179,7 +179,7 @@ class LocalTransport:
 
 
 class TenantPin:
-    """A reason to keep a tenant's links. It lasts for as long as something refers to this object."""
+    """A reason to keep a tenant's transports. It lasts for as long as something refers to this object."""
 
     __slots__ = ("__weakref__",)
 
@@ -188,7 +188,7 @@ class TenantPin:
 
 
 class TenantPins:
-    """The tenants for which a request may still refer to a link, even if the link itself has nothing to do."""
+    """The tenants for which a request may still refer to a transport, even if that transport has nothing to do."""
 
     def __init__(self) -> None:
         self._pins: WeakValueDictionary[int, TenantPin] = WeakValueDictionary()
@@ -204,9 +204,9 @@ class TenantPins:
 
 
 class LocalTransports:
-    """The :class:`LocalTransport` of each active tenant. A request creates the link, and an idle link is dropped.
+    """The :class:`LocalTransport` of each active tenant. A request creates it, and it is dropped when idle.
 
-    A tenant's next link continues with the registrations of the dropped one, so returning costs no Raft log entry.
+    A tenant's next transport continues with the registrations of the dropped one, so returning costs no Raft log entry.
     """
 
     def __init__(
@@ -224,11 +224,11 @@ class LocalTransports:
         self._pins = pins
         self._links: dict[int, LocalTransport] = {}
         self._new_tenants: deque[int] = deque()
-        """The latest tenants that got a link after a long absence, oldest first."""
+        """The latest tenants that got a transport after a long absence, oldest first."""
         self._active_tenants: set[int] = set()
-        """The tenants that have used their link since the last sweep."""
+        """The tenants that have used their transport since the last sweep."""
         self._dropped: OrderedDict[int, tuple[float, list[SavedGroup]]] = OrderedDict()
-        """The time at which each tenant's link was dropped, and its registrations, oldest first."""
+        """The time at which each tenant's transport was dropped, and its registrations, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         self._close_tasks: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -260,7 +260,7 @@ class LocalTransports:
         return transport
 
     def _sweep(self) -> None:
-        """Drop the links that were not used since the last sweep, and the registrations that have expired."""
+        """Drop the transports that were not used since the last sweep, and the registrations that have expired."""
         idle = self._links.keys() - self._active_tenants
         self._active_tenants = set()
         self._drop_idle_batch(list(idle))
@@ -292,7 +292,7 @@ class LocalTransports:
             transport.core.discard()
 
     def forget(self, tenants: Iterable[int]) -> None:
-        """Close the links of tenants that were deleted."""
+        """Close the transports of tenants that were deleted."""
         for tenant in tenants:
             self._drop_if_idle(tenant)
             self._dropped.pop(tenant, None)

@@ -124,7 +124,7 @@ class Operations:
         self.recent_callers = RecentCallers()
         self._pins = TenantPins()
         self._holdings: WeakKeyDictionary[Holding, TenantPin] = WeakKeyDictionary()
-        """The holdings that still exist. Each of them keeps its tenant's links."""
+        """The holdings that still exist. Each of them keeps its tenant's transports."""
         self._links = LocalTransports(listener, table, roles, self._pins)
         self._holding_transports = LocalTransports(listener, table, roles, self._pins)
         """The internal clients for ``/v1/hold``.
@@ -208,7 +208,7 @@ class Operations:
             raise
         finally:
             if caller.undo_callbacks:
-                caller.undo_callbacks.append(pin)  # Undoing a grant needs the link that acquired it.
+                caller.undo_callbacks.append(pin)  # Undoing a grant needs the transport that acquired it.
             del pin  # The traceback of an error keeps this frame.
             self._record_usage(caller, request, outcome)
 

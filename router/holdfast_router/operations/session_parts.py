@@ -49,7 +49,7 @@ the quota in the other groups until it expires.
 STRAGGLER_WAIT_DIVISOR: Final = 8
 STRAGGLER_WAIT_MS_MIN: Final = 250
 PATIENCE_MS_MAX: Final = 1_000
-"""After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
+"""After the first group has responded, the others get ``1 / STRAGGLER_WAIT_DIVISOR`` of the session's TTL, within these
 limits."""
 
 _Call = Callable[[GroupClient], Awaitable[Answer]]

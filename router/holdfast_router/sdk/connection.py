@@ -75,9 +75,9 @@ class ClientConnection:
         """The name that the client's software gave in its HELLO."""
         self.since_s = monotonic()
         self.attribution = ""
+        """The API key id and the address that identify the caller to the groups."""
         self.process = b""
         """The packed description that the client has sent of its process. It is not sanitised."""
-        """The API key id and the address that identify the caller to the groups."""
         self.meter = KeyMeter()
         """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted
         elsewhere."""

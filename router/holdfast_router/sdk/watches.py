@@ -168,7 +168,7 @@ class Watches:
         return self._send(node, watch.group, watch.request, body)
 
     def on_watched(self, node: int, request_id: int, body: bytes) -> None:
-        """Forward a WATCHED message from a node to the watchers. Raise one of ``UNREADABLE`` if it is malformed."""
+        """Forward a WATCHED message from a node to the watchers. Raise one of ``DECODE_ERRORS`` if it is malformed."""
         watch = self._by_request.get(request_id)
         if watch is None or watch.node != node:
             return

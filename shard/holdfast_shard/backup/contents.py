@@ -40,7 +40,7 @@ _decode_moves: Final = decoder(MoveState)
 
 
 class SnapshotIndex:
-    """The facts about one snapshot of a lock group, and the places of its chunks in the backup."""
+    """The facts about one snapshot of a lock group, and the positions of its chunks in the backup."""
 
     def __init__(self, backup: Backup, part: Part) -> None:
         self.part = part

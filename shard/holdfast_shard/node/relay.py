@@ -33,7 +33,7 @@ class Relay:
             self._broadcast_routers()
 
     def on_description(self, identity: str, connection: Connection, body: bytes) -> None:
-        """Store a router's description of itself. Raise one of ``UNREADABLE`` if it is malformed.
+        """Store a router's description of itself. Raise one of ``DECODE_ERRORS`` if it is malformed.
 
         A router may try several connections at once, and describes itself on the one that it uses.
         """
@@ -60,7 +60,7 @@ class Relay:
         self._broadcast_routers()
 
     def forward(self, body: bytes) -> None:
-        """Send a message to those of its receivers that are reading. Raise one of ``UNREADABLE`` if it is malformed."""
+        """Send a message to its receivers that are reading. Raise one of ``DECODE_ERRORS`` if it is malformed."""
         for receiver in decode_relayed(body).receivers:
             connection, _ = self._connected.get(receiver, (None, None))
             if connection is not None and not connection.paused:

@@ -118,7 +118,7 @@ async def test_exhausted_quota_share_is_reported_promptly_and_its_demand_expires
     client = reporting.cluster.client()
     statuses = [client.acquire(name).status for name in "abcd"]
     assert statuses[2:] == [Status.QUOTA_HELD] * 2
-    assert reporting.look(0.0) == [], "reports are at least PROMPT_S apart"
+    assert reporting.look(0.0) == [], "reports are at least REPORT_GAP_S apart"
     assert reporting.look() == [use(1, 2, wanted=2)]
     assert await reporting.scan() == []
     reporting.now += DEMAND_TTL_S

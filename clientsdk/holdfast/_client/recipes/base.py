@@ -24,7 +24,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
     """The logic that all recipes share, for both asyncio and threads.
 
     Each grant of a recipe stands for different work: another claimed name, time window or leadership term. So every
-    acquire creates a new lock object (a *place*), which the caller receives for that one grant. If the original object
+    acquire creates a new lock object (a *handle*), which the caller receives for that one grant. If the original object
     has several grants and cannot tell which one a caller means, it raises an error instead of guessing.
     """
 
@@ -54,7 +54,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
             raise TypeError(f"{self._name!r} is not acquired yet: use a 'with' block, or test acquire(blocking=False)")
         return True
 
-    # One place for each grant.
+    # One handle for each grant.
 
     @property
     def _admits_first_block(self) -> bool:
@@ -84,7 +84,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
                     self._save_unreported_loss(handle)
         is_alone = all(handle in replaced or not handle._is_used for handle in handles)
         previous = self._find_handle(owner)
-        # Ended grants are remembered only while they overlap with others: see _tidy.
+        # Ended grants are remembered only while they overlap with others: see _prune_handles.
         self._other_handles = (
             {} if is_alone else {key: each for key, each in (self._other_handles or {}).items() if key is not owner}
         )

@@ -209,7 +209,7 @@ class Election:
 
     @property
     def _transport(self) -> Transport:
-        """The client's current link. The test kit may have replaced the first one."""
+        """The client's current transport. The test kit may have replaced the first one."""
         return self._first_transport.latest()
 
     def campaign(

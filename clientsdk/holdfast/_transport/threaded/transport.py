@@ -698,7 +698,9 @@ class BlockingTransport(Transport):
                 # Calling threads listen for themselves, which avoids waking another thread.
                 self._stop_listening(thread_id)
             if self._listener == thread_id:
-                with contextlib.suppress(OutcomeUnknown, ClientClosed):  # An interruption or a fork ended the link.
+                with contextlib.suppress(
+                    OutcomeUnknown, ClientClosed
+                ):  # An interruption or a fork ended the transport.
                     self._listen()
                 continue
             self._is_keeper_idle, calls = self._call_count == calls, self._call_count

@@ -141,7 +141,7 @@ async def run_under_lock(
 ) -> int:
     """Run a command under the lock that ``acquire(client, metadata)`` returns, and return the command's exit code.
 
-    Raises :class:`Stop` if the lock was not acquired in time (NOT_HAD), or was lost while the command ran (LOST).
+    Raises :class:`Stop` if the lock was not acquired in time (TIMED_OUT), or was lost while the command ran (LOST).
     """
     creds = credentials.find()
     # An agent would release the lock as soon as this process is killed, although the command may still be running.

@@ -784,7 +784,7 @@ decode_call = decoder(AdminCall)
 
 
 def decode_result(body: bytes, kind: type[Any]) -> Any:
-    """Decode the result of a request as the type ``kind``. Raises one of ``UNREADABLE`` if it is malformed."""
+    """Decode the result of a request as the type ``kind``. Raises one of ``DECODE_ERRORS`` if it is malformed."""
     return msgspec.msgpack.decode(body, type=kind)
 
 

@@ -87,7 +87,7 @@ def listening_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def dialling_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return a context for connecting to another server. It presents a certificate and trusts only ``authority``.
+    """Return a context for connecting to another server. It presents a certificate and trusts only ``files.ca``.
 
     Raises :class:`TlsUnusable`.
     """

@@ -1,6 +1,6 @@
 """Parses and checks hosts, ``HOST:PORT`` addresses and web origins.
 
-The ``typed_`` functions are for user input. They raise ``ValueError`` with the cause. :func:`split_address` accepts any
+The ``parse_`` functions are for user input. They raise ``ValueError`` with the cause. :func:`split_address` accepts any
 host, because it also reads the addresses that earlier releases stored.
 """
 

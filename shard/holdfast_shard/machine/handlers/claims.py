@@ -154,7 +154,7 @@ class Claims:
     def _grant_to_claim(self, tenant: Tenant, slot: int, name: str) -> None:
         """Grant a free lock to the oldest waiting claim that can take it. Older claims that cannot take it are
         ended."""
-        lock_table, budget = self._lock_table, self._lock_table.work
+        lock_table, work_budget = self._lock_table, self._lock_table.work
         self._expiry.expire_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
         if lock is not None and not lock_table.is_free(lock):
@@ -164,13 +164,13 @@ class Claims:
         if offer is not None and tenant.pools:
             pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
         has_quota = _has_quota(tenant, lock)
-        is_too_costly = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
+        is_too_costly = len(pools) > work.CROWD_MAX and work_budget.steps_left <= 0
         # Deadlines that have passed but are not processed yet may be about to free quota.
         if is_too_costly or (pools and not has_quota and tenant.timers.has_due(lock_table.clock)):
-            budget.defer(tenant.number, (SERVE, slot, name))
+            work_budget.defer(tenant.number, (SERVE, slot, name))
             return
         waiter = self._oldest_claim(pools, has_quota)
-        budget.steps_left -= len(pools) // work.CROWD_MAX
+        work_budget.steps_left -= len(pools) // work.CROWD_MAX
         if waiter is None:
             if offer is not None and not offer.order:
                 lock_table.index_offer(offer, tenant.next_order())
@@ -178,7 +178,7 @@ class Claims:
             self._share_offer_quota(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
             lock_table.drop_if_free(waiter.lock)
         else:
-            budget.defer(tenant.number, (SERVE, slot, name))
+            work_budget.defer(tenant.number, (SERVE, slot, name))
 
     def _oldest_claim(self, pools: list[Lock], has_quota: bool) -> Waiter | None:
         """Return the oldest waiting claim in these pools. Expired and over-quota claims are ended first, as far as the

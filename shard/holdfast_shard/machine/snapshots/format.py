@@ -71,7 +71,7 @@ class UnfreedRow(Row):
     """A reference to an item that has ended but is not freed yet.
 
     The item is the lease if ``name`` is empty, and otherwise the lease's hold (by token) or waiter (by seq) for that
-    name. With the slot ``POOLS`` it is the lease's waiting claim. The pool's name is omitted because it can be long.
+    name. With ``POOL_SLOT`` it is the lease's waiting claim. The pool's name is omitted because it can be long.
     """
 
     tenant: int

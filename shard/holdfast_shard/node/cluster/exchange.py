@@ -19,7 +19,7 @@ async def exchange(
 ) -> bytes:
     """Send the messages, and return the body of the first response of the ``response_kind`` kind.
 
-    Raises one of ``visits.FAILURES`` if the node cannot be reached, refuses the request or does not respond in time.
+    Raises one of ``CONNECTION_ERRORS`` if the node cannot be reached, refuses the request or does not respond in time.
     """
     link = BriefConnection()
     async with asyncio.timeout(timeout_s):

@@ -30,10 +30,10 @@ from .slot_plan import SlotPlan, Step, next_step
 RETRY_SLOT_S: Final = 60.0
 """The time after which a slot that could not move is tried again."""
 POLL_S: Final = 0.002
-"""The time from a step to the first look at its result. It grows by half with each further look."""
+"""The time from a step to the first check of its result. It grows by half with each further check."""
 POLL_MAX_S: Final = 0.02
 UNREACHED_POLL_MAX_S: Final = 0.2
-"""The longest time between two looks while the leader of the source or the target is not reached."""
+"""The longest time between two checks while the leader of the source or the target is not reached."""
 REPEAT_S: Final = 0.5
 """The time after which a step or record that has had no effect is sent again."""
 IMPORT_BYTES_PER_S: Final = 50_000
