@@ -211,7 +211,7 @@ measure: .venv/load-installed .venv/compiled  ## Run the published benchmarks an
 	$(COPY) $(BIN)/python -m loadtests.measure $(MEASURE)
 
 ##@ Setup
-.PHONY: install compiled browser proto help
+.PHONY: install compiled browser proto reference help
 
 install: .venv/installed  ## Create .venv with Holdfast and the development tools
 
@@ -224,6 +224,10 @@ browser: .venv/installed  ## Install axe-core and TypeScript, which optional tes
 proto: .venv/installed  ## Regenerate the gRPC stubs in clientsdk/holdfast/v1 from the .proto files
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --python_out=clientsdk --pyi_out=clientsdk clientsdk/holdfast/v1/*.proto
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --grpc_python_out=clientsdk $$(grep -l '^service' clientsdk/holdfast/v1/*.proto)
+
+reference: .venv/installed  ## Regenerate the references of commands and metrics in docs/reference from the code
+	$(BIN)/python -m docs.generate.commands
+	$(BIN)/python -m docs.generate.metrics
 
 help:  ## List the targets
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

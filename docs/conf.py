@@ -17,8 +17,15 @@ from sphinx.application import Sphinx
 
 project = html_title = "Holdfast"
 root_doc = "README"
-include_patterns = ["*.md", "docs/**", "infra/README.md", "loadtests/README.md", "clientsdk/languages/*/README.md"]
-exclude_patterns = [".*", "build", "load-reports", "tests"]
+include_patterns = [
+    "*.md",
+    "docs/**",
+    "infra/README.md",
+    "loadtests/README.md",
+    "tests/*/README.md",
+    "clientsdk/languages/*/README.md",
+]
+exclude_patterns = [".*", "build", "load-reports"]
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 
 html_theme = "furo"

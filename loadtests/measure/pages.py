@@ -30,7 +30,7 @@ PAGES = [
         "docs/reference/benchmarks.md",
         "docs/reference/benchmark-methods.md",
         "docs/operations/capacity.md",
-        "docs/internals/testing.md",
+        "tests/chaos/README.md",
     )
 ]
 CHART = ROOT / "docs" / "images" / "compare.svg"

@@ -58,7 +58,7 @@ def test_there_is_a_mutant_for_every_guarantee_and_every_known_pysyncobj_defect(
 
 
 def test_table_of_guards_in_the_docs_names_existing_mutants() -> None:
-    section = (ROOT / "docs/internals/testing.md").read_text().partition("### Guards of a changing cluster")[2]
+    section = (ROOT / "tests/mutants/README.md").read_text().partition("## Guards of a changing cluster")[2]
     names = re.findall(r'"([^"]+)"', section.partition("\n## ")[0])
     assert names
     assert set(names) <= {each.name for each in MUTANTS}

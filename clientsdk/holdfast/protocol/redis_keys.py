@@ -1,6 +1,6 @@
 """The arguments and responses of CREATE and UPDATE, which store the keys of Redis clients as holds (level 5 and up).
 
-``docs/internals/protocol.md`` (Redis keys) describes the columns.
+``docs/internals/server-protocol.md`` (Redis keys) describes the columns.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The notes that each part of a session keeps about the session's parts in other groups (level 5 and later).
 
 Routers write and read the notes, so that they can serve a session while one of its groups is down. See
-``docs/internals/protocol.md``, Session notes.
+``docs/internals/server-protocol.md``, Session notes.
 """
 
 from __future__ import annotations

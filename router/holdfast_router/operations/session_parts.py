@@ -2,7 +2,7 @@
 
 A session has one lease, called a part, in each group. A caller takes a successful keepalive as a renewal of all its
 locks, so a keepalive may leave out a group only if the session has no lock there. A group that is down cannot report
-that, and the other parts therefore keep notes about it (``docs/internals/architecture.md``, Sessions):
+that, and the other parts therefore keep notes about it (``docs/internals/router.md``, Sessions):
 
 - A lock is returned to the caller only after another part has noted that the lock's part holds locks.
 - With two groups, there may be no other part to take the note. The session's *home* part may then do without it, but

@@ -15,7 +15,9 @@ from tests.system.integration.examples import BIN, ROOT, blocks, run
 
 README = (ROOT / "README.md").read_text()
 SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text() + (ROOT / "docs" / "reference" / "sdk.md").read_text()
-TESTING = (ROOT / "docs" / "internals" / "testing.md").read_text()
+TESTING = "\n".join(
+    page.read_text() for page in (ROOT / "docs/internals/testing.md", *sorted(ROOT.glob("tests/*/README.md")))
+)
 
 
 COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]

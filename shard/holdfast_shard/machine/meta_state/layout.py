@@ -1,7 +1,7 @@
 """The layout in the meta machine: the operator's changes, joining nodes, and the controller's records (level 5 and up).
 
 A node deletes its replica when the layout no longer includes it. The rules here ensure that a voter is never left out,
-even if the controller's commands to a group arrive late (``docs/internals/architecture.md``).
+even if the controller's commands to a group arrive late (``docs/internals/controller.md``).
 """
 
 from __future__ import annotations
