@@ -33,8 +33,8 @@ def server_metrics(create: Callable[[], Instruments]) -> set[Metric]:
     metrics = set()
 
     def recorder(kind: str, suffix: str = "") -> Callable[..., None]:
-        def record(_: Instruments, name: str, observe: object, description: str, of: str = "holdfast") -> None:
-            if of == "holdfast":
+        def record(_: Instruments, name: str, observe: object, description: str, namespace: str = "holdfast") -> None:
+            if namespace == "holdfast":
                 metrics.add(Metric(f"holdfast_{name.replace('.', '_')}{suffix}", kind, description))
 
         return record
