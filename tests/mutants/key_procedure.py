@@ -55,7 +55,7 @@ MUTANTS = (
     Mutant(
         "key procedure: a delayed deletion removes a later key",
         Promise.KEPT,
-        patch(base_channel, "_PARKED", base_channel._PARKED.replace(bytes([Kind.CREATE]), b"")),
+        patch(base_channel, "PARKED", base_channel.PARKED.replace(bytes([Kind.CREATE]), b"")),
         _caught_by(f"{_UNANSWERED}[take]"),
     ),
     Mutant(

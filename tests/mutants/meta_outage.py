@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.core import base_channel
 from holdfast.core.batch import Batch
-from holdfast_router import operation_kinds
+from holdfast.protocol import operations
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.node.meta_group import MetaPublisher
@@ -32,7 +32,7 @@ MUTANTS = (
     ),
     Mutant(
         "meta outage: every operation is new work", Promise.FULL_TIME,
-        patch(operation_kinds, "_WITHOUT_META", b""), (_HANDSHAKE,),
+        patch(operations, "_WITHOUT_META", b""), (_HANDSHAKE,),
     ),
     Mutant(
         "meta outage: a new router trusts no follower", Promise.FULL_TIME,

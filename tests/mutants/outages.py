@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from holdfast.protocol import operations
 from holdfast.protocol.frames import Kind
-from holdfast_router import operation_kinds
 from holdfast_router.admission.limiter import NO_GROUP, RateLimiter
 from holdfast_router.operations import sessions
 from holdfast_router.sdk.listener import ClientListener
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "outages: REGISTER needs the meta group", Promise.APART,
-        patch(operation_kinds, "_WITHOUT_META", operation_kinds._WITHOUT_META.replace(bytes([Kind.REGISTER]), b"")),
+        patch(operations, "_WITHOUT_META", operations._WITHOUT_META.replace(bytes([Kind.REGISTER]), b"")),
         (_META_DOWN,),
     ),
     Mutant(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.protocol.frames import PRIORITY, Kind, Options, all_priority, is_priority
+from holdfast.protocol.frames import Kind, Options
+from holdfast.protocol.operations import PRIORITY, all_priority, is_priority
 
 ANOTHERS = Options(session=bytes(16))
 

@@ -167,6 +167,7 @@ RENAMED: Final = {
     "holdfast_router.item": "holdfast_router.dispatch.records",
     "holdfast_router.lane": "holdfast_router.dispatch.queues",
     "holdfast_router.logs": "holdfast.servers.logs",
+    "holdfast_router.operation_kinds": "holdfast.protocol.operations",
     "holdfast_router.operations.cancelling": "holdfast_router.operations.callers",
     "holdfast_router.operations.leases": "holdfast_router.operations.local_transport",
     "holdfast_router.operations.local_link": "holdfast_router.operations.local_transport",
@@ -649,7 +650,11 @@ RENAMED_IN_MODULE: Final = {
         "RELEASING": "holdfast.core.grant.RELEASING",
         "State": "holdfast.core.grant.State",
     },
-    "holdfast.core.order": {"WriteOrder.joined": "record_batch", "WriteOrder.lines": "queues"},
+    "holdfast.core.order": {
+        "ORDERED": "holdfast.protocol.operations.ORDERED",
+        "WriteOrder.joined": "record_batch",
+        "WriteOrder.lines": "queues",
+    },
     "holdfast.core.refusals": {
         "POSTPONED_SHARE": "POSTPONED_DIVISOR",
         "SHARED_OUT": "QUOTA_SHARE_STATUSES",
@@ -708,8 +713,11 @@ RENAMED_IN_MODULE: Final = {
         "BELIEVED": "SDK_HELD",
         "GONE": "DELETED_VERSION",
         "LEFT": "LEFT_TO_USER",
+        "PRIORITY": "holdfast.protocol.operations.PRIORITY",
         "PROCESS_MARK": "PROCESS_SEPARATOR",
         "UNREADABLE": "DECODE_ERRORS",
+        "all_priority": "holdfast.protocol.operations.all_priority",
+        "is_priority": "holdfast.protocol.operations.is_priority",
     },
     "holdfast.protocol.layout": {
         "GroupLayout.wanted": "wanted_voters",
@@ -724,6 +732,7 @@ RENAMED_IN_MODULE: Final = {
         "LINK_SILENT_LOOKS": "LINK_SILENT_CHECKS",
     },
     "holdfast.protocol.messages": {"describing": "hello_with_process", "owners_of": "slot_owners"},
+    "holdfast.protocol.operations": {"LOOKING_AT_MANY": "SCANNING_KINDS", "NAMING_PREFIX": "PREFIX_KINDS"},
     "holdfast.protocol.process_info": {"local_process(given=)": "override"},
     "holdfast.protocol.redact": {"has_key": "contains_api_key", "redacted": "redacted_repr"},
     "holdfast.protocol.security._pem": {"joined": "join_pem"},
@@ -1130,7 +1139,6 @@ RENAMED_IN_MODULE: Final = {
         "MetaWatchdog.heard": "on_message",
     },
     "holdfast_router.meta.upgrade": {"ANSWER_S": "RESPONSE_S"},
-    "holdfast_router.operation_kinds": {"LOOKING_AT_MANY": "SCANNING_KINDS", "NAMING_PREFIX": "PREFIX_KINDS"},
     "holdfast_router.operations.bulkheads": {"Bulkheads.admitted": "admit_and_run"},
     "holdfast_router.operations.callers": {
         "Caller.described": "with_process",

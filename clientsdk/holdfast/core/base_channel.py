@@ -24,12 +24,12 @@ from holdfast.protocol.frames import (
     Status,
     decode_answers,
     encode,
-    is_priority,
 )
 from holdfast.protocol.limits import (
     DEADLINE_MS_MAX,
 )
 from holdfast.protocol.messages import NO_NEW_WORK, Msg, Refusal, Request
+from holdfast.protocol.operations import PARKED, is_priority
 from holdfast.protocol.tracing import encode_traced_request
 
 from .batch import NO_CALLER, RELEASE, Batch, OperationCaller
@@ -37,11 +37,6 @@ from .order import WriteOrder
 from .runtime import RETRY_MS_MAX, RetryPace, Runtime
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
-_PARKED: Final = bytes([Kind.ACQUIRE, Kind.CREATE, Kind.FINISH, Kind.WITHDRAW])
-"""The kinds of operations that must wait until an abandoned write to the same lock name has finished.
-
-Otherwise that write could arrive later and undo them.
-"""
 BATCHES_IN_FLIGHT_MAX: Final = 2
 """The size of the in-flight window. As in Nagle's algorithm (RFC 896), a second batch is sent only once it is full.
 
@@ -254,7 +249,7 @@ class Channel:
         if kind == RELEASE:
             # A release must not overtake the withdrawal that needs its token.
             return name in self._parked and token in self._parked[name].tokens
-        if kind not in _PARKED or (kind == Kind.WITHDRAW and not token):
+        if kind not in PARKED or (kind == Kind.WITHDRAW and not token):
             return False
         return name in self._parked or self.order.has_abandoned(name)
 

@@ -8,13 +8,14 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from holdfast.protocol.errors import HoldfastError
-from holdfast.protocol.frames import Kind, Options, decode_batch, encode, is_priority
+from holdfast.protocol.frames import Kind, Options, decode_batch, encode
 from holdfast.protocol.limits import (
     BATCH_BYTES_MAX,
     CLAIM_BYTES_MAX,
     OPERATIONS_PER_BATCH_MAX,
 )
 from holdfast.protocol.messages import Refusal
+from holdfast.protocol.operations import is_priority
 
 from .trace import TraceContext
 

@@ -9,11 +9,11 @@ from msgspec import Struct
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status
 from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.operations import ORDERED
 
 from .base_channel import pending_write_error
 from .client import ClientCore
 from .lease import MOVED_RETRY_MS, GroupClient, valid_until
-from .order import ORDERED
 from .refusals import level_refusal, not_served_error, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext

@@ -10,11 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, Protocol
 
-from holdfast.protocol.frames import Kind
+from holdfast.protocol.operations import COMMUTATIVE
 
-_COMMUTATIVE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
-"""The operation kinds for which the order of two writes of the same kind does not matter."""
-ORDERED: Final = _COMMUTATIVE + bytes([Kind.PROCLAIM, Kind.FORCE, Kind.UPDATE])
 _MIXED: Final = 0
 
 
@@ -76,7 +73,7 @@ class WriteOrder:
             return None
         write, kind = next(iter(queue.waiting.items()))
         if not queue.issued:
-            queue.kind = kind if kind in _COMMUTATIVE else _MIXED
+            queue.kind = kind if kind in COMMUTATIVE else _MIXED
         elif kind != queue.kind:
             if open_batch is None or queue.batch is not open_batch:
                 return None

@@ -7,7 +7,7 @@ travel back as the bytes that the state machine produced.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -19,7 +19,10 @@ DecodeError = msgspec.DecodeError
 
 
 class Kind(enum.IntEnum):
-    """Kinds of operations. Those from ``GET`` up are reads and are never written to the log."""
+    """Kinds of operations. Those from ``GET`` up are reads and are never written to the log.
+
+    Each kind has a row in ``holdfast.protocol.operations``.
+    """
 
     REGISTER = 1
     OPEN = 2
@@ -215,6 +218,13 @@ is freed immediately, even if it is ``SDK_HELD`` and belongs to another client."
 FOR_OTHER: Final = 2
 """A flag in the lease column of a RELEASE (level 5 and up): the sender acts for a third party. An ``SDK_HELD`` hold is
 revoked, even if it belongs to the sender."""
+
+REFUSABLE: Final = 1
+"""A flag in the lease column of a WITHDRAW without a token, meaning that a router may reject the batch.
+
+A client sets it to show that it treats the WITHDRAW as an ordinary operation, without priority. SDK 0.4.0 does not set
+it, and would not resend the keepalives of a rejected batch separately. Groups ignore the flag.
+"""
 
 DELETED_VERSION: Final = 2**53 - 1
 """The version of a tenant's final quota share, which means that the tenant was deleted."""
@@ -600,43 +610,3 @@ decode_answers = decoder(Answers)
 decode_answer_list = decoder(list[Answers])
 decode_raw_list = decoder(list[msgspec.Raw])
 decode_events = decoder(list[Event])
-
-
-# Operations that holders need to keep, inspect or release their locks are never rejected because of load. SDKs (which
-# send them separately from a rejected batch) and the routers' rate limiter and queues all use this rule.
-
-PRIORITY: Final = bytes(
-    [
-        Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.WITHDRAW, Kind.FINISH,
-        Kind.UPDATE, Kind.HOLDS, Kind.TICKETS,
-    ]
-)  # fmt: skip
-"""The kinds of priority operations. An END that names a session id targets another client's session, so it has priority
-only if the router has verified that the session belongs to the caller (``vouched``)."""
-
-
-REFUSABLE: Final = 1
-"""A flag in the lease column of a WITHDRAW without a token, meaning that a router may reject the batch.
-
-A client sets it to show that it treats the WITHDRAW as an ordinary operation, without priority. SDK 0.4.0 does not set
-it, and would not resend the keepalives of a rejected batch separately. Groups ignore the flag.
-"""
-
-
-def is_priority(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:
-    """Return whether an operation has priority. A WITHDRAW with token 0 does not, because no lock holder depends on
-    it."""
-    if token == 0 and kind == Kind.WITHDRAW:
-        return False
-    return kind in PRIORITY and (vouched or not (kind == Kind.END and options is not None and options.session))
-
-
-def all_priority(kinds: bytes, options: Mapping[int, Options], *, vouched: bool = False) -> bool:
-    """Return whether a batch contains only priority operations. The positions in ``options`` may be out of range."""
-    if kinds.translate(None, PRIORITY):
-        return False
-    return (
-        vouched
-        or not options
-        or not any(0 <= index < len(kinds) and not is_priority(kinds[index], extra) for index, extra in options.items())
-    )

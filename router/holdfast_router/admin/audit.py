@@ -20,6 +20,7 @@ from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
 from holdfast.protocol.frames import DECODE_ERRORS, Kind, OperationBatch, Status, decode_answers, encode
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, Refusal, refusal_of
+from holdfast.protocol.operations import ADMIN_KINDS, OPERATIONS
 from holdfast.protocol.security.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
@@ -253,7 +254,7 @@ def audited_indexes(operations: OperationBatch) -> list[int]:
     """Return the indexes of the operations that need the admin role because they take locks or sessions from other
     clients."""
     kinds, options = operations.kinds, operations.options
-    positions = range(len(kinds)) if Kind.FORCE in kinds or Kind.UNMARK in kinds else options
+    positions = options if ADMIN_KINDS.isdisjoint(kinds) else range(len(kinds))
     return [
         index for index in positions if 0 <= index < len(kinds) and takes_from_others(kinds[index], options.get(index))
     ]
@@ -264,13 +265,7 @@ def _action_and_target(operations: OperationBatch, indexes: list[int]) -> tuple[
     targets = [_target(operations, index) for index in indexes[:SHOWN_MAX]]
     more = f" and {len(indexes) - SHOWN_MAX} more" if len(indexes) > SHOWN_MAX else ""
     kinds = {Kind(operations.kinds[index]) for index in indexes}
-    actions = {
-        Kind.FORCE: "lock.break",
-        Kind.END: "session.end",
-        Kind.ACQUIRE: "lock.steal",
-        Kind.UNMARK: "lock.unmark",
-    }
-    return "+".join(sorted(actions[kind] for kind in kinds)), ", ".join(targets) + more
+    return "+".join(sorted(OPERATIONS[kind].audit_action for kind in kinds)), ", ".join(targets) + more
 
 
 def _target(operations: OperationBatch, index: int) -> str:

@@ -16,8 +16,8 @@ from typing import Final
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import DECODE_ERRORS, DROPPED, Status, decode_raw_list, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
+from holdfast.protocol.operations import SCANNING_KINDS
 
-from ..operation_kinds import SCANNING_KINDS
 from .decoders import decode_tokens
 from .queues import SendQueue
 from .records import GroupRequest, InFlight, Outcome, PendingBatch

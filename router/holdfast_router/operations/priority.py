@@ -13,7 +13,7 @@ from msgspec import Struct
 from holdfast.core.runtime import settle
 from holdfast.errors import HoldfastError
 from holdfast.protocol.errors import Overloaded
-from holdfast.protocol.frames import Kind
+from holdfast.protocol.operations import RENEWING
 
 from ..admission.priority import ENDED, FAILED, NO_LEASE, PriorityBudgets, PriorityRequest
 from .callers import Caller
@@ -25,7 +25,6 @@ T = TypeVar("T")
 
 WAIT_S_MAX: Final = 4.0
 """The longest time that a request waits for the tenant's priority budget before it is rejected."""
-_RENEWAL_KINDS: Final = (Kind.RENEW, Kind.KEEPALIVE)
 _LEASE_ID_FIELDS: Final = ("lock_id", "name", "token", "session")
 
 
@@ -73,7 +72,7 @@ async def run_within_budget(
 
 
 def _lease_hash(operation: Struct) -> int:
-    if kind_of(type(operation)) not in _RENEWAL_KINDS:
+    if kind_of(type(operation)) not in RENEWING:
         return NO_LEASE
     return hash(tuple(getattr(operation, field, None) for field in _LEASE_ID_FIELDS))
 

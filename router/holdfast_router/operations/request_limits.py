@@ -14,10 +14,10 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from holdfast.protocol import frames
 from holdfast.protocol.errors import HoldfastError, OutcomeUnknown, Overloaded, Unavailable
-from holdfast.protocol.frames import Kind
+from holdfast.protocol.frames import FIRST_READ, Kind
 from holdfast.protocol.limits import BUSY_RETRY_MS
+from holdfast.protocol.operations import PRIORITY, is_priority
 
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import NO_GROUP, RateLimiter
@@ -176,14 +176,14 @@ class AdmissionGuard:
 def has_priority(request_type: Any) -> bool:
     """Return whether every request of this type is a priority operation. For a batch this depends on its contents, so
     the result is False."""
-    return _KINDS.get(request_type, Kind.GET) in frames.PRIORITY
+    return _KINDS.get(request_type, Kind.GET) in PRIORITY
 
 
 def is_read(request: Struct) -> bool:
     """Return whether a request is read-only."""
     if isinstance(request, Batch):
         return all(map(is_read, request.operations))
-    return kind_of(type(request)) >= frames.FIRST_READ
+    return kind_of(type(request)) >= FIRST_READ
 
 
 def charge_of(request: Struct) -> tuple[int, bool]:
@@ -199,7 +199,7 @@ def charge_of(request: Struct) -> tuple[int, bool]:
 @cache
 def _charge_of_one(request_type: type[Struct]) -> tuple[int, bool]:
     # Session handles are signed, so the caller is known to own the session.
-    return _OPERATION_COUNTS.get(request_type, 1), frames.is_priority(kind_of(request_type), None, vouched=True)
+    return _OPERATION_COUNTS.get(request_type, 1), is_priority(kind_of(request_type), None, vouched=True)
 
 
 @cache
@@ -209,7 +209,7 @@ def kind_of(request_type: type[Struct]) -> Kind:
 
 RESERVE_DIVISOR: Final = 8
 """One in this many slots for concurrent calls is reserved for priority operations (see
-``holdfast.protocol.frames``)."""
+``holdfast.protocol.operations``)."""
 
 
 class _SlotPool:

@@ -16,7 +16,6 @@ from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
 from holdfast.protocol.frames import (
     DECODE_ERRORS,
     EACH_CALLER,
-    PRIORITY,
     Answers,
     Event,
     Status,
@@ -42,6 +41,7 @@ from holdfast.protocol.messages import (
     Welcome,
     refusal_of,
 )
+from holdfast.protocol.operations import PRIORITY, has_new_work
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
@@ -52,7 +52,6 @@ from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnectio
 from ..dispatch.decoders import decode_leases
 from ..dispatch.records import PendingBatch
 from ..meta.directory import Directory, InvalidKeys
-from ..operation_kinds import has_new_work
 from .connection import ClientConnection, attribution
 
 META_WAIT_S = 5.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import Kind, OperationBatch, Status, decode_answers
+from holdfast.protocol.operations import ENDING, RENEWING
 
 from ..admission.priority import ENDED, FAILED, NO_LEASE
 
@@ -14,8 +15,6 @@ ROWS_PER_EXCESS: Final = 16
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _HOLDS: Final = int(Kind.HOLDS)
 _WITHDRAW: Final = int(Kind.WITHDRAW)
-_RENEWING_BY_TOKEN: Final = bytes([Kind.RENEW, Kind.SETTLE])
-_ENDING: Final = bytes([Kind.RELEASE, Kind.FINISH, Kind.END, Kind.WITHDRAW])
 _OK: Final = int(Status.OK)
 _CHANGED: Final = int(Status.CHANGED)
 
@@ -32,7 +31,7 @@ def lease_keys(group: int, batch: OperationBatch) -> list[int]:
             session = options is not None and options.session
             keys.append(hash((group, session) if session else (group, batch.client, lease)))
         else:
-            keys.append(hash((kind, name, token)) if kind in _RENEWING_BY_TOKEN else NO_LEASE)
+            keys.append(hash((kind, name, token)) if kind in RENEWING else NO_LEASE)
     return keys
 
 
@@ -55,12 +54,12 @@ def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
     for index, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
         if kind == _HOLDS:
             rows += answers.tokens[index]
-        elif kind in _ENDING:
+        elif kind in ENDING:
             # A release whose result has a detail only revoked the lock, so it can be repeated and does not count.
             is_by_holder = kind != _WITHDRAW or batch.tokens[index]
             if status == _OK and is_by_holder and index not in answers.details:
                 results[index] = ENDED
-        elif (kind == _KEEPALIVE or kind in _RENEWING_BY_TOKEN) and status in (_OK, _CHANGED):
+        elif kind in RENEWING and status in (_OK, _CHANGED):
             # If a client requests less time than the lease has left, it will renew according to the requested time.
             left_ms = max(answers.deadlines[index], 1)
             results[index] = (

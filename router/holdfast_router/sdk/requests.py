@@ -15,12 +15,10 @@ from holdfast.protocol.errors import BadMessage, Code, Forbidden, HoldfastError,
 from holdfast.protocol.frames import (
     DECODE_ERRORS,
     FIRST_READ,
-    PRIORITY,
     REFUSABLE,
     Kind,
     OperationBatch,
     StampedRaw,
-    all_priority,
     decode_batch,
     encode,
 )
@@ -37,6 +35,19 @@ from holdfast.protocol.messages import (
     slot_owners,
 )
 from holdfast.protocol.names import check_name, slot_of, tag_of
+from holdfast.protocol.operations import (
+    ADMIN_KINDS,
+    DELAYABLE,
+    NOTE_KINDS,
+    PREFIX_KINDS,
+    PRIORITY,
+    PRIVATE_READS,
+    READS,
+    SCANNING_KINDS,
+    WRITES,
+    all_priority,
+    has_new_work,
+)
 from holdfast.protocol.security.permissions import check_operations, check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
@@ -52,7 +63,6 @@ from ..dispatch.groups import Groups, no_such_group
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
-from ..operation_kinds import PREFIX_KINDS, PRIVATE_READS, READS, SCANNING_KINDS, WRITES, has_new_work
 from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
@@ -78,14 +88,10 @@ REFUSAL_MARGIN_S: Final = 0.25
 report an unknown outcome."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
-_NOTE_KINDS: Final = bytes([Kind.KEEPALIVE, Kind.SEAL])
-_DELAYABLE: Final = bytes([Kind.ACQUIRE, Kind.RELEASE])
-"""The only operations that a busy group may delay. Keepalives and renewals are not among them."""
+_FIRST_PREFIX_KIND: Final = min(PREFIX_KINDS)
 _CLAIM: Final = int(Kind.CLAIM)
 _CANCEL: Final = int(Kind.CANCEL)
 _REGISTER: Final = bytes([Kind.REGISTER])
-_BREAK: Final = int(Kind.FORCE)
-_UNMARK: Final = int(Kind.UNMARK)
 _END: Final = int(Kind.END)
 _ANSWERS: Final = int(Msg.ANSWERS)
 _READ: Final = int(Msg.READ)
@@ -335,12 +341,14 @@ class Requests:
             caller.admitted[group] = caller.admitted.get(group, 0) + batch.operations
         meter = caller.meter
         meter.addresses[caller.host] = batch.arrived
+        is_delayable = False
         if batch.kind == _READ:
             meter.reads += batch.operations
         else:
             meter.writes += batch.operations
             caller.writes.add(batch.arrived)
-            if not kinds.translate(None, _DELAYABLE):
+            is_delayable = not kinds.translate(None, DELAYABLE)
+            if is_delayable:
                 batch.interval_s = caller.writes.interval_s
         if batch.kind == _READ and kinds.translate(None, SCANNING_KINDS) != kinds:
             batch.scan_kinds = kinds
@@ -353,7 +361,7 @@ class Requests:
         elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
         # The audit record for an HTTP or gRPC caller has already been written.
-        may_need_audit = decoded.options or _BREAK in kinds or _UNMARK in kinds
+        may_need_audit = decoded.options or (not is_delayable and not ADMIN_KINDS.isdisjoint(kinds))
         if may_need_audit and principal.role == KeyRole.ADMIN and not caller.is_router and audited_indexes(decoded):
             self._auditor.submit_audited(caller, group, batch, decoded, max(batch.deadline - self._loop.time(), 0.0))
         else:
@@ -571,7 +579,7 @@ class RequestChecker:
         packed = self._encoded_slots
         parts: list[bytes] = []
         for index, name in enumerate(names):
-            if not name or (kinds[index] >= _CLAIM and kinds[index] in PREFIX_KINDS):
+            if not name or (kinds[index] >= _FIRST_PREFIX_KIND and kinds[index] in PREFIX_KINDS):
                 parts.append(NO_SLOT)
                 continue
             if "{" in name:
@@ -583,7 +591,7 @@ class RequestChecker:
 def _check_no_notes(batch: OperationBatch) -> None:
     """Raise ``Forbidden`` if a client's batch stores session notes. Routers rely on them, and no quota limits them."""
     for index, options in batch.options.items():
-        if options.session and options.metadata and 0 <= index < len(batch.kinds) and batch.kinds[index] in _NOTE_KINDS:
+        if options.session and options.metadata and 0 <= index < len(batch.kinds) and batch.kinds[index] in NOTE_KINDS:
             raise Forbidden("only routers may send KEEPALIVE or SEAL with metadata")
 
 

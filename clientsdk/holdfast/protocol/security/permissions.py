@@ -11,11 +11,10 @@ from typing import Final
 
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, Options
+from holdfast.protocol.operations import ADMIN_KINDS, PREFIX_KINDS, ROLES
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 
 _RANKS: Final = {KeyRole.READ: 0, KeyRole.LOCKS: 1, KeyRole.ADMIN: 2}
-_READ_KINDS: Final = bytes([Kind.GET, Kind.CHECK, Kind.LIST, Kind.SESSIONS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED])
-_PREFIX_KINDS: Final = bytes([Kind.LIST, Kind.CLAIM, Kind.CONTENDED])
 
 
 def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
@@ -51,7 +50,7 @@ def check_operations(key: Principal, kinds: bytes, names: Sequence[str], options
                 op_options is not None and op_options.session and kind in (Kind.END, Kind.HOLDS)
             ):
                 name = ""  # A session may hold locks with any name.
-            elif not name and kind not in _PREFIX_KINDS:
+            elif not name and kind not in PREFIX_KINDS:
                 name = key.prefix  # The operation does not refer to a name.
             check_permission(key, _required_role(kind, op_options), name)
 
@@ -64,7 +63,7 @@ def check_tenant(tenant: int) -> None:
 
 def takes_from_others(kind: int, options: Options | None) -> bool:
     """Return whether an operation breaks a lock, steals without waiting, removes marks or ends another session."""
-    if kind in (Kind.FORCE, Kind.UNMARK):
+    if kind in ADMIN_KINDS:
         return True
     if options is None:
         return False
@@ -72,9 +71,8 @@ def takes_from_others(kind: int, options: Options | None) -> bool:
 
 
 def _required_role(kind: int, options: Options | None) -> KeyRole:
-    if kind in _READ_KINDS:
-        return KeyRole.READ
-    return KeyRole.ADMIN if takes_from_others(kind, options) else KeyRole.LOCKS
+    # Routers reject a kind that is not in ROLES as malformed, before they check permissions.
+    return KeyRole.ADMIN if takes_from_others(kind, options) else ROLES.get(kind, KeyRole.LOCKS)
 
 
 _KINDS_BY_ROLE: Final = {
