@@ -30,7 +30,10 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The signals that the agent handles."""
 SETTLE_S: Final = 5.0
 """The longest time that a reload waits for pending responses from the service."""
-_IMPORTS: Final = "import holdfast.cli.commands.agent, holdfast.agent.reload"
+IMPORT_S: Final = 60.0
+"""The longest time that a reload waits for the trial import. The agent keeps serving meanwhile."""
+_IMPORTS: Final = "import holdfast.cli.agent, holdfast.agent.reload"
+"""The trial import. Every release must have these paths, because a reload may also return to an earlier one."""
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - only unnamed files are created there
 _MAIN: Final = "import sys; from holdfast.cli import main; sys.exit(main())"
 
@@ -49,9 +52,8 @@ async def reload(
     ``flush`` exports the telemetry that would otherwise be lost.
     """
     # Try the imports first, because a broken installation would kill the agent. This also speeds up the next start.
-    import_check = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
-    if await import_check.wait():
-        log.error("not reloaded: the installed release cannot be run")
+    if problem := await _try_imports():
+        log.error("not reloaded: the installed release cannot be run: %s", problem)
         return
     if flush is not None:
         await flush()
@@ -64,6 +66,23 @@ async def reload(
             _exec_agent(server.save(), listening)
         server.unpause()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+async def _try_imports() -> str:
+    """Import the installed agent in a new process. Return the reason for a failure, or an empty string."""
+    try:
+        trial = await asyncio.create_subprocess_exec(sys.executable, "-c", _IMPORTS)
+    except OSError as error:
+        return str(error)
+    try:
+        async with asyncio.timeout(IMPORT_S):
+            return "its import failed" if await trial.wait() else ""
+    except TimeoutError:
+        return f"its import took over {IMPORT_S:g} s"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            trial.kill()
+        await trial.wait()
 
 
 def _exec_agent(agent: SavedAgent, listening: ListeningSockets) -> None:
