@@ -116,6 +116,22 @@ def test_commands_and_metrics_warn_of_an_expiry_that_survives_a_restart(
         assert f'key="{new}",replaced="false"' in page
 
 
+def test_rotate_warns_only_if_the_calling_key_shortens_the_lifetime(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(caller: str, command: str) -> tuple[str, bool]:
+        for name, value in {**cluster.environment, "HOLDFAST_OPERATOR_KEY": "", "HOLDFAST_API_KEY": caller}.items():
+            monkeypatch.setenv(name, value)
+        assert run_program(command.split()) == 0
+        output = capsys.readouterr()
+        return output.out.strip(), "shorter lifetime" in output.err
+
+    key, _ = run(cluster.api_key, "key create rotator --role admin --expires 90d")
+    for caller in (cluster.api_key, cluster.operator_key, None):
+        key, has_warned = run(caller or key, f"key rotate {key}")
+        assert has_warned == (caller is None)
+
+
 def test_recovery_skips_an_operator_key_that_has_expired() -> None:
     async def rotate() -> None:
         async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:

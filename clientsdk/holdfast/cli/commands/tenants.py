@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
+from math import inf
 from typing import Annotated, Final
 
 import typer
@@ -12,8 +14,8 @@ from holdfast.admin import Admin
 from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import Exit
 from holdfast.cli.output import Json, format_time, note, print_json, print_rows
-from holdfast.protocol.admin.requests import KeyInfo, KeyUsage, TenantInfo
-from holdfast.protocol.errors import Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable
+from holdfast.protocol.admin.requests import KeyInfo, KeyMade, KeyUsage, TenantInfo
+from holdfast.protocol.errors import Conflict, HoldfastError, OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast.protocol.text.values import clean_input, parse_int
@@ -220,12 +222,31 @@ def rotate(
     """
     overlap_s = parse_seconds(overlap, "--overlap")
     lifetime_s = None if expires is None else parse_seconds(expires, "--expires")
-    created = ask(lambda admin: admin.rotate_key(key_id, overlap=overlap_s, expires=lifetime_s))
+    created = ask(lambda admin: _rotate_and_warn(admin, key_id, overlap_s, lifetime_s))
     if as_json:
         print_json(created)
     else:
         _print_new_key(created.api_key, f"key {created.key.id}{_expiry_clause(created.key)}")
     return Exit.OK
+
+
+async def _rotate_and_warn(admin: Admin, key_id: str, overlap_s: float, lifetime_s: float | None) -> KeyMade:
+    """Rotate a key, and warn if its successor inherits only a part of its lifetime."""
+    own_keys: list[KeyInfo] = []
+    if lifetime_s is None:
+        with suppress(HoldfastError):  # The warning must not prevent the rotation.
+            own_keys = (await admin.tenant()).keys
+    created = await admin.rotate_key(key_id, overlap=overlap_s, expires=lifetime_s)
+    if any(old.id in key_id and _lifetime_ms(created.key) < _lifetime_ms(old) for old in own_keys):
+        note(
+            f"key {created.key.id} has a shorter lifetime than the old key, because it cannot outlive the key that ran "
+            "this command: for a later expiry, rotate it with --expires, using an admin key that does not expire"
+        )
+    return created
+
+
+def _lifetime_ms(info: KeyInfo) -> float:
+    return inf if info.expires_ms is None else info.expires_ms - info.created_ms
 
 
 @key.command()
