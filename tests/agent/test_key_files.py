@@ -173,13 +173,15 @@ async def test_calls_waits_and_watches_fail_after_revocation_or_suspension(scene
     watches = [await caller.watch("watched") for caller in busy]
     await (scene.operator.suspend_tenant(scene.tenant) if error is Forbidden else scene.operator.revoke_key(scene.key))
     for waiting, next_change in zip(waits, watches, strict=True):
-        with pytest.raises(error):
+        with pytest.raises(error) as failure:
             await waiting
+        assert not failure.value.definite
         with pytest.raises(error):
             await next_change()
     for caller in busy + idle:
-        with pytest.raises(error):
+        with pytest.raises(error) as failure:
             await caller.acquire("new")
+        assert failure.value.definite or caller in idle
     for caller in busy:
         with pytest.raises(error):
             await caller(caller.client.get, "name")

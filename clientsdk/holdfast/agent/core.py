@@ -218,8 +218,8 @@ class Process(Holder):
         """Cancel the pending acquires, and respond to them with ``error``."""
         while self.acquiring:
             _, lock = self.acquiring.popitem()
-            failure, options = copy(error), lock.hold.options
-            failure.definite = options is None or not options.steal
+            failure, options = lock.hold.key_failure(error), lock.hold.options
+            failure.definite &= options is None or not options.steal
             lock.cancel()
             lock.reply.set_exception(failure)
 

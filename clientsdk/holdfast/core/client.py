@@ -247,7 +247,7 @@ class ClientCore(Runtime):
         for group in self._active_groups():
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
-                    caller.refuse(copy(error))
+                    caller.refuse(caller.key_failure(error))
             group.writes.expire_all(now_ms)
             group.reads.expire_all(now_ms)
         self.wake(now_ms)
@@ -256,7 +256,8 @@ class ClientCore(Runtime):
         """End the queued acquires and the watches, because the API key is rejected."""
         for group in self._active_groups():
             while group.tickets:
-                next(iter(group.tickets.values())).fail_wait(copy(error))
+                hold = next(iter(group.tickets.values()))
+                hold.fail_wait(hold.key_failure(error))
         for watch in list(self.watches):
             watch.end(copy(error))
 

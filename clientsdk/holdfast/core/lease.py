@@ -145,6 +145,10 @@ class AbstractHold(Timed):
         """Fail an acquire that was not sent or had no effect."""
         raise NotImplementedError
 
+    def key_failure(self, error: HoldfastError) -> HoldfastError:
+        """Return a copy of the API key's error, which is definite only if the pending acquire was never sent."""
+        raise NotImplementedError
+
     def fail_wait(self, error: HoldfastError) -> None:
         """Leave the lock's queue, and fail the acquire with ``error``."""
         raise NotImplementedError

@@ -24,6 +24,7 @@ through one of these actions:
 
 from __future__ import annotations
 
+from copy import copy
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -337,6 +338,12 @@ class Hold(Grant):
     def _may_be_applied(self) -> bool:
         """Whether the acquire has been sent and has no response yet."""
         return self._batch is not None and self._batch.sent_ms > 0.0
+
+    def key_failure(self, error: HoldfastError) -> HoldfastError:
+        failure = copy(error)
+        # Without a valid key, no CANCEL can undo an acquire that has reached the group.
+        failure.definite = not (self.state is WAITING or self._may_be_applied)
+        return failure
 
     def _cancel_request(self) -> None:
         """Detach from the pending acquire, and send a CANCEL if the acquire has already been sent."""
