@@ -49,10 +49,20 @@ class AgentProcess:
 
     def reload(self, meanwhile: Callable[[], object] | None = None) -> None:
         """Reload the agent, calling ``meanwhile`` repeatedly until the reload has finished."""
+        # On an overloaded machine, the agent may abandon a reload because the service responds too late.
+        assert self._try_reload(meanwhile) or self._try_reload(meanwhile), self.said()
+
+    def _try_reload(self, meanwhile: Callable[[], object] | None) -> bool:
+        start = len(self.said())
+
+        def has_ended() -> bool:
+            return self.is_ready() or "not reloaded: the service does not answer" in self.said()[start:]
+
         self.begin_reload()
-        while meanwhile is not None and not self.is_ready():
+        while meanwhile is not None and not has_ended():
             meanwhile()
-        self.wait_until_ready()
+        wait_until(has_ended, "the reload", 60)
+        return self.is_ready()
 
     def stop(self, number: int = signal.SIGTERM) -> int:
         self.process.send_signal(number)
