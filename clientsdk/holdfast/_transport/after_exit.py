@@ -21,7 +21,8 @@ from holdfast._transport.base import CLOSE_TIMEOUT_S, Transport
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast.core.lease import GroupClient
-from holdfast.protocol.frames import Kind, OperationBatch, encode
+from holdfast.protocol.batches import build_batch
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg, Request
 
@@ -68,9 +69,10 @@ def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
     watermark, requests = group.writes.next_seq + SEQ_GAP, []
     for start in range(0, len(leases), OPERATIONS_PER_BATCH_MAX):
         part = leases[start : start + OPERATIONS_PER_BATCH_MAX]
-        count, zeros = len(part), [0] * len(part)
-        kinds, seqs = bytes([Kind.END]) * count, list(range(watermark + start, watermark + start + count))
-        batch = OperationBatch(group.writes.client, seqs[0], kinds, seqs, [""] * count, part, zeros, zeros, zeros, {})
+        seqs = list(range(watermark + start, watermark + start + len(part)))
+        batch = build_batch(
+            Kind.END, count=len(part), client=group.writes.client, watermark=seqs[0], seqs=seqs, leases=part
+        )
         requests.append(encode(Request(DEADLINE_MS, msgspec.Raw(encode(batch)))))
     return requests
 

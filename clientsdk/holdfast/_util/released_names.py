@@ -1581,6 +1581,7 @@ RENAMED_IN_MODULE: Final = {
         "GroupRequest.complete": "pad_answers",
         "GroupRequest.is_void": "is_expired",
         "GroupRequest.kept": "live_positions",
+        "internal_request": "holdfast.protocol.batches.internal_request",
     },
     "holdfast_shard.node.serving.service": {
         "GroupService.applied": "on_applied",

@@ -10,8 +10,6 @@ from math import inf
 from typing import Any, Final
 from zlib import crc32
 
-from msgspec.structs import replace
-
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, NullWaiter
 from holdfast.core.confirmations import CONFIRMED_MS
 from holdfast.core.delegated import DelegatedHold
@@ -22,6 +20,7 @@ from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Lost
+from holdfast.protocol.batches import process_options
 from holdfast.protocol.frames import LEFT_TO_USER, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
 from holdfast.protocol.levels import DELEGATING, HARDENED
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
@@ -87,7 +86,7 @@ class Holder:
             hold.process_number = self._process_number
             described = self._described.get(group)
             if described is None or described[0] != group.writes.client or described[1] < hold.core.now_ms:
-                hold.options = replace(hold.options or Options(), change=self.process_info)
+                hold.options = process_options(self.process_info, hold.options)
 
     def note_grant(self, hold: DelegatedHold) -> None:
         if hold.options is not None and hold.options.change:
@@ -613,7 +612,7 @@ class AdoptedLock(HeldLock):
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
             # previous agent left it to the process, no other client relies on it, and a release frees it at once.
-            options = Options(metadata=self._metadata, change=self.process.process_info)
+            options = process_options(self.process.process_info, Options(metadata=self._metadata))
             Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
         waiter = _AdoptedRenewalWaiter(self, core.clock())
         LeaseCall(core, waiter, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)

@@ -14,8 +14,9 @@ from typing import Final
 
 import msgspec
 
+from holdfast.protocol.batches import build_batch
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import Kind, OperationBatch, encode
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal, Request, decode_unserved
 from holdfast.protocol.tenants import KeyRole
 
@@ -158,8 +159,7 @@ class Probe:
     def messages(self, role: str, request_id: int, limit_ms: int) -> list[tuple[int, int, int, bytes]]:
         """Return the messages to send, for an API key with this role."""
         kind = Kind.GET if role == KeyRole.READ else Kind.TICKETS  # TICKETS has priority, as a renewal has.
-        batch = OperationBatch(0, 0, bytes([kind]), [0], [""], [0], [0], [0], [0], {})
-        body = encode(Request(limit_ms, msgspec.Raw(encode(batch))))
+        body = encode(Request(limit_ms, msgspec.Raw(encode(build_batch(kind)))))
         reads = [(int(Msg.READ), group, request_id, body) for group in self.groups if group != META_GROUP]
         return [(int(Msg.PING), 0, 0, b""), *reads]
 

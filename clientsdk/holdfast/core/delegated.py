@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol, cast
 
-from msgspec.structs import replace
-
+from holdfast.protocol.batches import process_options
 from holdfast.protocol.errors import HoldfastError, Rejected
 from holdfast.protocol.frames import LEFT_TO_USER, SDK_HELD, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
@@ -116,7 +115,7 @@ class DelegatedHold(Hold):
             self.last_token, self._granted_ms = detail, self.core.now_ms
         elif status == MOVED and kind == ACQUIRE and self.process_number:
             # The next attempt may go to a group that does not know the process by its number.
-            self.options = replace(self.options or Options(), change=self.process)
+            self.options = process_options(self.process, self.options)
         super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     # Local grants.

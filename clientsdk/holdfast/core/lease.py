@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from holdfast.protocol.batches import build_batch, process_options
 from holdfast.protocol.errors import Code, HoldfastError, Rejected
 from holdfast.protocol.frames import (
     CHOSEN_CLIENT_MIN,
@@ -19,7 +20,6 @@ from holdfast.protocol.frames import (
     EventKind,
     HoldsView,
     Kind,
-    OperationBatch,
     Options,
     Reason,
     Status,
@@ -548,7 +548,7 @@ class GroupClient:
         later cost all of the tenant's new clients this shortcut."""
         rng = self.runtime.rng
         number = self.reads.client = rng.randint(CHOSEN_CLIENT_MIN, TOKEN_MAX)
-        registration = Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms, change=self.runtime.process)
+        registration = process_options(self.runtime.process, Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms))
         self.writes.set_client(number, registration)
         self._is_described = True
 
@@ -557,8 +557,8 @@ class GroupClient:
             self.runtime.wake(self._register_ms)
             return
         self._is_described = self.level >= HARDENED
-        options = {0: Options(change=self.runtime.process)} if self._is_described and self.runtime.process else {}
-        batch = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], options)
+        options = {0: process_options(self.runtime.process)} if self._is_described and self.runtime.process else {}
+        batch = build_batch(Kind.REGISTER, options=options)
         body = encode(Request(int(self.runtime.timeout_ms), msgspec.Raw(encode(batch))))
         self._register_request_id = self.runtime.transmit(self, Msg.OPS, self.number, body)
         self._register_ms = now_ms + self.runtime.timeout_ms + OVERDUE_MS
@@ -567,7 +567,7 @@ class GroupClient:
         """Describe the process of a client that registered before the group was known to have level 5."""
         if not self._is_described and self.level >= HARDENED and self.writes.client and self.runtime.process:
             self._is_described = True
-            self.writes.call(NO_CALLER, KEEPALIVE, options=Options(change=self.runtime.process))
+            self.writes.call(NO_CALLER, KEEPALIVE, options=process_options(self.runtime.process))
 
     def on_response(self, request_id: int, body: bytes) -> None:
         """Handle the response to the registration request."""

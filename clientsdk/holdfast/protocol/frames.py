@@ -264,10 +264,16 @@ class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     limit: int = 0
     quota_share: QuotaShare | None = None
     change: bytes = b""
-    """An extra payload. For CHANGE it is an encoded :class:`holdfast.protocol.changes.Change`, for REPORT the encoded
-    report, for AUDIT an optional :class:`holdfast.protocol.changes.AuditFilter`, for LIST an optional :class:`Ranking`,
-    and in an ``EACH_CALLER`` batch the caller. From level 5 on, it is a packed ``ProcessInfo`` for REGISTER, and for
-    the ACQUIRE, SETTLE and KEEPALIVE of other batches."""
+    """A payload whose meaning depends on the operation (see the builders in ``holdfast.protocol.batches``).
+
+    - For CHANGE, REPORT, METER, ARRANGE, JOIN and MOVE, it is the encoded command.
+    - For AUDIT, it is an optional :class:`holdfast.protocol.changes.AuditFilter`.
+    - For LIST, it is an optional :class:`Ranking`.
+    - In an ``EACH_CALLER`` batch, it is the caller, which the router's ``add_attribution`` writes and the state
+      machine's ``relayed_caller`` reads.
+    - From level 5 on, it is a packed ``ProcessInfo`` for REGISTER, and for the ACQUIRE, SETTLE and KEEPALIVE of other
+      batches.
+    """
     request: bytes = b""
     """The optional request id of an ACQUIRE: 16 bytes that are the same in every copy, whichever client sends it."""
 

@@ -11,9 +11,10 @@ from typing import Final
 
 import msgspec
 
+from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.changes import Change, Changed
 from holdfast.protocol.errors import Forbidden, Unauthenticated, Unavailable, WrongCluster
-from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
+from holdfast.protocol.frames import Kind, decode_answer_list, encode
 from holdfast.protocol.messages import (
     META_GROUP,
     GroupRequestBody,
@@ -64,19 +65,15 @@ class MetaLeader:
 
     async def apply(self, *changes: Change) -> list[Changed]:
         """Apply the changes in one log entry, exactly once, and return their results."""
-        count = len(changes)
-        zeros, options = [0] * count, {index: Options(change=encode(change)) for index, change in enumerate(changes)}
-        batch = OperationBatch(
-            0, 0, bytes([Kind.CHANGE]) * count, zeros, [""] * count, zeros, zeros, zeros, zeros, options
-        )
-        body = encode(GroupRequestBody([], msgspec.Raw(encode([Stamped(0, b"\xff\xff" * count, batch)]))))
+        request = internal_request(Kind.CHANGE, [command_options(encode(change)) for change in changes])
+        body = encode(GroupRequestBody([], msgspec.Raw(request)))
         while True:
             with closing(await self._find_leader()) as link:
                 link.connection.send(Msg.OPS, META_GROUP, 1, body)
                 try:
                     async with asyncio.timeout(ATTEMPT_S):
                         (answers,) = decode_answer_list(await link.receive(Msg.ANSWERS))
-                    return msgspec.convert([answers.details.get(index) for index in range(count)], list[Changed])
+                    return msgspec.convert([answers.details.get(index) for index in range(len(changes))], list[Changed])
                 except CONNECTION_ERRORS as error:
                     self._errors = {link.connection.peer: error}
             await asyncio.sleep(PAUSE_S)

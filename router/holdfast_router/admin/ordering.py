@@ -15,8 +15,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from holdfast.protocol.batches import ranking_options
 from holdfast.protocol.errors import InvalidArgument
-from holdfast.protocol.frames import LockView, Options, RankedPage, Ranking, SessionPage, SessionView, encode
+from holdfast.protocol.frames import LockView, Options, RankedPage, Ranking, SessionPage, SessionView
 from holdfast.protocol.limits import LIST_PAGE_MAX
 
 from ._fan_out import call_each
@@ -73,7 +74,7 @@ async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> 
     best: list[_RankedLock] = []
     cursor = ""
     for _ in range(READS_MAX):
-        page = await read(group, Options(cursor=cursor, limit=LIST_PAGE_MAX, change=encode(ranking)))
+        page = await read(group, ranking_options(ranking, cursor=cursor, limit=LIST_PAGE_MAX))
         now_ms = time.monotonic() * 1000
         for view in page.locks:
             del view.holders[1:]

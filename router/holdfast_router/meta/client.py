@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from holdfast.protocol.batches import audit_options, build_batch, command_options
 from holdfast.protocol.changes import (
     CHANGE_ID_BYTES,
     Action,
@@ -108,7 +109,7 @@ class MetadataClient:
         return result
 
     async def _send(self, change: Change) -> Changed:
-        options = Options(change=encode(change))
+        options = command_options(encode(change))
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CHANGE_WAIT_S
         unknown_error: OutcomeUnknown | None = None
@@ -204,7 +205,7 @@ class MetadataClient:
 
     async def page(self, tenant: int, cursor: int, limit: int, audit_filter: AuditFilter) -> AuditPage:
         """Return one page of the audit records that ``tenant`` is allowed to see."""
-        options = Options(limit=limit, change=encode(audit_filter))
+        options = audit_options(encode(audit_filter), limit=limit)
         answers = await self._internal.ask(
             META_GROUP, 0, Kind.AUDIT, wait_s=ATTEMPT_TIMEOUT_S, lease=tenant, token=cursor, options=options
         )
@@ -289,10 +290,16 @@ class InternalClient:
         deadline, seq = self._clock() + wait_s, 0
         while True:
             seq += 1
-            batch = OperationBatch(
-                client, 1 if client else 0, bytes([kind]), [seq if client else 0], [name], [lease], [token], [0], [0],
-                {0: options} if options else {},
-            )  # fmt: skip
+            batch = build_batch(
+                kind,
+                client=client,
+                watermark=1 if client else 0,
+                seqs=[seq if client else 0],
+                names=[name],
+                leases=[lease],
+                tokens=[token],
+                options={0: options} if options else {},
+            )
             answers = await self._send_operations(group, tenant, slot, batch, deadline - self._clock(), charged=charged)
             # MOVED means that a delegated hold must be settled first, or that the slot is moving. A retry of the whole
             # request goes through the same sequence numbers as this loop.
@@ -304,11 +311,7 @@ class InternalClient:
 
     async def request_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
         """Send one batch that contains an internal read of the given kind for each value in ``tokens``."""
-        count = len(tokens)
-        zeros = [0] * count
-        batch = OperationBatch(
-            0, 0, bytes([kind]) * count, zeros, [""] * count, [lease] * count, tokens, zeros, zeros, {}
-        )
+        batch = build_batch(kind, count=len(tokens), leases=[lease] * len(tokens), tokens=tokens)
         return await self._send_operations(group, 0, NO_SLOT, batch, wait_s, charged=False)
 
     async def _send_operations(

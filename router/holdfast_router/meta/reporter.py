@@ -9,8 +9,9 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from holdfast.protocol.batches import command_options
 from holdfast.protocol.errors import HoldfastError, Unavailable
-from holdfast.protocol.frames import Kind, Options, Status, encode
+from holdfast.protocol.frames import Kind, Status, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
@@ -96,7 +97,7 @@ class KeyReporter:
 
     async def _send_pending(self) -> None:
         if self._pending_report is not None:
-            options = Options(change=encode(self._pending_report))
+            options = command_options(encode(self._pending_report))
             answers = await self._internal.ask(META_GROUP, 0, Kind.METER, wait_s=ATTEMPT_TIMEOUT_S, options=options)
             self._pending_report = None
             if answers.statuses != bytes([Status.OK]):

@@ -7,6 +7,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from holdfast.protocol import limits
+from holdfast.protocol.batches import command_of, process_of, recall_request, tenants_of
 from holdfast.protocol.frames import (
     CHOSEN_CLIENT_MIN,
     NONCE_BYTES,
@@ -35,7 +36,7 @@ from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, F
 from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
 from .handlers.dispatch import Dispatcher
 from .handlers.expiry import Expiry
-from .handlers.inspection import Inspection, LockKey
+from .handlers.inspection import Inspection
 from .handlers.moves import Moves
 from .handlers.responses import PLAIN_OPTIONS, refused
 from .meta_state.quota_shares import Amounts, Usage
@@ -181,7 +182,7 @@ class LockMachine(BaseMachine):
             if not row.is_deleted:
                 client = self._lock_table.register(row)
                 if self.level >= HARDENED:
-                    set_process(client, batch.options.get(0, PLAIN_OPTIONS).change)
+                    set_process(client, process_of(batch.options.get(0, PLAIN_OPTIONS)))
                 return Answers(bytes([Status.OK]), [client.number], [0], {})
         return uniform_answers(len(batch.kinds), Status.UNREGISTERED)
 
@@ -202,7 +203,7 @@ class LockMachine(BaseMachine):
             return None
         client = self._lock_table.add_client(row, client_number)
         client.nonce, client.chosen_ms = nonce, chosen_ms
-        set_process(client, registration.change)
+        set_process(client, process_of(registration))
         return client
 
     def _apply_system_batch(self, batch: OperationBatch, slots: memoryview) -> Answers:
@@ -214,11 +215,10 @@ class LockMachine(BaseMachine):
                 self._lock_table.allot(quota_share)
                 statuses.append(Status.OK)
             elif kind == Kind.RECALL and self.level >= DELEGATING:
-                # The ``tokens`` column carries the tenant number.
-                self._recall(batch.tokens[position], slots[position], batch.names[position])
+                self._recall(tenants_of(batch)[position], slots[position], batch.names[position])
                 statuses.append(Status.OK)
             elif kind == Kind.MOVE and self.level >= HARDENED:
-                statuses.append(self._moves.apply(batch.options.get(position, PLAIN_OPTIONS).change))
+                statuses.append(self._moves.apply(command_of(batch.options.get(position, PLAIN_OPTIONS))))
                 self.stamp = self._lock_table.stamp  # An import may have raised it.
             else:
                 statuses.append(Status.INVALID)
@@ -242,7 +242,7 @@ class LockMachine(BaseMachine):
         parts = [
             locks[start : start + OPERATIONS_PER_BATCH_MAX] for start in range(0, len(locks), OPERATIONS_PER_BATCH_MAX)
         ]
-        return [encode([_build_recall_batch(part)]) for part in parts]
+        return [recall_request(part) for part in parts]
 
     # Moves.
 
@@ -339,7 +339,7 @@ class LockMachine(BaseMachine):
         ):
             usage = [
                 GroupUsage(self.totals_of(tenant_number), self.usage_of(tenant_number), self.failures_of(tenant_number))
-                for tenant_number in batch.tokens
+                for tenant_number in tenants_of(batch)
             ]
             return Answers(bytes(count), [0] * count, [0] * count, dict(enumerate(usage)))
         if not is_well_formed(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant <= 0:
@@ -434,13 +434,3 @@ class LockMachine(BaseMachine):
             "clients": sum(map(len, lock_table.clients)),
             "slots": lock_table.owned.count(1),
         }
-
-
-def _build_recall_batch(locks: list[LockKey]) -> Stamped:
-    count = len(locks)
-    zeros = [0] * count
-    slots = b"".join(slot.to_bytes(2, "little") for _, slot, _ in locks)
-    names, tenants = [name for _, _, name in locks], [tenant for tenant, _, _ in locks]
-    return Stamped(
-        0, slots, OperationBatch(0, 0, bytes([Kind.RECALL]) * count, zeros, names, zeros, tenants, zeros, zeros, {})
-    )

@@ -15,6 +15,14 @@ import msgspec
 
 from holdfast.protocol.admin.backup import AUDIT_ACTION
 from holdfast.protocol.admin.cluster import JoinTokenInfo
+from holdfast.protocol.batches import (
+    AuditQuery,
+    announcement_of,
+    audit_query_of,
+    command_of,
+    tenants_of,
+    usage_flags_of,
+)
 from holdfast.protocol.changes import (
     AuditRecord,
     Change,
@@ -159,21 +167,23 @@ class MetaMachine(BaseMachine):
         statuses = bytearray()
         details: dict[int, Any] = {}
         for index, kind in enumerate(batch.kinds):
+            command = command_of(batch.options.get(index, _DEFAULT_OPTIONS))
             if kind == Kind.ANNOUNCE:
-                statuses.append(self._on_announce(batch.tokens[index], batch.names[index]))
+                node, address = announcement_of(batch, index)
+                statuses.append(self._on_announce(node, address))
             elif kind == Kind.CHANGE:
-                details[index] = changed = self._on_change(batch.options.get(index, _DEFAULT_OPTIONS).change)
+                details[index] = changed = self._on_change(command)
                 statuses.append(Status.INVALID if changed.code else Status.OK)
             elif kind == Kind.REPORT:
-                statuses.append(self._on_quota_report(batch.options.get(index, _DEFAULT_OPTIONS).change))
+                statuses.append(self._on_quota_report(command))
             elif kind == Kind.METER and self.level >= COORDINATING:
-                statuses.append(self._on_router_report(batch.options.get(index, _DEFAULT_OPTIONS).change))
+                statuses.append(self._on_router_report(command))
             elif kind == Kind.ARRANGE and self.level >= HARDENED:
-                statuses.append(self._on_arrange(batch.options.get(index, _DEFAULT_OPTIONS).change))
+                statuses.append(self._on_arrange(command))
             elif kind == Kind.JOIN and self.level >= HARDENED:
-                statuses.append(self._on_join(batch.options.get(index, _DEFAULT_OPTIONS).change))
+                statuses.append(self._on_join(command))
             elif kind == Kind.MOVE and self.layout.wanted_groups:
-                statuses.append(self._on_move(batch.options.get(index, _DEFAULT_OPTIONS).change))
+                statuses.append(self._on_move(command))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
@@ -315,30 +325,27 @@ class MetaMachine(BaseMachine):
         count = len(batch.kinds)
         if is_well_formed(stamped) and stamped.tenant == 0:
             if batch.kinds == bytes([Kind.AUDIT]):
-                return self._read_audit(batch)
+                return self._read_audit(audit_query_of(batch))
             if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING:
                 return self._read_usage(batch)
         return uniform_answers(count, Status.INVALID)
 
     def _read_usage(self, batch: OperationBatch) -> Answers:
         usage = {
-            index: self._key_use.tenant_usage(tenant, self.clock_ms, with_keys=batch.leases[index] == WITH_KEYS)
-            for index, tenant in enumerate(batch.tokens)
+            index: self._key_use.tenant_usage(
+                tenant, self.clock_ms, with_keys=usage_flags_of(batch, index) == WITH_KEYS
+            )
+            for index, tenant in enumerate(tenants_of(batch))
         }
         return replace(uniform_answers(len(usage), Status.OK), details=usage)
 
-    def _read_audit(self, batch: OperationBatch) -> Answers:
-        """Return a page of the audit log.
-
-        The ``leases`` column carries the requesting tenant, and the ``tokens`` column carries the sequence number below
-        which the page starts. The options carry the limit and the filter.
-        """
-        options = batch.options.get(0, _DEFAULT_OPTIONS)
+    def _read_audit(self, query: AuditQuery) -> Answers:
+        """Return a page of the audit log."""
         try:
-            audit_filter = decode_audit_filter(options.change) if options.change else ALL
+            audit_filter = decode_audit_filter(query.encoded_filter) if query.encoded_filter else ALL
         except DECODE_ERRORS:
             return uniform_answers(1, Status.INVALID)
-        page = self.tenancy.audit.page(batch.leases[0], batch.tokens[0], options.limit, audit_filter)
+        page = self.tenancy.audit.page(query.tenant, query.cursor, query.limit, audit_filter)
         return Answers(bytes([Status.OK]), [0], [0], {0: page})
 
     def export(self) -> Iterator[bytes]:

@@ -15,8 +15,9 @@ from typing import Final
 
 import msgspec
 
+from holdfast.protocol.batches import announce_request
 from holdfast.protocol.changes import audit_record_json
-from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
+from holdfast.protocol.frames import Status, decode_answer_list, encode
 from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.brief_connection import CONNECTION_ERRORS, router_hello
@@ -215,8 +216,7 @@ async def announce(
     local replica, this function therefore checks again on each ``changed`` until it is cancelled. Without one, it
     returns as soon as the leader has applied the announcement.
     """
-    batch = OperationBatch(0, 0, bytes([Kind.ANNOUNCE]), [0], [address], [0], [node], [0], [0], {})
-    group_request = encode([Stamped(0, b"\xff\xff", batch)])
+    group_request = announce_request(node, address)
     while True:
         changed.clear()
         if recorded_address() == address:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
 from holdfast.protocol.levels import COORDINATING, SUPPORTED_LEVELS
@@ -37,7 +38,7 @@ from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..raft import Replica as RaftReplica
 from .cluster.members import Members
-from .serving.requests import GroupRequest, internal_request
+from .serving.requests import GroupRequest
 from .serving.service import GroupService, Replica
 
 GATHER_S = 0.005
@@ -277,7 +278,7 @@ class QuotaBalancer:
             if _start_attempt(self._proposed_usages, key, usage, now):
                 by_group.setdefault(key[0], []).append(usage)
         if by_group:
-            reports = [Options(change=encode(Report(group, usages))) for group, usages in by_group.items()]
+            reports = [command_options(encode(Report(group, usages))) for group, usages in by_group.items()]
             self._send_to_leader(META_GROUP, Kind.REPORT, reports)
 
     def _send_shares(self, now: float) -> None:

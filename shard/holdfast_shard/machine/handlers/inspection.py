@@ -7,6 +7,7 @@ from heapq import nsmallest
 from itertools import islice
 from typing import Any
 
+from holdfast.protocol.batches import ranking_of
 from holdfast.protocol.frames import (
     PROCESS_SEPARATOR,
     WITHOUT_ROWS,
@@ -290,9 +291,9 @@ class Inspection:
             if not (digits.isascii() and digits.isdecimal() and len(digits) <= 4) or int(digits) >= SLOTS:
                 return _INVALID_CURSOR
             start = int(digits)
-        if options.change:
+        if encoded_ranking := ranking_of(options):
             page = ranked_page(
-                self._lock_table, tenant, prefix, (start, after), options.change, self._lock_view, budget
+                self._lock_table, tenant, prefix, (start, after), encoded_ranking, self._lock_view, budget
             )
             return _INVALID_RANKING if page is None else (int(Status.OK), 0, 0, page)
         views: list[LockView] = []

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import (
     BadMessage,
     HoldfastError,
@@ -21,7 +22,7 @@ from holdfast.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
-from holdfast.protocol.frames import DECODE_ERRORS, Kind, Options, encode
+from holdfast.protocol.frames import DECODE_ERRORS, Kind, encode
 from holdfast.protocol.layout import Layout, NodeLayout
 from holdfast.protocol.messages import Msg, Role, refusal_of
 from holdfast.protocol.security.join_tokens import parse_join_token
@@ -34,7 +35,6 @@ from holdfast_shard.formation import Formation
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.joins import Join
 from holdfast_shard.node.environment import Clocks
-from holdfast_shard.node.serving.requests import internal_request
 
 from .admission import ServerAdmission
 from .exchange import exchange
@@ -148,7 +148,7 @@ class JoinServer:
     async def _admit(self, meta: MetaMachine, join: Join) -> bytes:
         meta.check_join(join)
         if meta.layout.node_by_identity(join.identity) is None:
-            self._propose(internal_request(Kind.JOIN, [Options(change=encode(join))]))
+            self._propose(internal_request(Kind.JOIN, [command_options(encode(join))]))
         for _ in range(round(COMMIT_S / POLL_S)):
             if (node := meta.layout.node_by_identity(join.identity)) is not None:
                 self._check_unused(node, meta.layout)

@@ -15,7 +15,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast.protocol.admin.cluster import Waiting
-from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.batches import command_options, internal_request
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg, Welcome, slot_owners
@@ -23,7 +24,6 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.layout import Arrangement
-from holdfast_shard.node.serving.requests import internal_request
 
 from ._fault_watch import FaultWatch
 from .executor import StepExecutor
@@ -289,7 +289,7 @@ class Controller:
         self._schedule_next((*plan.waiting, *([] if mover.is_moving else slots_waiting)))
         if plan.records:
             arrangement = Arrangement(meta.layout.version, tuple(plan.records))
-            self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
+            self._propose(internal_request(Kind.ARRANGE, [command_options(encode(arrangement))]))
         self._broadcast(Msg.STEPS, partial(_encode_for, steps))
         self._executor.execute(steps)
 

@@ -13,7 +13,8 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.batches import command_options, internal_request
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
@@ -21,7 +22,7 @@ from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.move_records import EndOldClaims, MoveResult, MoveStatus
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.replica_manager import ReplicaManager
-from holdfast_shard.node.serving.requests import GroupRequest, internal_request
+from holdfast_shard.node.serving.requests import GroupRequest
 from holdfast_shard.raft import Replica
 
 from .eligibility import Eligibility
@@ -136,7 +137,7 @@ class StepExecutor:
         if status is None or not isinstance(machine, LockMachine):
             return MoveReply()
         if request.step:
-            body = internal_request(Kind.MOVE, [Options(change=request.step)])
+            body = internal_request(Kind.MOVE, [command_options(request.step)])
             self._engine.services[request.group].write(GroupRequest(None, 0, body))
             self._engine.wake()
         return MoveReply(status, machine.exported if request.wants_export else b"")

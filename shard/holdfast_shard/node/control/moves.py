@@ -16,13 +16,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast.protocol.admin.cluster import Waiting
-from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.batches import command_options, internal_request
+from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
 from holdfast.protocol.messages import slot_owners
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import MoveStatus, Obstacle
-from holdfast_shard.node.serving.requests import internal_request
 
 from .messages import MoveReply, MoveRequest
 from .slot_plan import SlotPlan, Step, next_step
@@ -169,7 +169,7 @@ class SlotMover:
     async def _propose_record(self, record: Move | MoveEnd) -> None:
         """Propose a record to the meta group, and wait for some time until the open move has changed."""
         before = self._meta.move
-        self._propose(internal_request(Kind.MOVE, [Options(change=encode(record))]))
+        self._propose(internal_request(Kind.MOVE, [command_options(encode(record))]))
         with suppress(TimeoutError):
             async with asyncio.timeout(REPEAT_S + self._round_trip_s):
                 while self._meta.move == before:

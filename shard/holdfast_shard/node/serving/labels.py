@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from holdfast.protocol.batches import command_of
 from holdfast.protocol.changes import decode_change
 from holdfast.protocol.errors import Code, InvalidArgument
 from holdfast.protocol.frames import DECODE_ERRORS, decode_attributed
@@ -28,7 +29,7 @@ def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
         for stamped in batches:
             for options in stamped.batch.options.values():
                 with suppress(*DECODE_ERRORS):  # not a tenant change, or invalid data that the state machine rejects
-                    check_portable_labels(decode_change(options.change).action)
+                    check_portable_labels(decode_change(command_of(options)).action)
     except InvalidArgument as error:
         return Refusal(Code.INVALID, str(error))
     return None

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_raw_list, encode
+from holdfast.protocol.frames import decode_raw_list, encode
 from holdfast.protocol.messages import Refusal
 
 from .timing import Timing
@@ -76,16 +76,6 @@ class GroupRequest:
         for position, answer in zip(self.live_positions, decode_raw_list(answers), strict=True):
             padded[position] = answer
         return encode(padded)
-
-
-def internal_request(kind: Kind, options: list[Options]) -> bytes:
-    """Build a group request of the cluster itself, with one batch that has an operation for each of ``options``."""
-    count = len(options)
-    zeros = [0] * count
-    batch = OperationBatch(
-        0, 0, bytes([kind]) * count, zeros, [""] * count, zeros, zeros, zeros, zeros, dict(enumerate(options))
-    )
-    return encode([Stamped(0, b"\xff\xff" * count, batch)])
 
 
 def shortest_wait_s(time_left_ms: Sequence[int]) -> float:

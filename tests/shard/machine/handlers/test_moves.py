@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.protocol import limits
+from holdfast.protocol.batches import internal_request
 from holdfast.protocol.frames import (
     DELETED_VERSION,
     FOLLOWS_TABLE,
@@ -40,7 +41,6 @@ from holdfast_shard.machine.move_records import (
     decode_import,
 )
 from holdfast_shard.machine.records import Restored
-from holdfast_shard.node.serving.requests import internal_request
 from holdfast_shard.node.serving.watches import Watches
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, PLENTY, Client, Cluster, Op, frame, section

@@ -9,6 +9,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from holdfast.protocol.batches import internal_request
 from holdfast.protocol.changes import SetCluster
 from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
 from holdfast.protocol.limits import SLOTS
@@ -20,7 +21,6 @@ from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control.messages import MoveReply
 from holdfast_shard.node.control.moves import RETRY_SLOT_S, TABLE_SPREAD_S, SlotMover
-from holdfast_shard.node.serving.requests import internal_request
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.meta_driver import Meta, record_with
 
