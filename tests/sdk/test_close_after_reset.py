@@ -12,9 +12,9 @@ from tests.support.polling import until
 
 
 @pytest.fixture(autouse=True)
-def long_farewell(monkeypatch):
+def long_close_timeout(monkeypatch):
     for module in (aio, base):
-        monkeypatch.setattr(module, "FAREWELL_S", 30)
+        monkeypatch.setattr(module, "CLOSE_TIMEOUT_S", 30)
 
 
 @pytest.mark.parametrize("has_noticed", [False, True])

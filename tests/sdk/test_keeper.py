@@ -121,7 +121,7 @@ def forked():
 def reconnected():
     link = client._process.link
     old = link._connection
-    link.soon(lambda: link.drop("a test"))
+    link.call_soon(lambda: link.drop("a test"))
     until(lambda: link._connection not in (old, None))
     cycles()
 
@@ -156,7 +156,7 @@ async def set_timer():
     link.core.after(10, fired.set)
     link._due_ms = link.core.clock() + 10
 
-blocking.LOOK_S = 1000.0
+blocking.IDLE_CHECK_S = 1000.0
 link.run(set_timer())
 print(fired.wait(15))
 """
@@ -169,7 +169,7 @@ async def test_threads_are_served_while_a_signal_handler_blocks_the_listener(ser
     program = f"""{WITHOUT_TIMERS}
 def handler(number, frame):
     link, has_run = client._process.link, []
-    link.soon(lambda: has_run.append(True))  # This wakes the keeper, as the next timer would.
+    link.call_soon(lambda: has_run.append(True))  # This wakes the keeper, as the next timer would.
     until(lambda: has_run)
     in_threads()
     busy.release()
