@@ -151,7 +151,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(requests.ListTenants(cursor, PAGE), requests.TenantPage)
+            page = await self._fetch_page(requests.ListTenants(cursor, PAGE), requests.TenantPage)
             for tenant in page.tenants:
                 yield tenant
             if not (cursor := page.cursor):
@@ -273,7 +273,7 @@ class Admin(AdminTransport):
         if role not in tuple(KeyRole):
             raise InvalidArgument(f"role must be one of {', '.join(KeyRole)}, got {quoted(role)}")
         request = requests.CreateKey(tenant, name, KeyRole(role), prefix, key_lifetime_ms_of(expires))
-        return await self._request_newer(request, KeyMade)
+        return await self._request_if_supported(request, KeyMade)
 
     async def rotate_key(self, key: str, *, overlap: Seconds = 0, expires: Seconds | None = None) -> KeyMade:
         """Replace an API key with a new one that has the same name, role and prefix.
@@ -293,7 +293,7 @@ class Admin(AdminTransport):
                 ``overlap`` or ``expires`` is given below level 6.
         """
         request = requests.RotateKey(key, overlap_ms_of(overlap), key_lifetime_ms_of(expires))
-        return await self._request_newer(request, KeyMade)
+        return await self._request_if_supported(request, KeyMade)
 
     async def revoke_key(self, key: str) -> None:
         """Revoke an API key. Within a second, all routers reject it and close the connections that use it.
@@ -323,7 +323,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(requests.ListUsage(tenant, cursor, PAGE), requests.UsageList)
+            page = await self._fetch_page(requests.ListUsage(tenant, cursor, PAGE), requests.UsageList)
             for tenant_usage in page.tenants:
                 yield tenant_usage
             if not (cursor := page.cursor):
@@ -338,7 +338,7 @@ class Admin(AdminTransport):
         Raises:
             Unavailable: If no router responds.
         """
-        return await self._request_newer(requests.ShowStatus(), ClusterHealth)
+        return await self._request_if_supported(requests.ShowStatus(), ClusterHealth)
 
     async def key_usage(self, tenant: str = "") -> list[KeyUsage]:
         """Return how often, when and from which addresses API keys were used.
@@ -352,7 +352,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return (await self._request_newer(requests.ListKeyUsage(tenant), requests.KeyUsageList)).keys
+        return (await self._request_if_supported(requests.ListKeyUsage(tenant), requests.KeyUsageList)).keys
 
     # Locks and sessions.
 
@@ -378,7 +378,7 @@ class Admin(AdminTransport):
         cursor = ""
         while True:
             request = requests.ListLocks(tenant, prefix, cursor, PAGE, order)
-            page = await self._page(request, requests.LockList)
+            page = await self._fetch_page(request, requests.LockList)
             if page.incomplete_groups:
                 raise Unavailable(
                     f"groups {page.incomplete_groups} could not be read completely: see 'holdfast status'"
@@ -417,7 +417,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._request_newer(requests.ShowHistory(name, tenant, limit), LockHistory)
+        return await self._request_if_supported(requests.ShowHistory(name, tenant, limit), LockHistory)
 
     async def contended(self, tenant: str = "", prefix: str = "", *, limit: int = 20) -> ContendedList:
         """Return the locks that callers waited for most in the last minute. The results are based on a sample.
@@ -433,7 +433,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        return await self._request_newer(requests.ListContended(tenant, prefix, limit), ContendedList)
+        return await self._request_if_supported(requests.ListContended(tenant, prefix, limit), ContendedList)
 
     async def deadlocks(self, tenant: str = "") -> list[DeadlockInfo]:
         """Return the current deadlocks and those of the last hour.
@@ -447,7 +447,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the tenant does not exist.
         """
-        return (await self._request_newer(requests.ListDeadlocks(tenant), requests.DeadlockList)).deadlocks
+        return (await self._request_if_supported(requests.ListDeadlocks(tenant), requests.DeadlockList)).deadlocks
 
     async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
         """Remove the gate, window and offer marks of a name.
@@ -461,7 +461,7 @@ class Admin(AdminTransport):
             NotFound: If the name has no marks.
             Conflict: If the cluster has not been upgraded to level 4.
         """
-        await self._request_newer(requests.UnmarkLock(name, tenant, reason), Done)
+        await self._request_if_supported(requests.UnmarkLock(name, tenant, reason), Done)
 
     async def break_lock(
         self, name: str, tenant: str = "", *, token: int = 0, reason: str = "", now: bool = False
@@ -495,7 +495,7 @@ class Admin(AdminTransport):
         """
         cursor = ""
         while True:
-            page = await self._page(requests.ListSessions(tenant, cursor, PAGE), requests.SessionList)
+            page = await self._fetch_page(requests.ListSessions(tenant, cursor, PAGE), requests.SessionList)
             for session in page.sessions:
                 yield session
             if not (cursor := page.cursor):
@@ -555,7 +555,7 @@ class Admin(AdminTransport):
                 since_ms=since_ms,
                 until_ms=until_ms,
             )
-            page = await self._page(request, requests.AuditList)
+            page = await self._fetch_page(request, requests.AuditList)
             for record in page.records:
                 yield record
             if not (cursor := page.cursor):
@@ -575,7 +575,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If a node or router runs a release that is too old.
         """
-        return await self._request_newer(requests.UpgradeCluster(), ClusterLevel)
+        return await self._request_if_supported(requests.UpgradeCluster(), ClusterLevel)
 
     async def cluster(self) -> ClusterInfo:
         """Return the nodes and groups of the cluster, and the changes under way. This requires the operator's key.
@@ -583,7 +583,7 @@ class Admin(AdminTransport):
         Returns:
             The shape of the cluster as it is and as it is wanted. It is also available while groups have no leader.
         """
-        return await self._request_newer(ShowCluster(), ClusterInfo)
+        return await self._request_if_supported(ShowCluster(), ClusterInfo)
 
     async def set_cluster(
         self,
@@ -615,7 +615,7 @@ class Admin(AdminTransport):
             Conflict: If the cluster has too few nodes or none in the leader zone, or has not been upgraded to level 5.
         """
         pause_ms = None if pause is None else pause_ms_of(pause)
-        return await self._request_newer(
+        return await self._request_if_supported(
             SetCluster(replicas, leader_zone, groups, pause_ms, end_old_claims), ClusterInfo
         )
 
@@ -635,7 +635,7 @@ class Admin(AdminTransport):
             NotFound: If the cluster has never had this node.
             Conflict: If too few nodes would remain, or the cluster has not been upgraded to level 5.
         """
-        return await self._request_newer(RemoveNode(node, cancel), ClusterInfo)
+        return await self._request_if_supported(RemoveNode(node, cancel), ClusterInfo)
 
     async def create_join_token(self, *, ttl: Seconds | None = JOIN_TTL_MS_DEFAULT // 1000) -> JoinTokenMade:
         """Create a token with which any number of new nodes can join. This requires the operator's key.
@@ -649,7 +649,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster already has 100 valid tokens, or has not been upgraded to level 5.
         """
-        return await self._request_newer(CreateJoinToken(join_ttl_ms_of(ttl)), JoinTokenMade)
+        return await self._request_if_supported(CreateJoinToken(join_ttl_ms_of(ttl)), JoinTokenMade)
 
     async def revoke_join_token(self, token: str) -> str:
         """Revoke a join token. Nodes that have joined with it stay. This requires the operator's key.
@@ -663,7 +663,7 @@ class Admin(AdminTransport):
         Raises:
             NotFound: If the token does not exist.
         """
-        return (await self._request_newer(RevokeJoinToken(token), Done)).target
+        return (await self._request_if_supported(RevokeJoinToken(token), Done)).target
 
     async def wait_until_settled(
         self,

@@ -31,7 +31,7 @@ except ModuleNotFoundError as missing:
 
     raise ModuleNotFoundError(f"holdfast.otel needs OpenTelemetry: {install_command('otel')}") from missing
 
-from holdfast._util.sampling import IF_NOTABLE, Budget, Sample, Sampler, Total
+from holdfast._util.sampling import IF_SLOW_OR_FAILED, Budget, Sample, Sampler, Total
 from holdfast.core.grant import Listener
 from holdfast.core.lock import Hold
 from holdfast.core.trace import TraceContext
@@ -247,15 +247,17 @@ class Reporter:
         self._slow_or_failed_budget = Budget(NOTABLE_FACTOR * telemetry.children_per_second)
         self._clock = clock
         self._log = log
-        self._defers = defers
+        self._defers_reports = defers
         self._has_failed = False
         self.pending: deque[Callable[[], None]] = deque(maxlen=PENDING_MAX)
 
-    async def acquire(self, hold: Hold, waiter: Any, listener: Listener, traced: int, is_timed: bool) -> float | None:
+    async def acquire(
+        self, hold: Hold, waiter: Any, listener: Listener, trace_mode: int, is_timed: bool
+    ) -> float | None:
         """Run an acquire that the sampler has selected. Return the time of the grant if the hold is to be timed."""
         started_ms, span, outcome = self._clock(), None, "ok"
-        if traced:
-            span, hold.trace = self._start_trace("acquire", hold.name, traced)
+        if trace_mode:
+            span, hold.trace = self._start_trace("acquire", hold.name, trace_mode)
         try:
             hold.acquire(waiter, listener)
             await waiter
@@ -270,11 +272,11 @@ class Reporter:
         self._finish_span(span, None, hold.token)
         return ended_ms if is_timed else None
 
-    def release(self, hold: Hold, waiter: Any, traced: int, granted_ms: float | None) -> Any:
+    def release(self, hold: Hold, waiter: Any, trace_mode: int, granted_ms: float | None) -> Any:
         """Send a release that the sampler has selected, and return what to await in place of ``waiter``."""
         span, ended_ms = None, self._clock()
-        if traced:
-            span, hold.trace = self._start_trace("release", hold.name, traced)
+        if trace_mode:
+            span, hold.trace = self._start_trace("release", hold.name, trace_mode)
         try:
             hold.release(waiter)
         finally:
@@ -285,8 +287,8 @@ class Reporter:
 
     def call(self, operation: str, name: str, waiter: Any, send: Callable[[TraceContext | None], object]) -> Any:
         """Trace any other call, which ``send`` issues. Return what to await in place of ``waiter``."""
-        traced = self.sampler.traced()
-        span, context = self._start_trace(operation, name, traced) if traced else (None, None)
+        trace_mode = self.sampler.choose_trace_mode()
+        span, context = self._start_trace(operation, name, trace_mode) if trace_mode else (None, None)
         send(context)
         return waiter if span is None else self._await_and_end_span(waiter, span, 0)
 
@@ -323,9 +325,9 @@ class Reporter:
             _reporting_threads.discard(thread_id)
 
     def _start_trace(
-        self, operation: str, name: str, traced: int
+        self, operation: str, name: str, trace_mode: int
     ) -> tuple[Span | _DeferredSpan | None, TraceContext | None]:
-        if traced == IF_NOTABLE:
+        if trace_mode == IF_SLOW_OR_FAILED:
             return _DeferredSpan(operation, name, _current_context(), time_ns()), None
         try:
             span = self._start_span(operation, name)
@@ -358,8 +360,8 @@ class Reporter:
         if not isinstance(span, _DeferredSpan):
             self._report(partial(end_span, span, end_ns, error, token))
             return
-        is_notable = end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error")
-        if is_notable and self._slow_or_failed_budget.take():
+        is_slow_or_failed = end_ns - span.start_ns >= SLOW_NS or (error is not None and outcome_of(error) == "error")
+        if is_slow_or_failed and self._slow_or_failed_budget.take():
             self._report(partial(self._emit_deferred_span, span, end_ns, error, token))
 
     def _emit_deferred_span(self, call: _DeferredSpan, end_ns: int, error: BaseException | None, token: int) -> None:
@@ -374,7 +376,7 @@ class Reporter:
 
     def _report(self, report: Callable[[], None]) -> None:
         self.pending.append(report)
-        if not self._defers:
+        if not self._defers_reports:
             self.flush()
 
     def failed(self, error: Exception) -> None:

@@ -18,7 +18,7 @@ TURN_OPERATIONS: Final = 128
 
 @dataclass(slots=True)
 class _Queue:
-    started: int = 0
+    started_operations: int = 0
     """The operations of this iteration, plus those by which earlier iterations exceeded the limit."""
     waiting: deque[tuple[int, asyncio.Future[None]]] = field(default_factory=deque)
 
@@ -29,28 +29,28 @@ class Turns:
     def __init__(self) -> None:
         self._queues: dict[int, _Queue] = {}
 
-    async def take(self, tenant: int, operations: int) -> None:
+    async def wait_for_turn(self, tenant: int, operations: int) -> None:
         """Wait until the tenant may start this many operations. A tenant that is not busy does not wait."""
         loop = asyncio.get_running_loop()
         queue = self._queues.get(tenant)
         if queue is None:
             queue = self._queues[tenant] = _Queue()
             loop.call_soon(self._advance, tenant)
-        if queue.started < TURN_OPERATIONS:
-            queue.started += operations
+        if queue.started_operations < TURN_OPERATIONS:
+            queue.started_operations += operations
         else:
             queue.waiting.append((operations, turn := loop.create_future()))
             await turn
 
     def _advance(self, tenant: int) -> None:
         queue = self._queues[tenant]
-        queue.started = max(queue.started - TURN_OPERATIONS, 0)
-        while queue.waiting and queue.started < TURN_OPERATIONS:
+        queue.started_operations = max(queue.started_operations - TURN_OPERATIONS, 0)
+        while queue.waiting and queue.started_operations < TURN_OPERATIONS:
             operations, turn = queue.waiting.popleft()
             if not turn.cancelled():
-                queue.started += operations
+                queue.started_operations += operations
                 turn.set_result(None)
-        if queue.started:
+        if queue.started_operations:
             asyncio.get_running_loop().call_soon(self._advance, tenant)
         else:
             del self._queues[tenant]

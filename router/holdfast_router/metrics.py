@@ -15,7 +15,7 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import TENANTS_MAX
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.tenants import Tenant
-from holdfast.protocol.usage import ROUTER_CAUSES
+from holdfast.protocol.usage import ROUTER_FAILURE_CAUSES
 from holdfast.servers.expiry import Source
 from holdfast.servers.telemetry.metrics import Instruments, Observations, Observe, observe_value
 
@@ -26,7 +26,7 @@ from .meta._key_expiry import EXPIRY_METRIC_TEXT
 from .meta.directory import Directory
 from .status import Amounts
 
-POINTS_MAX: Final = len(ROUTER_CAUSES) * TENANTS_MAX
+POINTS_MAX: Final = len(ROUTER_FAILURE_CAUSES) * TENANTS_MAX
 """The maximum number of data points of one instrument."""
 
 KEYS_SHOWN_MAX: Final = 1000
@@ -87,7 +87,7 @@ class Metrics:
             self._observe_keys,
             "Operations by `tenant`, `key` and `kind`: `read`, `write`, `refused` or `administration` (requests)",
         )
-        gauge("key.expiry_timestamp_seconds", self._key_expiries, EXPIRY_METRIC_TEXT)
+        gauge("key.expiry_timestamp_seconds", self._observe_key_expiries, EXPIRY_METRIC_TEXT)
         gauge(
             "tenant.used",
             self._observe_usage,
@@ -149,45 +149,45 @@ class Metrics:
 
     def _tenants(self) -> Iterator[tuple[int, Tenant]]:
         """Yield the tenants that have sent requests to this router."""
-        for number in list(self._limiter.counts):  # Copied, because metrics are collected in another thread.
-            tenant = self._directory.tenants.get(number)
+        for tenant_number in list(self._limiter.counts):  # Copied, because metrics are collected in another thread.
+            tenant = self._directory.tenants.get(tenant_number)
             if tenant is not None:
-                yield number, tenant
+                yield tenant_number, tenant
 
     def _observe_admission(self) -> Observations:
-        for number, tenant in self._tenants():
-            for outcome, operations in list(self._limiter.counts.get(number, {}).items()):
+        for tenant_number, tenant in self._tenants():
+            for outcome, operations in list(self._limiter.counts.get(tenant_number, {}).items()):
                 yield Observation(operations, {"tenant": tenant.id, "outcome": outcome})
 
     def _observe_refusals(self) -> Observations:
         meters = self._directory.meters
-        for number in list(meters.tenants):
-            if (tenant := self._directory.tenants.get(number)) is not None:
-                for reason, operations in meters.refusals(number).items():
+        for tenant_number in list(meters.tenants):
+            if (tenant := self._directory.tenants.get(tenant_number)) is not None:
+                for reason, operations in meters.refusals(tenant_number).items():
                     yield Observation(operations, {"tenant": tenant.id, "reason": reason})
 
     def _observe_keys(self) -> Observations:
         rows = [
             (tenant.id, key, meter.counts)
-            for number, meters in self._directory.meters.tenants.copy().items()
-            if (tenant := self._directory.tenants.get(number)) is not None
+            for tenant_number, meters in self._directory.meters.tenants.copy().items()
+            if (tenant := self._directory.tenants.get(tenant_number)) is not None
             for key, meter in meters.keys.copy().items()
         ]
-        for owner, key, counts in nlargest(KEYS_SHOWN_MAX, rows, key=lambda each: sum(each[2])):
+        for tenant_id, key, counts in nlargest(KEYS_SHOWN_MAX, rows, key=lambda each: sum(each[2])):
             reads, writes, administration, *refusals = counts
             kinds = {"read": reads, "write": writes, "administration": administration, "refused": sum(refusals)}
             for kind, count in kinds.items():
-                yield Observation(count, {"tenant": owner, "key": key, "kind": kind})
+                yield Observation(count, {"tenant": tenant_id, "key": key, "kind": kind})
 
-    def _key_expiries(self) -> Observations:
+    def _observe_key_expiries(self) -> Observations:
         expiries = self._directory.expiries
         for expires_ms, key in expiries.upcoming(KEYS_SHOWN_MAX):
             if (found := self._directory.key(key)) is not None:
                 yield Observation(expires_ms / 1000, {"tenant": found[0].id, **expiries.metric_labels(key)})
 
     def _observe_usage(self) -> Observations:
-        for number, tenant in self._tenants():
-            for quota, amount in zip(_USAGE_QUOTAS, self._usage(number) or (), strict=False):
+        for tenant_number, tenant in self._tenants():
+            for quota, amount in zip(_USAGE_QUOTAS, self._usage(tenant_number) or (), strict=False):
                 yield Observation(amount, {"tenant": tenant.id, "quota": quota})
 
     def _observe_quotas(self) -> Observations:

@@ -72,17 +72,17 @@ class Peers:
     """Tracks the cluster's routers, and sends them notices and queries. Delivery is not guaranteed."""
 
     def __init__(self, identity: str) -> None:
-        self.me = RouterRecord(identity, socket.gethostname())
-        self._links: dict[int, Connection] = {}
+        self.own_record = RouterRecord(identity, socket.gethostname())
+        self._relay_connections: dict[int, Connection] = {}
         """The connections to the nodes that relay messages."""
         self._routers_by_node: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
-        self._others: list[RouterRecord] | None = None
+        self._cached_others: list[RouterRecord] | None = None
         """The result of :meth:`others`, until a list changes."""
         self._listeners: dict[str, Callable[[str, bytes], None]] = {}
         self._handlers: dict[str, Callable[[bytes], object]] = {}
         self._response_tasks: set[asyncio.Task[None]] = set()
-        self._pending: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
+        self._pending_responses: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
         self._query_ids = itertools.count(1)
         self._observers: list[Callable[[], None]] = []
 
@@ -92,22 +92,22 @@ class Peers:
         A failed router is omitted once another router has taken over its host and address.
         Callers must not change the result.
         """
-        if self._others is None:
-            self._others = self._merge_lists()
-        return self._others
+        if self._cached_others is None:
+            self._cached_others = self._merge_lists()
+        return self._cached_others
 
     def _merge_lists(self) -> list[RouterRecord]:
         best: dict[str, RouterRecord] = {}
         for record in dict.fromkeys(itertools.chain.from_iterable(self._routers_by_node.values())):
             best[record.identity] = max(record, best.get(record.identity, record), key=_record_rank)
-        best.pop(self.me.identity, None)
+        best.pop(self.own_record.identity, None)
         running = [each for each in best.values() if each.state is RouterState.UP]
-        in_use = {(each.host, each.address) for each in (self.me, *running)}
+        in_use = {(each.host, each.address) for each in (self.own_record, *running)}
         failed = {(each.host, each.address): each for each in best.values() if each.state is RouterState.DOWN}
         routers = [*running, *(each for endpoint, each in failed.items() if endpoint not in in_use)]
         return sorted(routers, key=lambda each: (each.name, each.identity))
 
-    def unlisted(self, routers: int) -> int:
+    def count_unlisted(self, routers: int) -> int:
         """Return how many of ``routers`` are missing from :meth:`others` because all nodes run an earlier release."""
         return 0 if self._routers_by_node else routers - 1
 
@@ -137,7 +137,7 @@ class Peers:
         payload, others, query_id = encode(request), self.others(), next(self._query_ids)
         reached = self._send(self._receivers(), Purpose.REQUEST, query.name, query_id, payload)
         futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
-        self._pending.update(((identity, query_id), future) for identity, future in futures.items())
+        self._pending_responses.update(((identity, query_id), future) for identity, future in futures.items())
         try:
             own_result = self._handlers[query.name](payload)
             own_result = encode(await own_result if isinstance(own_result, Coroutine) else own_result)
@@ -145,8 +145,8 @@ class Peers:
                 await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
             for identity in futures:
-                del self._pending[identity, query_id]
-        gathered: Gathered[R] = Gathered({self.me: query.decode_response(own_result)})
+                del self._pending_responses[identity, query_id]
+        gathered: Gathered[R] = Gathered({self.own_record: query.decode_response(own_result)})
         for router in others:
             future = futures.get(router.identity)
             if future is not None and future.done() and (response := future.result()) is not None:
@@ -157,11 +157,11 @@ class Peers:
 
     def announce_address(self, address: str) -> None:
         """Tell the other routers on which address this one listens for SDKs."""
-        self._announce(replace(self.me, address=address))
+        self._announce(replace(self.own_record, address=address))
 
     def close(self) -> None:
         """Announce an orderly shutdown, so that the other routers do not report this one as failed."""
-        self._announce(replace(self.me, state=RouterState.STOPPED))
+        self._announce(replace(self.own_record, state=RouterState.STOPPED))
         for task in self._response_tasks:
             task.cancel()
 
@@ -169,16 +169,16 @@ class Peers:
 
     def node_up(self, node: int, connection: Connection) -> None:
         """Start using a node that relays messages."""
-        self._links[node] = connection
-        connection.send(Msg.ROUTERS, 0, 0, encode(self.me))
+        self._relay_connections[node] = connection
+        connection.send(Msg.ROUTERS, 0, 0, encode(self.own_record))
 
     def node_down(self, node: int) -> None:
-        self._links.pop(node, None)
+        self._relay_connections.pop(node, None)
         self._routers_by_node.pop(node, None)
         self._on_routers_changed()
 
     def _on_routers_changed(self) -> None:
-        self._others = None
+        self._cached_others = None
         for observer in self._observers:
             observer()
 
@@ -200,7 +200,9 @@ class Peers:
         elif message.purpose is Purpose.NOTICE:
             if message.topic in self._listeners:
                 self._listeners[message.topic](message.sender, message.payload)
-        elif (future := self._pending.get((message.sender, message.number))) is not None and not future.done():
+        elif (
+            future := self._pending_responses.get((message.sender, message.number))
+        ) is not None and not future.done():
             future.set_result(message.payload if message.purpose is Purpose.RESPONSE else None)
 
     def _respond(self, request: Relayed) -> None:
@@ -237,8 +239,8 @@ class Peers:
                 self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")
 
     def _announce(self, record: RouterRecord) -> None:
-        self.me, self._others = record, None
-        for connection in self._links.values():
+        self.own_record, self._cached_others = record, None
+        for connection in self._relay_connections.values():
             connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
 
     def _receivers(self) -> list[str]:
@@ -252,15 +254,15 @@ class Peers:
         remaining = set(receivers)
         by_node: defaultdict[int, list[str]] = defaultdict(list)
         for node, records in self._routers_by_node.items():
-            for record in () if self._links[node].paused else records:
+            for record in () if self._relay_connections[node].paused else records:
                 if record.identity in remaining and record.is_peer and record.state is RouterState.UP:
                     remaining.remove(record.identity)
                     by_node[node].append(record.identity)
             if not remaining:
                 break
         for node, reached in by_node.items():
-            message = Relayed(self.me.identity, reached, purpose, topic, query_id, payload)
-            self._links[node].send(Msg.RELAY, 0, 0, encode(message))
+            message = Relayed(self.own_record.identity, reached, purpose, topic, query_id, payload)
+            self._relay_connections[node].send(Msg.RELAY, 0, 0, encode(message))
         return list(itertools.chain.from_iterable(by_node.values()))
 
 

@@ -17,7 +17,7 @@ from opentelemetry.metrics import Observation
 from holdfast._util.extensions import is_extension
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, slot_owners
+from holdfast.protocol.messages import GroupRole, MetaDelta, MetaHeartbeat, MetaRecord, Msg, SlotTable, slot_owners
 from holdfast.protocol.security.signing import signing_key
 from holdfast.protocol.security.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.protocol.text.addresses import join_address
@@ -38,7 +38,7 @@ from .dispatch._isolation import Isolation
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
-from .dispatch.seeker import Seeker
+from .dispatch.seeker import NodeSeeker
 from .grpc import GrpcServer
 from .http.server import HttpServer
 from .meta.client import InternalClient
@@ -116,8 +116,8 @@ class Router:
         local = LocalLimiter(self._loop.time)
         redis = _create_redis_limiter(redis_url, formation.cluster, local) if redis_url else None
         self.limiter = RateLimiter(self.directory.quotas, local, redis)
-        self._sharing = Sharing(self.directory.quotas, local, self.peers, self._loop.time, self._loop.call_later)
-        self._budgets = PriorityBudgets(
+        self._rate_sharing = Sharing(self.directory.quotas, local, self.peers, self._loop.time, self._loop.call_later)
+        self._priority_budgets = PriorityBudgets(
             self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
         )
         self._table_version = 0
@@ -151,20 +151,20 @@ class Router:
             roles=self._groups.roles,
             handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
             health=lambda tenant: self._status.health(tenant),  # noqa: PLW0108 - created below
-            shape=lambda: self._shape,
+            shape=lambda: self._cluster_shape,
             peers=self.peers,
         )
         self.administration = self._auditor.administration
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
-        self._routes = Routes(self._notify_missed_events, self._loop.call_later)
+        self._event_routes = Routes(self._notify_missed_events, self._loop.call_later)
         self._requests = Requests(
             directory=self.directory,
             limiter=self.limiter,
-            budgets=self._budgets,
+            budgets=self._priority_budgets,
             groups=self._groups,
             auditor=self._auditor,
             watches=self._watches,
-            routes=self._routes,
+            routes=self._event_routes,
             tracer=self.tracer,
         )
         self._node_connections = self._create_node_connections(formation, tls)
@@ -173,16 +173,20 @@ class Router:
         self._status: ClusterStatus = ClusterStatus(
             self._node_connections, self.peers, self._own_status, lambda: self.directory.routers
         )
-        self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.full_status)
+        self._cluster_shape: Shape = Shape(
+            self.directory, self._node_connections, self._groups, self._status.full_status
+        )
         self._listener = self._create_sdk_listener(formation)
         self._node_connections.set_addresses({record.node: record.address for record in formation.nodes})
         self._start_addresses = StartAddresses([*join, *(record.address for record in formation.nodes)])
-        self._seeker = Seeker(formation, join, tls, self._node_connections, lambda: not self.directory.is_fresh)
+        self._node_seeker = NodeSeeker(
+            formation, join, tls, self._node_connections, lambda: not self.directory.is_fresh
+        )
         self.operations = Operations(
             self._listener,
             formation.secret,
             self.limiter,
-            budgets=self._budgets,
+            budgets=self._priority_budgets,
             groups=self._groups,
             read_refusal=self._requests.read_refusal,
             write_audit=self._auditor.write_audit,
@@ -222,8 +226,12 @@ class Router:
             usage=self._console.activity.used,
             certificates=self._certificates.loaded,
         ).instruments
-        instruments.counter("tenant.deadlocks", partial(self._observe, self.deadlocks.detected), DETECTED_TEXT)
-        instruments.gauge("tenant.deadlocks.current", partial(self._observe, self.deadlocks.current), CURRENT_TEXT)
+        instruments.counter(
+            "tenant.deadlocks", partial(self._observe_by_tenant, self.deadlocks.detected), DETECTED_TEXT
+        )
+        instruments.gauge(
+            "tenant.deadlocks.current", partial(self._observe_by_tenant, self.deadlocks.current), CURRENT_TEXT
+        )
         instruments.gauge(
             "resp.connections",
             observe_value(lambda: len(self.resp.connections) if self.resp is not None else 0),
@@ -246,15 +254,15 @@ class Router:
         )
         return instruments
 
-    def _observe(self, value_of: Callable[[int], int]) -> Iterator[Observation]:
+    def _observe_by_tenant(self, value_of: Callable[[int], int]) -> Iterator[Observation]:
         """Observe a value for each tenant that has sent requests to this router or has a value other than 0."""
-        for number, tenant in list(self.directory.tenants.items()):
-            if (value := value_of(number)) or number in self.limiter.counts:
+        for tenant_number, tenant in list(self.directory.tenants.items()):
+            if (value := value_of(tenant_number)) or tenant_number in self.limiter.counts:
                 yield Observation(value, {"tenant": tenant.id})
 
-    def _tenant_id(self, number: int) -> str:
+    def _tenant_id(self, tenant_number: int) -> str:
         """Return the id of the tenant with the given number, or an empty string if the tenant was deleted."""
-        tenant = self.directory.tenants.get(number)
+        tenant = self.directory.tenants.get(tenant_number)
         return tenant.id if tenant is not None else ""
 
     def _create_node_connections(self, formation: FormationFile, tls: Certificates | None) -> NodeConnections:
@@ -381,13 +389,13 @@ class Router:
         await self.deadlocks.close()
         await self._auditor.close()
         await self.limiter.close()
-        self._sharing.close()
-        self._budgets.close()
+        self._rate_sharing.close()
+        self._priority_budgets.close()
         self._watches.close()
-        self._routes.close()
+        self._event_routes.close()
         await self._isolation.close()
         self.peers.close()
-        await self._seeker.close()
+        await self._node_seeker.close()
         await self._node_connections.close()
         self._groups.close()
         self._watchdog.close()
@@ -424,7 +432,7 @@ class Router:
                 each.received for each in (*self._listener.connections, *self._node_connections.live.values())
             ),
             "table_version": self._table_version,
-            "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent) if self._instruments else None,
+            "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent_lags_s) if self._instruments else None,
             **certificate_status(self._certificates.loaded()),
             "start_addresses_outdated": self._start_addresses.are_outdated,
             "admission": self.limiter.status(),
@@ -442,7 +450,7 @@ class Router:
         deleted = (
             update.deleted if isinstance(update, MetaDelta) else self.limiter.counts.keys() - directory.tenants.keys()
         )
-        self._budgets.forget(deleted)
+        self._priority_budgets.forget(deleted)
         self.limiter.forget(deleted)
         self.tracer.forget(deleted)
         self.deadlocks.forget(deleted)
@@ -462,9 +470,9 @@ class Router:
         if new := [role for role in self._groups.roles() if role.group in self._owners - before]:
             self._listener.broadcast(Msg.ROLES, encode(new))
 
-    def _on_beat(self, beat: Beat) -> None:
+    def _on_beat(self, beat: MetaHeartbeat) -> None:
         self.directory.on_beat(beat)
-        self._sharing.set_routers(self.directory.routers)
+        self._rate_sharing.set_routers(self.directory.routers)
         self._watchdog.on_message()
         self._listener.welcome_waiting()
 
@@ -504,7 +512,7 @@ class Router:
         self._groups.on_contention(group)
         events = decode_events(body)
         add_held_limits(events, self.directory.quotas)
-        self._routes.send_events(group, events)
+        self._event_routes.send_events(group, events)
         if self.tracer.waiting:
             self.tracer.on_events(group, events)
 

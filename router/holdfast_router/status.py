@@ -57,7 +57,7 @@ class ClusterStatus:
         self._requesters: list[tuple[ClientConnection, int]] = []
         self._next_task: asyncio.Task[dict[str, Any]] | None = None
         """The collection that has not queried any server yet. It will respond to ``_requesters``."""
-        self._next_at = self._loop.time()
+        self._next_collection_at = self._loop.time()
         self._collections: set[asyncio.Task[dict[str, Any]]] = set()
 
     def on_request(self, caller: ClientConnection, request_id: int) -> None:
@@ -72,7 +72,7 @@ class ClusterStatus:
     async def health(self, tenant: int) -> ClusterHealth:
         """Return the servers and the problems of the cluster, as far as the tenant may see them."""
         status = await self.full_status()
-        cluster = msgspec.convert(status if tenant == OPERATOR else for_tenants(status), Report)
+        cluster = msgspec.convert(status if tenant == OPERATOR else redact_for_tenants(status), Report)
         return ClusterHealth(
             [ServerHealth(router.name, router.address, router.up) for router in cluster.routers],
             [ServerHealth(str(node.node), node.address, node.up) for node in cluster.nodes],
@@ -122,11 +122,11 @@ class ClusterStatus:
         return self._next_task
 
     async def _collect_and_respond(self) -> dict[str, Any]:
-        await asyncio.sleep(self._next_at - self._loop.time())
-        self._next_task, self._next_at = None, self._loop.time() + STATUS_INTERVAL_S
+        await asyncio.sleep(self._next_collection_at - self._loop.time())
+        self._next_task, self._next_collection_at = None, self._loop.time() + STATUS_INTERVAL_S
         requesters, self._requesters = self._requesters, []
         status = await self._collect()
-        full, reduced = encode(status), encode(for_tenants(status))
+        full, reduced = encode(status), encode(redact_for_tenants(status))
         for caller, request_id in requesters:
             caller.finish_request()
             is_operator = caller.principal is not None and caller.principal.tenant == OPERATOR
@@ -153,7 +153,7 @@ class ClusterStatus:
             "whole": True,
             "router": routers[0],
             "routers": routers,
-            "unlisted_routers": self._peers.unlisted(self._router_count()),
+            "unlisted_routers": self._peers.count_unlisted(self._router_count()),
             "nodes": nodes,
             "zone_warnings": zone_warnings(layout) if layout is not None else [],
         }
@@ -189,7 +189,7 @@ _NODE_FIELDS: Final = ("node", "up")
 _GROUP_FIELDS: Final = ("group", "role", "leader", "term", "ready")
 
 
-def for_tenants(status: dict[str, Any]) -> dict[str, Any]:
+def redact_for_tenants(status: dict[str, Any]) -> dict[str, Any]:
     """Return the part of the full status that every tenant may see, which shows only whether the cluster is serving.
 
     Lock counts, log growth, connection counts and server addresses are omitted, because they would reveal information

@@ -20,11 +20,11 @@ from holdfast.protocol.errors import Forbidden, Overloaded
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.protocol.tenants import Principal, Tenant
-from holdfast.protocol.usage import ROUTER_CAUSES, GroupUsage, ReportedUsage
+from holdfast.protocol.usage import ROUTER_FAILURE_CAUSES, GroupUsage, ReportedUsage
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
 
-from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, is_key_shown, router_refusals
+from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, key_visibility_filter, router_refusals
 from .admission.limiter import ADMITTED, OUTCOMES
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.nodes import NodeConnections
@@ -111,7 +111,7 @@ class TenantMetrics:
         self._request_durations = requests
         self._charge = charge
         self._deadlocks = deadlocks
-        self._scraping: list[int] = []
+        self._scraping_tenants: list[int] = []
         """The tenant of each scrape in flight."""
         peers.serve(_METRICS_QUERY, self._local_metrics)
 
@@ -123,42 +123,45 @@ class TenantMetrics:
 
     async def page(self, principal: Principal, address: str) -> bytes:
         """Return the metrics of the caller's tenant. Raises ``Forbidden``, ``Throttled`` or ``Overloaded``."""
-        number = principal.tenant
-        with self._directory.meters.administration(principal, address):
-            self._charge(number)
+        tenant_number = principal.tenant
+        with self._directory.meters.count_admin_request(principal, address):
+            self._charge(tenant_number)
             if principal.prefix:
                 raise Forbidden("metrics cover all lock names of a tenant: use an API key without a name prefix")
-            if len(self._scraping) >= SCRAPES_MAX or self._scraping.count(number) >= SCRAPES_PER_TENANT_MAX:
+            if (
+                len(self._scraping_tenants) >= SCRAPES_MAX
+                or self._scraping_tenants.count(tenant_number) >= SCRAPES_PER_TENANT_MAX
+            ):
                 raise Overloaded("too many scrapes are in flight, in total or for this tenant", BUSY_RETRY_MS)
-            self._scraping.append(number)
+            self._scraping_tenants.append(tenant_number)
             try:
-                return await self._build_page(self._directory.tenants[number], principal)
+                return await self._build_page(self._directory.tenants[tenant_number], principal)
             finally:
-                self._scraping.remove(number)
+                self._scraping_tenants.remove(tenant_number)
 
     async def _build_page(self, tenant: Tenant, principal: Principal) -> bytes:
-        number, nodes = tenant.number, list(self._nodes.addresses)
-        (reported, groups, all_reported), routers, statuses = await asyncio.gather(
-            self._usage.read_available(number),
-            self._peers.gather(_METRICS_QUERY, number),
-            asyncio.gather(*(self._nodes.status(node, NODE_TIMEOUT_S, [number]) for node in nodes)),
+        tenant_number, nodes = tenant.number, list(self._nodes.addresses)
+        (router_usage, groups, all_reported), routers, statuses = await asyncio.gather(
+            self._usage.read_available(tenant_number),
+            self._peers.gather(_METRICS_QUERY, tenant_number),
+            asyncio.gather(*(self._nodes.status(node, NODE_TIMEOUT_S, [tenant_number]) for node in nodes)),
         )
         page = _Page(tenant.id)
         missing = {
             "groups": groups is None,
-            "meta": reported is None,
+            "meta": router_usage is None,
             "nodes": None in statuses,
-            "routers": bool(routers.missing or self._peers.unlisted(self._directory.routers)) or not all_reported,
+            "routers": bool(routers.missing or self._peers.count_unlisted(self._directory.routers)) or not all_reported,
         }
         page.add_by_label("missing", "tenant_metrics_partial", "Whether figures from this source are missing", missing)
         quotas = {quota: getattr(tenant.quotas, quota) for quota in (*_USAGE_QUOTAS, "rate")}
         page.add_by_label("quota", "tenant_quota", "A tenant's limit, by quota", quotas)
         used = dict(zip(_USAGE_QUOTAS, column_sums(group.used for group in groups), strict=False)) if groups else {}
-        used |= {"rate": reported.rate} if reported else {}
+        used |= {"rate": router_usage.rate} if router_usage else {}
         page.add_by_label("quota", "tenant_used", "A tenant's current usage in the whole cluster, by quota", used)
         _add_key_expiries(page, tenant, self._directory.expiries)
-        if reported is not None:
-            _add_routers(page, reported, is_key_shown(tenant, principal))
+        if router_usage is not None:
+            _add_routers(page, router_usage, key_visibility_filter(tenant, principal))
         if groups is not None:
             _add_groups(page, groups)
         by_router = [({"router": router.identity}, each) for router, each in routers.responses.items()]
@@ -179,7 +182,11 @@ class TenantMetrics:
         page.add_histogram(
             "tenant_handover_seconds",
             "Time from receiving a release to sending the next grant",
-            (({"node": status["node"]}, _handovers(status, number)) for status in statuses if status is not None),
+            (
+                ({"node": status["node"]}, _handovers(status, tenant_number))
+                for status in statuses
+                if status is not None
+            ),
         )
         return "".join(page.lines).encode()
 
@@ -194,10 +201,12 @@ def _add_key_expiries(page: _Page, tenant: Tenant, expiries: ExpirySchedule) -> 
         page.add_series("key_expiry_timestamp_seconds", EXPIRY_METRIC_TEXT, samples)
 
 
-def _add_routers(page: _Page, reported: ReportedUsage, is_shown: Callable[[str], bool]) -> None:
-    refusals = router_refusals(reported)
-    reads, writes, *_ = reported.counts
-    outcomes = {ADMITTED: reads + writes} | {cause: refusals[cause] for cause in OUTCOMES if cause in ROUTER_CAUSES}
+def _add_routers(page: _Page, router_usage: ReportedUsage, is_shown: Callable[[str], bool]) -> None:
+    refusals = router_refusals(router_usage)
+    reads, writes, *_ = router_usage.counts
+    outcomes = {ADMITTED: reads + writes} | {
+        cause: refusals[cause] for cause in OUTCOMES if cause in ROUTER_FAILURE_CAUSES
+    }
     help_text = "Operations admitted, or rejected by a tenant quota or because of overload"
     page.add_by_label("outcome", "admission_operations_total", help_text, outcomes)
     help_text = "Operations that routers rejected or could not complete, by reason"
@@ -208,7 +217,7 @@ def _add_routers(page: _Page, reported: ReportedUsage, is_shown: Callable[[str],
         "Operations by API key",
         (
             ({"key": each.key, "kind": kind}, count)
-            for each in reported.keys
+            for each in router_usage.keys
             if is_shown(each.key)
             for kind, count in zip(kinds, (*each.counts[:3], sum(each.counts[3:])), strict=True)
         ),

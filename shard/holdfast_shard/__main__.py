@@ -220,7 +220,7 @@ async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) 
         address = options.metrics
         ports = await _start_metrics(node, options, tls, stack)
         if address := options.ready:
-            ready = stack.enter_context(contextlib.closing(ReadyPort(node.why_incomplete, node.why_unready)))
+            ready = stack.enter_context(contextlib.closing(ReadyPort(node.why_not_voting, node.why_unready)))
             ports["ready"] = await ready.start(address)
     except (SettingError, AddressUnavailable):
         await node.close()
@@ -241,7 +241,7 @@ async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) 
 
 
 async def _why_starting(node: Node) -> str:
-    return await node.why_unready() or node.why_incomplete()
+    return await node.why_unready() or node.why_not_voting()
 
 
 async def _open_or_join(

@@ -84,7 +84,7 @@ class _EmbeddedGroup:
             self._send(self.callers[event.client], Msg.EVENTS, self.number, 0, encode([event]))
         for notice in self.watches.take_notices(TERM, lambda caller: True):
             self._send(notice.caller, Msg.WATCHED, self.number, notice.request, encode(notice.watched))
-        due_ms = self._clock_ms() if self.machine.backlog or self.watches.has_pending else self.machine.due_ms()
+        due_ms = self._clock_ms() if self.machine.has_backlog or self.watches.has_pending else self.machine.due_ms()
         self.due_ms = inf if due_ms is None else due_ms
 
 

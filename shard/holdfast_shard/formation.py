@@ -47,7 +47,7 @@ JOINED_FILE = "joined"
 """The number, first address and identity of a node that joined later, which the formation does not list."""
 JOURNAL_MARKER_FILE = "begun"
 """A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
-FRESH_FILE = "fresh"
+CATCHING_UP_MARKER_FILE = "fresh"
 """A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
 caught up."""
 CAUGHT_UP_PREFIX = "caught-up-"
@@ -288,7 +288,7 @@ def fill_directory(
     """
     if fresh:
         # Write this file first, so that a partly created replacement can never start as a voting member.
-        disk.write_atomic(FRESH_FILE, b"")
+        disk.write_atomic(CATCHING_UP_MARKER_FILE, b"")
     disk.write_atomic(IDENTITY_FILE, (joined or formation.node(node)).identity.encode())
     if joined is not None:
         disk.write_atomic(JOINED_FILE, msgspec.json.encode(joined))
@@ -356,13 +356,14 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
         raise FormationError(
             f"{disk.place} has lost its journal: replace this node (docs/operations/recovery.md), do not start it empty"
         )
-    if node in formation.replaced and not had_journal and not disk.exists(FRESH_FILE):
+    if node in formation.replaced and not had_journal and not disk.exists(CATCHING_UP_MARKER_FILE):
         raise FormationError(
-            f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is missing and it may not have "
+            f"{disk.place} replaces a lost disk, but its file {CATCHING_UP_MARKER_FILE!r} is missing and it may not "
+            "have "
             "caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
     # Once the layout has changed, a replica may have been deleted. The journal then shows which snapshots must exist.
-    if formation.restored_from and not disk.exists(FRESH_FILE) and not layout_version(disk):
+    if formation.restored_from and not disk.exists(CATCHING_UP_MARKER_FILE) and not layout_version(disk):
         missing = sorted(formation.members_of(node).keys() - groups_with_snapshots(disk))
         if missing:
             raise FormationError(
@@ -381,7 +382,7 @@ def note_journal(disk: Disk) -> None:
 def note_caught_up(disk: Disk) -> None:
     """Record that a replacement node has caught up, so that it may vote even after a restart."""
     with suppress(FileNotFoundError):
-        disk.remove(FRESH_FILE)
+        disk.remove(CATCHING_UP_MARKER_FILE)
     disk.sync_directory()
     for group in caught_up_groups(disk):
         disk.remove(f"{CAUGHT_UP_PREFIX}{group}")

@@ -21,7 +21,7 @@ from holdfast.servers.address_book import AddressBook
 from holdfast.servers.formation import FormationError
 
 from .formation import (
-    FRESH_FILE,
+    CATCHING_UP_MARKER_FILE,
     Formation,
     caught_up_groups,
     create_directory,
@@ -60,14 +60,14 @@ class Replacement:
         replaced = {number: name for formation in formations for number, name in formation.replaced.items()}
         self.formation = msgspec.structs.replace(newest, replaced={**replaced, node: identity})
         """The formation in which the node has its new identity. Every node must store it."""
-        self._book = _newest_members(newest, survivors)
-        self._layout = self._book.layout or genesis_layout(newest.nodes, newest.groups)
+        self._address_book = _newest_members(newest, survivors)
+        self._layout = self._address_book.layout or genesis_layout(newest.nodes, newest.groups)
         self._check_layout()
         self._disks: dict[int, Disk] = {}
         for disk, (_, record) in zip(survivors, loaded, strict=True):
             self._check_survivor(disk, record, formations)
             self._disks[record.node] = disk
-        self._absent = sorted({each.node for each in self._layout.nodes} - {node, *self._disks})
+        self._absent_nodes = sorted({each.node for each in self._layout.nodes} - {node, *self._disks})
         self.warnings = self._check_majorities()
         """The things that the operator still has to do."""
 
@@ -102,31 +102,33 @@ class Replacement:
         With the directories of all other nodes, such a group is lost in any case, and the other groups can still use
         the node.
         """
-        lost = {self._node, *self._absent}
+        lost = {self._node, *self._absent_nodes}
         groups = [each for each in self._layout.groups if lost.intersection(each.voters)]
         stuck = [each for each in groups if 2 * len(self._able_to_vote(each)) <= len(each.voters)]
         if not stuck:
-            return [self._absent_nodes_warning()] if self._absent else []
+            return [self._absent_nodes_warning()] if self._absent_nodes else []
         problem = (
             f"group {stuck[0].group} needs a majority of nodes {list(stuck[0].voters)} to elect a leader, but only "
             f"nodes {self._able_to_vote(stuck[0])} would have its data"
         )
-        if self._absent:
+        if self._absent_nodes:
             raise FormationError(
                 f"the directories must be those of the surviving nodes, got nodes {sorted(self._disks)}: {problem}. "
-                f"Add the directories of nodes {self._absent} or, if they are lost too, {_RESTORE_ADVICE}"
+                f"Add the directories of nodes {self._absent_nodes} or, if they are lost too, {_RESTORE_ADVICE}"
             )
         return [f"{problem}: {_RESTORE_ADVICE}"]
 
     def _able_to_vote(self, group: GroupLayout) -> list[int]:
         disks = {node: self._disks[node] for node in group.voters if node in self._disks}
         return [
-            node for node, disk in disks.items() if not disk.exists(FRESH_FILE) or group.group in caught_up_groups(disk)
+            node
+            for node, disk in disks.items()
+            if not disk.exists(CATCHING_UP_MARKER_FILE) or group.group in caught_up_groups(disk)
         ]
 
     def _absent_nodes_warning(self) -> str:
         return (
-            f"nodes {self._absent} were not among the directories, and would reject the new node {self._node}: "
+            f"nodes {self._absent_nodes} were not among the directories, and would reject the new node {self._node}: "
             "replace each of them next, and include the new directory"
         )
 
@@ -135,13 +137,13 @@ class Replacement:
         identity = self.formation.replaced[self._node]
         if any(survivor.exists(MEMBERS_FILE) for survivor in self._survivors):
             # The addresses in the formation may all be obsolete.
-            write_members(disk, self.formation.cluster, self._book.addresses)
+            write_members(disk, self.formation.cluster, self._address_book.addresses)
         if self._layout.version:
             note_layout_version(disk, self._layout.version)
             self.write_tombstones(disk)
         joined = None
         if all(record.node != self._node for record in self.formation.nodes):
-            joined = NodeRecord(self._node, self._book.address_of(self._node), identity)
+            joined = NodeRecord(self._node, self._address_book.address_of(self._node), identity)
         fill_directory(disk, self.formation, self._node, fresh=True, joined=joined)
 
     def write_tombstones(self, disk: Disk) -> None:
@@ -166,7 +168,7 @@ class Replacement:
 def _newest_members(formation: Formation, disks: Iterable[Disk]) -> AddressBook:
     """Return the newest addresses and the newest layout that the formation or any readable ``members.json`` has."""
     book = AddressBook(lambda moved: None)
-    book.merge_logged({record.node: record.address for record in formation.nodes}, 0)
+    book.merge_meta_addresses({record.node: record.address for record in formation.nodes}, 0)
     for disk in disks:
         with suppress(ValueError):
             book.merge(read_members(disk, formation.cluster))

@@ -115,7 +115,7 @@ def came_back(machine: Machine, name: str = A, ttl_ms: int = 30_000) -> int:
         token = held(wire, name, ttl_ms=ttl_ms).token
         release(wire, name, token)
     machine.settle()
-    assert len(machine.upstream.idle)
+    assert len(machine.upstream.idle_locks)
     return token
 
 
@@ -133,7 +133,7 @@ def claim(wire: Wire, *holds: ClaimedHold, instance: str = "first") -> int:
 def reloaded(machine: Machine, welcome=None) -> Machine:
     """Reload the agent as soon as its state can be saved. Its processes are not resumed."""
     until_ms = machine.world.now_ms + 5_000
-    while not machine.upstream.is_settled:
+    while not machine.upstream.can_save:
         assert machine.world.now_ms < until_ms
         machine.pass_time(20)
     saved = encode(machine.upstream.save("", welcome))

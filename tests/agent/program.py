@@ -119,7 +119,7 @@ class Program:
 
     def start_agent(self, instance):
         self.agent, self.upstream = Agent(instance), Upstream(self.world.peer().core)
-        self.agent.attend_of = lambda socket: socket.attend
+        self.agent.attend_sender_for = lambda socket: socket.attend
 
     def end_agent(self):
         for process in self.agent.processes.values():
@@ -143,7 +143,7 @@ class Program:
                 self.start(self.background.pop(0)())
 
     def acquire(self, name=NAME, *, listens=False, renews=True, max_hold_ms=0, options=None):
-        self.core.is_watched = listens
+        self.core.watches_losses = listens
         hold, waiter = AgentHold(self.core, name, TTL_MS, 0, options, None, renews), Promise()
         hold.limit_silence(max_hold_ms)
         hold.acquire(waiter, self)

@@ -93,7 +93,7 @@ def test_lock_held_for_longer_than_its_ttl_survives_an_agent_reload(program, lis
     hold = program.acquire(listens=listens)
     program.pass_time(3 * TTL_MS)
     program.deafen_agent(2_000)
-    hold.check_clock()
+    hold.check_expiry()
     program.pass_time(TTL_MS)
     assert hold.state is HELD
 
@@ -103,7 +103,7 @@ def test_lock_past_its_deadline_is_lost_only_if_the_agent_does_not_respond_in_ti
     hold = program.acquire()
     program.pass_time(2 * TTL_MS, is_stopped=True)
     program.deafen_agent(deaf_ms)
-    hold.check_clock()
+    hold.check_expiry()
     assert hold.state is state
 
 
@@ -123,7 +123,7 @@ def test_program_that_starts_to_listen_late_is_notified_at_once(program):
     program.end_agent()
     program.pass_time(TTL_MS + 1_000)
     assert hold.state is HELD
-    program.core.watch()
+    program.core.watch_losses()
     assert hold.state is LOST
 
 

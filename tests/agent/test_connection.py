@@ -42,7 +42,7 @@ def test_attend_is_in_the_socket_before_the_agent_reads(run):
             seen = []
             connection.process.message.side_effect = lambda *_: seen.append(theirs.recv(100, socket.MSG_DONTWAIT))
             theirs.sendall(QUIET_RELEASE)
-            await connection.attend(lambda: seen.append("settled"))
+            await connection.send_attend(lambda: seen.append("settled"))
             connection.stream.abort()
             await asyncio.sleep(0)
         assert seen == [ATTEND, "settled"]
@@ -58,7 +58,7 @@ def test_quiet_release_is_handled_after_a_failed_write(run, is_attend):
         with theirs:
             theirs.sendall(QUIET_RELEASE)
         if is_attend:
-            await connection.attend(lambda: None)
+            await connection.send_attend(lambda: None)
             assert handled(connection) == [AgentMsg.QUIET_RELEASE]
         else:
             connection.send(AgentMsg.LOST, 0, 0, b"")

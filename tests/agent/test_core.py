@@ -39,14 +39,14 @@ def test_lock_is_held_until_released(machine: Machine) -> None:
 def test_requests_of_many_processes_share_one_batch(machine: Machine) -> None:
     machine.peer.register()
     wires = [machine.process(str(number)) for number in range(10)]
-    before = machine.upstream.merged
+    before = machine.upstream.batched_operations
     for number, wire in enumerate(wires):
         wire.acquire(name_in(1, f"many{number}-"))
     machine.world.flush()
     assert len(machine.peer.sent) == 1
     machine.settle()
     assert all(wire.answer() for wire in wires)
-    assert machine.upstream.merged == before + 10
+    assert machine.upstream.batched_operations == before + 10
 
 
 def test_remaining_time_of_a_lock_granted_after_a_wait_is_measured_from_the_request(machine: Machine) -> None:
@@ -163,7 +163,7 @@ def test_disconnect_stops_renewal_only_if_an_exec_could_go_unnoticed_and_the_cli
     machine, hides_exec, reconnects
 ):
     wire = machine.process()
-    wire.process.hides_exec = hides_exec
+    wire.process.is_exec_undetectable = hides_exec
     wire.ask(AgentMsg.LISTEN, Listen(reconnects=reconnects))
     held(wire)
     wire.process.disconnected(wire)
@@ -194,7 +194,7 @@ def test_new_program_after_an_exec_takes_over_only_the_automatically_renewed_loc
 def test_second_client_in_a_process_cannot_take_over_a_lock_unless_an_exec_is_proven(machine, hides_exec):
     old, new = machine.process("old"), machine.process("new")
     held(old)
-    old.process.hides_exec, new.process.predecessors = hides_exec, [old.process]
+    old.process.is_exec_undetectable, new.process.predecessors = hides_exec, [old.process]
     old.process.disconnected(old)
     with pytest.raises(LockTimeout):
         held(new)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.agent.idle import RECALLED_MS
+from holdfast.agent.idle import RECALL_COOLDOWN_MS
 from holdfast.agent.key_client import Settings
 from holdfast.errors import LockTimeout
 from holdfast.protocol.agent import (
@@ -32,7 +32,7 @@ def test_reused_lock_is_granted_locally_to_any_process(machine: Machine) -> None
         release(wire, A, lock.token)
     machine.settle()
     assert not machine.world.kinds()
-    assert (machine.upstream.granted, machine.upstream.granted_here) == (5, 3)
+    assert (machine.upstream.grant_count, machine.upstream.local_grant_count) == (5, 3)
 
 
 def test_local_grant_is_not_valid_beyond_lease(machine: Machine) -> None:
@@ -79,7 +79,7 @@ def test_lock_in_steady_use_is_always_granted_by_the_agent(machine: Machine) -> 
     for _ in range(10):
         machine.pass_time(700)
         release(wire, A, held(wire, A, ttl_ms=30_000).token)
-    assert machine.upstream.granted_here == 10
+    assert machine.upstream.local_grant_count == 10
 
 
 def test_idle_lock_is_released_in_time_and_not_renewed(machine: Machine) -> None:
@@ -95,8 +95,8 @@ def test_excess_idle_locks_are_released_in_one_batch() -> None:
     machine = Machine(World(), settings=Settings(idle_locks=20))
     for number in range(25):
         came_back(machine, name_in(1, f"many{number}-"))
-        assert len(machine.upstream.idle) <= 20
-    assert machine.world.counts()["held"] == len(machine.upstream.idle) > 15
+        assert len(machine.upstream.idle_locks) <= 20
+    assert machine.world.counts()["held"] == len(machine.upstream.idle_locks) > 15
 
 
 def test_idle_limit_of_zero_disables_delegation() -> None:
@@ -115,15 +115,15 @@ def test_try_lock_from_another_client_gets_idle_lock(machine: Machine) -> None:
     other = Machine(machine.world, "other")
     lock = held(other.process("o"))
     assert lock.token > token
-    other.upstream.idle.close()
+    other.upstream.idle_locks.close()
     other.process("o").process.on_exit()
     machine.settle()
     wire = machine.process()
     for _ in range(3):  # it is not kept again soon
         wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=30_000).token))
         machine.settle()
-        assert not len(machine.upstream.idle)
-    machine.pass_time(RECALLED_MS)
+        assert not len(machine.upstream.idle_locks)
+    machine.pass_time(RECALL_COOLDOWN_MS)
     came_back(machine)
 
 
@@ -175,7 +175,7 @@ def test_delegated_lock_passes_to_next_process_after_exit(machine: Machine) -> N
 
 def test_agent_grants_no_lock_locally_after_the_api_key_is_rejected(machine: Machine) -> None:
     came_back(machine)
-    machine.upstream.idle.close()
+    machine.upstream.idle_locks.close()
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000)
     assert not wire.got

@@ -11,7 +11,7 @@ from holdfast.core.call import Call
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import AgentMsg, Release
 from holdfast.protocol.frames import Kind, Options, QuotaShare
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.limits import SETTLE_MS_MAX
 from tests.sdk.service import PLENTY, TENANT
 from tests.sdk.world import Promise, World, name_in
@@ -37,7 +37,7 @@ def keep_idle(machine, count, stem="idle"):
     names = [name_in(1, f"{stem}{number}-") for number in range(count)]
     for _ in range(2):
         use_all(machine, names, together=100)
-    assert len(machine.upstream.idle) == count
+    assert len(machine.upstream.idle_locks) == count
     return names
 
 
@@ -52,7 +52,7 @@ def test_names_used_in_turn_are_granted_by_the_agent(count, pause_ms, together):
     machine.world.log.clear()
     for _ in range(3):
         use_all(machine, names, pause_ms, together)
-    assert machine.upstream.granted_here == 3 * count
+    assert machine.upstream.local_grant_count == 3 * count
     assert set(machine.world.kinds()) == {Kind.KEEPALIVE}
 
 
@@ -60,7 +60,7 @@ def test_idle_locks_of_a_group_share_one_confirmation_and_are_released_at_half_t
     keep_idle(machine, 100)
     machine.world.log.clear()
     machine.world.pass_time(14_000, grain_ms=100)
-    assert len(machine.upstream.idle) == 100
+    assert len(machine.upstream.idle_locks) == 100
     assert len(machine.world.log) < 20
     machine.world.pass_time(2_000, grain_ms=100)
     assert machine.world.counts()["held"] == 0
@@ -72,7 +72,7 @@ def test_idle_locks_of_a_group_share_one_confirmation_and_are_released_at_half_t
 
 def test_idle_locks_are_released_after_two_seconds_below_level_5(machine):
     keep_idle(machine, 10)
-    machine.peer.core.group(1).level = COORDINATING
+    machine.peer.core.group(1).level = COORDINATING_LEVEL
     machine.world.log.clear()
     machine.pass_time(SETTLE_MS_MAX + 1_000)
     assert machine.world.kinds() == [Kind.RELEASE] * 10
@@ -86,7 +86,7 @@ def test_confirmation_reveals_a_lost_recall(machine):
     wire = machine.process()
     wire.acquire(names[0], ttl_ms=TTL_MS, wait_ms=60_000)
     assert not wire.got
-    assert len(machine.upstream.idle) == 9
+    assert len(machine.upstream.idle_locks) == 9
 
 
 def test_disconnected_agent_stops_granting_although_it_keeps_requesting_confirmations(machine):
@@ -155,7 +155,7 @@ def test_idle_locks_are_still_granted_locally_after_a_reload(count):
     again = reloaded(machine)
     again.world.pass_time(3_000, grain_ms=100)
     use_all(again, names[:100], together=100)
-    assert again.upstream.granted_here == len(names[:100])
+    assert again.upstream.local_grant_count == len(names[:100])
 
 
 def test_lock_is_delegated_again_after_a_local_process_has_waited_for_it(machine):
@@ -179,7 +179,7 @@ def test_most_grants_are_local_when_eight_processes_share_a_hundred_names(machin
     asked = dict.fromkeys(wires)
     for turn in range(450):
         if turn == 100:
-            upstream.granted = upstream.granted_here = 0
+            upstream.grant_count = upstream.local_grant_count = 0
         granted = [wire for wire in wires if asked[wire] is None or wire.got]
         for wire in granted:
             if asked[wire] is not None:
@@ -190,7 +190,7 @@ def test_most_grants_are_local_when_eight_processes_share_a_hundred_names(machin
             wire.acquire(asked[wire], ttl_ms=TTL_MS, wait_ms=60_000)
             machine.settle()
         machine.world.pass_time(10)
-    assert upstream.granted_here >= 0.8 * upstream.granted > 2_000
+    assert upstream.local_grant_count >= 0.8 * upstream.grant_count > 2_000
 
 
 def test_release_of_a_name_used_once_travels_with_the_next_acquire(machine):

@@ -52,7 +52,7 @@ def is_free_elsewhere(program):
 def test_reused_lock_is_released_without_a_response_and_granted_locally_again(program):
     for _ in range(5):
         assert release(program, program.acquire()) == [QUIET]
-    assert program.upstream.granted_here == 3
+    assert program.upstream.local_grant_count == 3
 
 
 def test_try_from_elsewhere_gets_a_lock_whose_quiet_release_is_still_unread(program):
@@ -62,7 +62,7 @@ def test_try_from_elsewhere_gets_a_lock_whose_quiet_release_is_still_unread(prog
 
 def test_try_on_the_same_machine_gets_a_lock_whose_quiet_release_is_still_unread(program):
     assert release(program, program.acquire()) == [QUIET]
-    busy = program.core.pool.idle.pop()
+    busy = program.core.pool.idle_connections.pop()
     assert program.is_free()
     assert not busy.posted
 
@@ -155,7 +155,7 @@ def test_lock_whose_quiet_release_a_killed_agent_may_have_read_is_not_taken_from
 
     release(program, program.acquire())
     hold, successors = program.acquire(), []
-    [connection] = program.core.pool.idle
+    [connection] = program.core.pool.idle_connections
     program.before_poll = pass_on_and_restart
     release(program, hold)
     assert successors[0].token == hold.token + 1
@@ -175,7 +175,7 @@ def test_client_asks_for_quiet_grants_again_after_a_reload(program):
 
 
 def test_client_of_an_agent_without_quiet_grants_waits_and_rarely_asks_again(program):
-    program.agent.attend_of = lambda socket: None
+    program.agent.attend_sender_for = lambda socket: None
     program.acquire("other")
     program.pass_time(LISTEN_AGAIN_MS)
     requests = []
@@ -190,7 +190,7 @@ def test_client_of_an_agent_without_quiet_grants_waits_and_rarely_asks_again(pro
 @pytest.mark.parametrize("is_released", [False, True])
 def test_renewal_that_crosses_a_recall_waits_until_the_lock_is_settled_or_released(machine, is_released):
     attending = []
-    machine.agent.attend_of = lambda wire: attending.append
+    machine.agent.attend_sender_for = lambda wire: attending.append
     other, wire = machine.world.peer().register(), machine.process()
     wire.ask(AgentMsg.LISTEN, Listen(quiet=True))
     token = held(wire, ttl_ms=10_000).token
@@ -211,7 +211,7 @@ def test_renewal_that_crosses_a_recall_waits_until_the_lock_is_settled_or_releas
 
 
 def test_process_that_has_not_asked_for_quiet_grants_gets_the_held_of_0_4_0(machine):
-    machine.agent.attend_of = lambda wire: pytest.fail
+    machine.agent.attend_sender_for = lambda wire: pytest.fail
     wire = machine.process()
     wire.ask(AgentMsg.LISTEN, Listen())
     granted = held(wire)

@@ -89,7 +89,7 @@ def test_reload_completes_pending_reads_and_leaves_no_cache_entry_that_fails_a_t
 def test_cache_is_not_used_with_rejected_api_key(machine: Machine) -> None:
     assert not seen(machine)
     machine.peer.cut()
-    machine.upstream.idle.close()
+    machine.upstream.idle_locks.close()
     wire = machine.process()
     wire.ask(AgentMsg.GET, A)
     machine.pass_time(6_000)

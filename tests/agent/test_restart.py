@@ -53,7 +53,7 @@ def test_reclaimed_lock_is_released_when_process_exits(machine: Machine) -> None
     wire.process.on_exit()
     second.pass_time(11_000)
     assert second.world.counts()["held"] == 0
-    assert not second.upstream.adopted
+    assert not second.upstream.adopted_grants
 
 
 def test_only_one_process_can_reclaim_lock(machine: Machine) -> None:
@@ -129,7 +129,7 @@ def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Mach
     wire.acquire(A, ttl_ms=30_000)
     assert wire.answer().token == token + 1
     wire.process.on_agent_shutdown()
-    machine.upstream.idle.close()
+    machine.upstream.idle_locks.close()
     machine.peer.core.release_all()
     machine.settle()
     second = after_a_crash(machine)
@@ -223,9 +223,9 @@ def test_reload_waits_until_a_failed_release_has_been_retried(machine: Machine, 
 
 def test_reload_does_not_wait_for_retries_whose_api_key_is_rejected(machine: Machine) -> None:
     came_back(machine)
-    machine.upstream.idle.close()
+    machine.upstream.idle_locks.close()
     refuse_once(machine, Code.FORBIDDEN)
-    assert machine.upstream.is_settled
+    assert machine.upstream.can_save
 
 
 def test_lock_delay_of_reclaimed_lock_survives_reload(machine: Machine) -> None:
@@ -277,7 +277,7 @@ def test_lock_delay_survives_agent_shutdown(machine: Machine) -> None:
     held(machine.process(), ttl_ms=10_000, options=Options(lock_delay_ms=5_000))
     machine.process().process.on_exit()
     machine.pass_time(1_000)
-    machine.upstream.idle.close()
+    machine.upstream.idle_locks.close()
     machine.peer.core.release_all()
     machine.settle()
     other = Machine(machine.world, "other").process("o")
@@ -300,15 +300,15 @@ def test_reload_preserves_locks_waiters_and_listeners(machine: Machine) -> None:
     stealing = waiting.acquire(C, wait_ms=60_000, options=Options(steal=True))
     machine.settle()
     processes = [*machine.agent.processes.values()]
-    assert machine.peer.core.is_settled
-    assert all(process.is_settled for process in processes)
+    assert machine.peer.core.can_save
+    assert all(process.can_save for process in processes)
     client, saved = machine.peer.core.save(), [encode(process.save()) for process in processes]
     again = after_a_crash(machine)
     again.peer.core.resume(client)
     for process, state, wire in zip(processes, saved, (claiming, holding, waiting), strict=True):
         wire.process = again.agent.process(process.key, again.upstream, end_is_seen=True)
         wire.process.resume(msgspec.msgpack.decode(state, type=SavedProcess), [wire])
-        wire.process.upstream_ready()
+        wire.process.on_upstream_ready()
     again.pass_time(30_000)
     holding.ask(AgentMsg.RELEASE, Release(B, lock.token))
     holding.ask(AgentMsg.RELEASE, Release(C, lost.token))

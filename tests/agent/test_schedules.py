@@ -77,7 +77,7 @@ class Machine:
         """Reload the agent from its saved state."""
         processes = [*self.agent.processes.values()]
         self.wake()
-        if not self.upstream.is_settled or not all(process.is_settled for process in processes):
+        if not self.upstream.can_save or not all(process.can_save for process in processes):
             return
         key = decode(encode(self.upstream.save("", None)), type=SavedKey)
         saved = [decode(encode(process.save()), type=SavedProcess) for process in processes]
@@ -96,7 +96,7 @@ class Machine:
                     program.process = after
         self.peer.connect()
         for process in self.agent.processes.values():
-            process.upstream_ready()
+            process.on_upstream_ready()
         self.schedule.reloads += 1
 
     def stop(self) -> None:

@@ -29,7 +29,7 @@ def keep():
     kept = []
     yield lambda listening: kept.append(listening) or listening
     for listening in kept:
-        os.close(listening.lock)
+        os.close(listening.lock_fd)
         for each in listening.sockets:
             each.close()
 
@@ -132,7 +132,7 @@ def test_socket_from_systemd_is_recreated_with_the_same_mode_if_it_is_removed(ke
     activated = listening_socket(path)
     path.chmod(0o666)
     lock = os.open(path.with_name("agent.sock.lock"), os.O_RDWR | os.O_CREAT)
-    listening = keep(ListeningSockets.resumed(lock, activated.detach(), 0o600, is_own=False))
+    listening = keep(ListeningSockets.from_descriptors(lock, activated.detach(), 0o600, is_own=False))
     restore(listening)
     listening.remove()
     assert (len(listening.sockets), answers(path)) == (1, True)

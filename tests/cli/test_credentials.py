@@ -11,7 +11,7 @@ import pytest
 
 from holdfast._transport.discovery import Credentials, announce
 from holdfast.cli import credentials
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 
 LOCAL = Credentials("holdfast://127.0.0.1:8420", "hf_local", os.getpid())
 OTHER = Credentials("holdfast://127.0.0.1:8421", "hf_other", os.getpid())
@@ -26,7 +26,7 @@ def _own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _refusal() -> str:
-    with pytest.raises(Stop) as caught:
+    with pytest.raises(CommandError) as caught:
         credentials.find()
     assert caught.value.code == Exit.CONFIG
     return str(caught.value)

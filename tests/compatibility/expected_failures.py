@@ -14,7 +14,7 @@ import pytest
 LIST = Path(__file__).with_suffix(".toml")
 KINDS = ("internal", "wording", "corrected")
 REASONS = pytest.StashKey[dict[str, str]]()
-RACES = pytest.StashKey[set[str]]()
+ENTRIES = pytest.StashKey[dict[str, dict]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,14 +28,13 @@ def pytest_configure(config: pytest.Config) -> None:
         if not path.exists():
             raise pytest.UsageError(f"the selected tests must exist in the release, got {path}")
     reasons = config.stash[REASONS] = {}
-    races = config.stash[RACES] = set()
+    entries = config.stash[ENTRIES] = {}
     for entry in tomllib.loads(LIST.read_text()).get(config.getoption("--release"), []):
         if entry.get("kind") not in KINDS or not entry.get("reason") or not entry.get("tests"):
             raise pytest.UsageError(
                 f"{LIST.name}: an entry must have tests, a reason and a kind in {KINDS}, got {entry}"
             )
-        if entry.get("races"):
-            races.update(entry["tests"])
+        entries.update(dict.fromkeys(entry["tests"], entry))
         for test in entry["tests"]:
             file = config.rootpath / test.partition("::")[0]
             if not (file.is_file() and file.match("test_*.py") and any(map(file.is_relative_to, selection))):
@@ -67,7 +66,8 @@ def pytest_make_collect_report(
 def pytest_itemcollected(item: pytest.Item) -> None:
     for name in _names(item.nodeid):
         if reason := item.config.stash[REASONS].get(name):
-            item.add_marker(pytest.mark.xfail(reason=reason, strict=name not in item.config.stash[RACES]))
+            entry = item.config.stash[ENTRIES][name]
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=not entry.get("races"), run=not entry.get("hangs")))
 
 
 def _names(test: str) -> set[str]:

@@ -17,7 +17,7 @@ from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.protocol.security.lockid import LockID
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
-from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
+from holdfast_router.operations.signed_text import SESSION_PREFIX, Cursor, SessionKey
 from holdfast_router.resp.commands import COMMANDS
 from holdfast_shard.formation import new_formation
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
@@ -157,9 +157,9 @@ def seeds() -> dict[str, list[bytes]]:
         "meta": [encode(META)],
         "layout": [encode(arranged.layout)],
         "delta": [encode(messages.MetaDelta(1, 2, (tenant_of(2),), (3,)))],
-        "beat": [encode(messages.Beat(1, 2))],
+        "beat": [encode(messages.MetaHeartbeat(1, 2))],
         "watch": [encode(messages.WatchRequest("a/", True))],
-        "watched": [encode(messages.Watched(True, [LockView("a", 0, 0, [])]))],
+        "watched": [encode(messages.WatchUpdate(True, [LockView("a", 0, 0, [])]))],
         "audit_filter": [encode(changes.AuditFilter("shop", 2, "key", "orders/7", "abcdefghijkl", 1, 2))],
         "change": [encode(changes.Change(bytes(16), "key", "address", 1, changes.RevokeKey("key")))],
         "admin_call": [
@@ -189,7 +189,7 @@ def seeds() -> dict[str, list[bytes]]:
         "signed_text": [
             encode(SessionKey(bytes(16), 1000)),
             encode(Cursor("locks", "a/", 1, "")),
-            SIGNER.sign(1, SESSION, SessionKey(bytes(16), 1000)).encode(),
+            SIGNER.sign(1, SESSION_PREFIX, SessionKey(bytes(16), 1000)).encode(),
         ],
         "lua_script": [*(row[0].encode() for row in SCRIPTS.values()), Program(0).script()],
         "resp_command": [

@@ -138,7 +138,9 @@ def frame_request(data: bytes) -> None:
         left = came.without_expired(now)
         kept = frames.decode_raw_list(left.body)
         told = frames.decode_raw_list(left.pad_answers(encode(kept)))
-        assert [bytes(each) for each in told if bytes(each) != frames.DROPPED] == [bytes(each) for each in kept]
+        assert [bytes(each) for each in told if bytes(each) != frames.DROPPED_BATCH_ANSWERS] == [
+            bytes(each) for each in kept
+        ]
         assert len(told) == len(senders)
 
 
@@ -268,7 +270,7 @@ def journal(data: bytes) -> None:
             continue
         for group in found.recovered().values():
             indices = [index for index, _, _ in group.entries]
-            assert indices == list(range(group.released + 1, group.released + 1 + len(indices)))
+            assert indices == list(range(group.compacted_index + 1, group.compacted_index + 1 + len(indices)))
         found.unsynced_offsets()
     highest_synced_write(data, 0, 1, 1)
 

@@ -17,7 +17,7 @@ from holdfast.v1 import sessions_pb2 as spb
 from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.http.endpoints import ENDPOINTS
 from holdfast_router.http.request import build_request
-from holdfast_router.operations.signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
+from holdfast_router.operations.signed_text import CURSOR_PREFIX, SESSION_PREFIX, Cursor, SessionKey, TextSigner
 from holdfast_router.resp import protocol as resp
 from holdfast_router.resp.replies import Refused
 
@@ -101,7 +101,7 @@ def grpc_request(data: bytes) -> None:
 
 def signed_text(data: bytes) -> None:
     """Verify the bytes as a session string and a cursor, both directly and as the body of a correctly signed string."""
-    for kind, purpose, shape in ((SESSION, b"session", SessionKey), (CURSOR, b"cursor", Cursor)):
+    for kind, purpose, shape in ((SESSION_PREFIX, b"session", SessionKey), (CURSOR_PREFIX, b"cursor", Cursor)):
         for text in (data.decode("latin-1"), f"{kind}_{sign(SIGNER.key(1), purpose, data)}"):
             try:
                 found = SIGNER.verify(1, kind, text, shape)

@@ -29,7 +29,7 @@ def lua_script(data: bytes) -> None:
         key = Key(state)
         with suppress(Refused):
             encode(call.run(Context(key, 0)), 2)
-        assert key.steps <= RUN_STEPS_MAX
+        assert key.lua_steps <= RUN_STEPS_MAX
 
 
 def resp_command(data: bytes) -> None:

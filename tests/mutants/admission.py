@@ -22,7 +22,7 @@ def _is_sure_of_every_copy(self: Channel, batch: Batch, refusal: Refusal) -> Non
 
 def _watermark_of_the_whole_ones(self: WriteChannel) -> int:
     watermark = next(iter(self._unanswered), self.next_seq)
-    return min(watermark, *self._pinned) if self._pinned else watermark
+    return min(watermark, *self._pinned_seqs) if self._pinned_seqs else watermark
 
 
 _THROTTLE = Channel._on_throttled

@@ -56,7 +56,7 @@ def _brings_released_locks_back(self: Process, claim: Claim, claimed: ClaimedHol
     key = (claimed.name, claimed.token)
     if key not in self.held:
         self.held[key] = AdoptedLock(self, self.upstream, claimed)
-        self.upstream.adopted.add(key)
+        self.upstream.adopted_grants.add(key)
     return self.held[key]
 
 
@@ -159,7 +159,10 @@ MUTANTS = (
     ),
     Mutant(
         "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
-        patch(Upstream, "is_cached_free", lambda self, name: self.idle.is_open and name in self.cache._entries),
+        patch(
+            Upstream, "is_cached_free",
+            lambda self, name: self.idle_locks.is_key_accepted and name in self.cache._entries,
+        ),
         (_READS,),
     ),
     Mutant(

@@ -36,7 +36,7 @@ async def _does_not_ask(self: AgentHold, token: int) -> None:
 
 
 def _hands_over_after_a_kill(self: OwnLock) -> None:
-    self.process.hands_over = False
+    self.process.hands_over_at_exit = False
     _ABANDON(self)
 
 

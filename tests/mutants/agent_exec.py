@@ -15,7 +15,7 @@ _YIELD, _TOLD = Process._yield_to_successor, _ReclaimWaiter._report_lock
 
 
 def _takes_a_second_client_for_an_exec(self: Process, name: str, tenant: int) -> None:
-    self.is_replaced = True
+    self.has_called_exec = True
     _YIELD(self, name, tenant)
 
 

@@ -65,7 +65,9 @@ MUTANTS = (
         "backup: a finished export brings back work that is done", Promise.WORK,
         patch(BackupContents, "has_arrived", lambda self, slot, move: False), (_MOVES,),
     ),
-    Mutant("backup: the first of two marks wins", Promise.GATE, patch(contents, "rank", lambda mark: 0), (_MOVES,)),
+    Mutant(
+        "backup: the first of two marks wins", Promise.GATE, patch(contents, "mark_rank", lambda mark: 0), (_MOVES,),
+    ),
     Mutant(
         "backup: a mark keeps the clock of its old group", Promise.WINDOW,
         patch(contents, "_shift_marks", lambda *_: None), (_MOVES,),

@@ -37,7 +37,7 @@ MUTANTS = (
         patch(eligibility.Eligibility, "peer_may_lead", lambda *_: True),
         _READINESS,
     ),
-    _mutant("the first survey misses distant nodes", patch(controller, "CONNECT_S", 0.0), _READINESS),
+    _mutant("the first survey misses distant nodes", patch(controller, "CONNECT_WAIT_S", 0.0), _READINESS),
     _mutant(
         "balance follows a fault at once",
         patch(_fault_watch.FaultWatch, "observe", lambda *_: None),

@@ -88,7 +88,7 @@ def _keeps_its_vote_in_memory(self: Log, term: int, voted_for: int | None) -> No
 
 
 def _writes_the_term_alone(self: Log, term: int, voted_for: int | None) -> None:
-    self.vote_write = self._journal.append_vote(self._group, term, None)
+    self.vote_write_number = self._journal.append_vote(self._group, term, None)
     self.term, self.voted_for = term, voted_for
     self.on_vote()
 
@@ -124,7 +124,7 @@ def _may_propose_while_handing_over(self: Replica, payload: bytes) -> None:
 def _counts_every_consent(self: Elections, peer: int, message: PreVote, now: float) -> None:
     """Count every pre-vote, even one that was requested in an earlier term or before a leader made contact."""
     if not self._replica.engine.leading:
-        self._pre_votes |= {self._replica.me, peer}
+        self._pre_votes |= {self._replica.node_id, peer}
         self._campaign_if_majority(now)
 
 
@@ -160,7 +160,7 @@ _CANDIDACIES: WeakKeyDictionary[Replica, float] = WeakKeyDictionary()
 def _lets_go_of_the_log_at_once(self: Compaction) -> Any:
     job = _BEGIN(self)
     if job is not None:
-        self._journal.release(self.group, self._replica.log.applied_index)
+        self._journal.mark_compacted(self.group, self._replica.log.applied_index)
     return job
 
 
@@ -169,7 +169,7 @@ def _keeps_any_tail(self: Log, index: int, term: int) -> None:
     if self.last_index < index:
         _RESTART(self, index, term)
         return
-    self._journal.append_start(self._group, index, self.term_at(index) or term)
+    self._journal.append_snapshot_start(self._group, index, self.term_at(index) or term)
     self.drop_before(index)
     self.commit_index = index
 

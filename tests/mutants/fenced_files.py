@@ -20,7 +20,7 @@ def _nothing(self: Any, *arguments: Any, **options: Any) -> None:
 MUTANTS = (
     Mutant(
         "a stopped file write is not revoked by a newer token", Promise.KEPT,
-        patch(Admission, "_clear_drafts", _nothing), _FILES,
+        patch(Admission, "_delete_temp_files", _nothing), _FILES,
     ),
     Mutant(
         "a forked child joins its parent's file guard", Promise.ONE_HOLDER,

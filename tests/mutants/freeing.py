@@ -18,16 +18,16 @@ _RELEASED = Selection(("tests/system/released/test_logs.py",))
 
 
 def _in_one_queue(self: LockTable, item: Lease | Hold | Waiter) -> None:
-    self.unfreed.setdefault(0, deque()).append(item)
+    self.pending_frees.setdefault(0, deque()).append(item)
 
 
 def _by_tenant_at_every_level(self: LockTable, item: Lease | Hold | Waiter) -> None:
     tenant = item.client.tenant if isinstance(item, Lease) else item.lock.tenant
-    self.unfreed.setdefault(tenant.number, deque()).append(item)
+    self.pending_frees.setdefault(tenant.number, deque()).append(item)
 
 
 def _forgets_every_loss(self: LockTable, lease: Session, change: int) -> None:
-    lease.lost = []
+    lease.lost_holds = []
 
 
 class _KnowsNoneThatAreOver(LockTable):
@@ -46,7 +46,7 @@ MUTANTS = (
     ),
     Mutant(
         "a keepalive that acknowledges losses of which it knows nothing", Promise.TOLD,
-        patch(LockTable, "acknowledge", _forgets_every_loss), (_LOST,),
+        patch(LockTable, "acknowledge_losses", _forgets_every_loss), (_LOST,),
     ),
     Mutant(
         "a restored replica takes waiters that are over for waiting ones", Promise.ALIKE,

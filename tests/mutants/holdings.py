@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.protocol.frames import BY_HOLDER
+from holdfast.protocol.frames import RELEASED_BY_HOLDER
 from holdfast_router.http.application import Application
 from holdfast_router.operations import locks
 from holdfast_router.operations.holdings import ConnectionHolding
@@ -23,7 +23,7 @@ _END_RESUMABLE = ResumableHolding.end
 
 
 def _gives_back_what_is_lost(self: ConnectionHolding, *, hung_up: bool) -> None:
-    _END_CONNECTION(self, hung_up=hung_up or self._lost.done())
+    _END_CONNECTION(self, hung_up=hung_up or self._loss_future.done())
 
 
 def _gives_back_on_a_hang_up(self: ResumableHolding, *, hung_up: bool) -> None:
@@ -57,7 +57,7 @@ MUTANTS = (
     ),
     Mutant(
         "a release by LockID over HTTP counts as the holder's own", Promise.ONE_HOLDER,
-        patch(locks, "FOR_OTHER", BY_HOLDER), _HOLD,
+        patch(locks, "RELEASED_ON_BEHALF", RELEASED_BY_HOLDER), _HOLD,
     ),
     Mutant(
         "a resumable hold ends with its connection", Promise.ONE_HOLDER,

@@ -21,9 +21,9 @@ def _does_not_wait_for_the_response(self: Confirmations) -> bool:
 
 
 def _ignores_gaps(self: Confirmations, sent_ms: float, now_ms: float) -> None:
-    started_ms = self._started_ms
+    started_ms = self._series_start_ms
     _CONTINUE(self, sent_ms, now_ms)
-    self._started_ms = min(started_ms, self._started_ms)
+    self._series_start_ms = min(started_ms, self._series_start_ms)
 
 
 MUTANTS = (

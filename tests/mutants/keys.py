@@ -6,7 +6,7 @@ from holdfast_shard.backup import contents
 from holdfast_shard.backup import keys as backed_up
 from holdfast_shard.machine.handlers import dispatch, leases, redis_keys, release
 from holdfast_shard.machine.handlers.moves import Moves
-from holdfast_shard.machine.handlers.redis_keys import Keys
+from holdfast_shard.machine.handlers.redis_keys import RedisKeys
 from holdfast_shard.machine.handlers.responses import DONE
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -15,7 +15,7 @@ _KEYS = Selection(("tests/shard/machine/handlers/test_redis_keys.py",))
 _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
-_matches, _change, _exported, _pins = redis_keys._matches, Keys._change, Keys.export_key, Moves._pins_slot
+_matches, _change, _exported, _pins = redis_keys._matches, RedisKeys._change, RedisKeys.export_key, Moves._pins_slot
 _release = release.Release.release
 
 
@@ -27,13 +27,13 @@ def _keeps_its_token(self, key, deadline, options):
 
 def _frees_at_once(self, client, slot, name, token, on_behalf):
     lock = self._lock_table.find(client.tenant, slot, name)
-    if lock is not None and lock.key is not None:
-        lock.key.flags = 0
+    if lock is not None and lock.redis_key is not None:
+        lock.redis_key.flags = 0
     return _release(self, client, slot, name, token, on_behalf)
 
 
 def _exports(change):
-    return patch(Keys, "export_key", lambda self, key: replace(_exported(self, key), **change(key)))
+    return patch(RedisKeys, "export_key", lambda self, key: replace(_exported(self, key), **change(key)))
 
 
 def _unrevoked(key, clock):
@@ -49,18 +49,18 @@ MUTANTS = (
         "an update ignores the deadline", Promise.ONE_HOLDER,
         patch(redis_keys, "_matches", lambda key, token, deadline, digest: _matches(key, token, 0, digest)),
     ),
-    _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(Keys, "_change", _keeps_its_token)),
+    _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(RedisKeys, "_change", _keeps_its_token)),
     _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(redis_keys, "_may_replace", lambda *_: True)),
     _mutant("a release by token frees a key", Promise.ONE_HOLDER, patch(release.Release, "release", _frees_at_once)),
-    _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_KEY", DONE)),
+    _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_REDIS_KEY", DONE)),
     _mutant(
         "waiters behind a key do not pin its slot", Promise.IN_ORDER,
-        patch(Moves, "_pins_slot", lambda self, lock: lock.key is None and _pins(self, lock)), _MOVES,
+        patch(Moves, "_pins_slot", lambda self, lock: lock.redis_key is None and _pins(self, lock)), _MOVES,
     ),
     _mutant("a move drops the revocation", Promise.ONE_HOLDER, _exports(lambda _: {"revocation": None}), _MOVES),
     _mutant(
         "a group creates keys in slots that have left", Promise.ONE_HOLDER,
-        patch(dispatch, "NAMED", dispatch.NAMED - {dispatch._CREATE}), _MOVES,
+        patch(dispatch, "KINDS_WITH_NAME", dispatch.KINDS_WITH_NAME - {dispatch._CREATE}), _MOVES,
     ),
     _mutant(
         "a closed group creates keys", Promise.ONE_HOLDER,

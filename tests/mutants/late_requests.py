@@ -16,7 +16,7 @@ def _over_grpc(test):
 
 
 def _drops_losses_silently(self, lease, count):
-    del lease.lost[:count]
+    del lease.lost_holds[:count]
 
 
 MUTANTS = (

@@ -21,7 +21,7 @@ _PLACEMENT = Selection(("tests/shard/node/control/test_placement.py",))
 _ZONES = Selection(("tests/shard/node/control/test_zones.py",))
 _PLANNING = Selection(("tests/shard/node/control/test_leader_plan.py",))
 _CHECK_JOIN, _JOIN = LayoutState.check_join, LayoutState.join
-_ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
+_ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted_voters
 
 
 def _ignores_the_version(self, arrangement, *context):
@@ -51,7 +51,7 @@ def _fills_gaps(self, *arguments):
 
 
 def _may_always_move(self, group, _source, target):
-    return target not in self.wanted[group.group]
+    return target not in self.wanted_voters[group.group]
 
 
 def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNER) -> Mutant:
@@ -61,13 +61,15 @@ def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNER) -> Mutant:
 MUTANTS = (
     _mutant("a deposed controller's records count", patch(LayoutState, "arrange", _ignores_the_version), _MACHINE),
     _mutant("an earlier list of voters is recorded", patch(LayoutState, "arrange", _ignores_the_index), _MACHINE),
-    _mutant("a newcomer is withdrawn at once", patch(layout, "_with_wanted", _withdraws_at_once)),
+    _mutant("a newcomer is withdrawn at once", patch(layout, "_with_wanted_voters", _withdraws_at_once)),
     _mutant("any new list ends a withdrawal", patch(layout, "_may_be_promoted", lambda *_: False), _MACHINE),
     _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "has_synced_layout", lambda *_: True)),
     _mutant("a newcomer that may not vote is promoted", patch(MembershipPlan, "may_vote", lambda *_: True)),
     _mutant("a voter is removed before its replacement", patch(voter_plan, "_has_surplus", lambda g, _: g.outgoing)),
     _mutant(
-        "a majority needs a dead node's replacement", patch(MembershipPlan, "dead_outgoing", lambda *_: []), _PLACEMENT
+        "a majority needs a dead node's replacement",
+        patch(MembershipPlan, "disconnected_outgoing_voters", lambda *_: []),
+        _PLACEMENT,
     ),
     _mutant("a group waits at an even size", patch(voter_plan, "_ready_newcomers_needed", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),

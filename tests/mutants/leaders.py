@@ -27,7 +27,7 @@ MUTANTS = (
     Mutant(
         "leader: resigns while its threads work",
         Promise.LEADER,
-        patch(election, "must_wait", lambda *_: False),
+        patch(election, "must_delay_resignation", lambda *_: False),
         _FINISHED,
     ),
     Mutant(

@@ -24,13 +24,13 @@ _MACHINE = Selection(
 
 
 def _takes_base_with_every_entry(self: BaseMachine, term: int, *said: Any) -> EntryResult:
-    self.base_ms = self.clock_ms
+    self.term_start_ms = self.clock_ms
     return _APPLY(self, term, *said)
 
 
 def _takes_base_at_a_restore(self: LockMachine, chunks: Iterable[bytes]) -> None:
     _RESTORE(self, chunks)
-    self.base_ms = self.clock_ms
+    self.term_start_ms = self.clock_ms
 
 
 def _counts_on_from_what_is_held(self: LockMachine, chunks: Iterable[bytes]) -> None:
@@ -38,13 +38,13 @@ def _counts_on_from_what_is_held(self: LockMachine, chunks: Iterable[bytes]) -> 
     _RESTORE(self, chunks)
     lock_table = self._lock_table
     for tenant in lock_table.tenants.values():
-        locks = [lock for table in lock_table.tables for lock in table.get(tenant.number, {}).values()]
+        locks = [lock for table in lock_table.locks_by_slot for lock in table.get(tenant.number, {}).values()]
         tenant.last_token = max([hold.token for lock in locks for hold in lock.holders], default=0)
 
 
 def _forgets_permits_taken(self: LockMachine, chunks: Iterable[bytes]) -> None:
     _RESTORE(self, chunks)
-    for table in self._lock_table.tables:
+    for table in self._lock_table.locks_by_slot:
         for names in table.values():
             for lock in names.values():
                 lock.as_semaphore().used = 0
@@ -57,7 +57,7 @@ def _counts_from_nothing(self: LockMachine, chunks: Iterable[bytes]) -> None:
 
 
 def _clock_moves_back(self: BaseMachine, elapsed_ms: int) -> int:
-    return self.base_ms + elapsed_ms
+    return self.term_start_ms + elapsed_ms
 
 
 def _repeats_what_waits(self: Dispatcher, client: Client, stamped: Stamped) -> Answers:

@@ -48,7 +48,7 @@ MUTANTS = (
     ),
     Mutant(
         "meta outage: a write in flight during a move fills the window", Promise.FULL_TIME,
-        patch(Batch, "void", lambda self, vouched: setattr(self, "voided", [0])),
+        patch(Batch, "void_non_priority", lambda self, vouched: setattr(self, "voided_indexes", [0])),
         (Selection(("tests/sdk/core/test_no_new_work.py",)),),
     ),
 )  # fmt: skip

@@ -61,7 +61,7 @@ def _forgets_the_export(self, step):
 def _counts_first_tokens(self):
     """Export the first token of the last hold, instead of the end of its range."""
     tenants = self._lock_table.tenants
-    firsts = {number: [ended[1] for ended in tenant.account.ended_holds()] for number, tenant in tenants.items()}
+    firsts = {number: [ended[1] for ended in tenant.stats.ended_holds()] for number, tenant in tenants.items()}
     return [MovedCounter(number, max(tokens)) for number, tokens in sorted(firsts.items()) if tokens]
 
 
@@ -106,7 +106,10 @@ MUTANTS = (
     _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
     _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
     _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_unowned_slot", lambda *_: RETRY)),
-    _mutant("an export precedes serving claims", Promise.ONE_HOLDER, _within("_export", Backlog, "serve", _nothing)),
+    _mutant(
+        "an export precedes serving claims", Promise.ONE_HOLDER,
+        _within("_export", Backlog, "grant_freed_locks", _nothing),
+    ),
     _mutant("an export is not kept until the next", Promise.KEPT, patch(Moves, "_pause", _forgets_the_export)),
     _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Moves, "_export_counters", lambda _: [])),
     _mutant(
@@ -128,8 +131,8 @@ MUTANTS = (
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
     _mutant("an old share undoes an export", Promise.COUNTED, patch(moves, "version_after_move", lambda _: 0)),
     _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
-    _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),
-    _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_old_claims", _nothing)),
+    _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "record_legacy_claimer", _nothing)),
+    _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_legacy_claims", _nothing)),
     _mutant(
         "a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns_slots", lambda *_: True),
     ),

@@ -37,7 +37,7 @@ def _answers_when_proposed(self: GroupService, now: float) -> None:
     index, proposed = next(reversed(self._in_flight.items()))
     foreseen = _FORESEEN[self].apply(index, proposed.term, payloads[-1])
     for frame, answers in zip(proposed.group_requests, foreseen.answers, strict=True):
-        self.replies.append(Reply(frame.caller, frame.request, answers))
+        self.replies.append(Reply(frame.caller, frame.request_id, answers))
     proposed.group_requests.clear()
 
 
@@ -82,7 +82,7 @@ def _answers_whatever_was_applied(self: GroupService, entry: Applied, now: float
     if proposed is not None and isinstance(result, EntryResult) and (proposed.term != entry.term or result.refused):
         del self._in_flight[entry.index]
         for frame in (*proposed.group_requests, *proposed.reads):
-            self.replies.append(Reply(frame.caller, frame.request, _EMPTY))
+            self.replies.append(Reply(frame.caller, frame.request_id, _EMPTY))
         return
     _APPLIED(self, entry, now)
 
@@ -181,6 +181,6 @@ MUTANTS = (
     ),
     Mutant(
         "the leader stops while freeing is left to do", Promise.ANSWERED,
-        patch(LockMachine, "backlog", property(lambda self: False)), (_SERVICE, Simulation()),
+        patch(LockMachine, "has_backlog", property(lambda self: False)), (_SERVICE, Simulation()),
     ),
 )  # fmt: skip

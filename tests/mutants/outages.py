@@ -60,7 +60,7 @@ MUTANTS = (
         patch(ClientListener, "_may_welcome", lambda self, hello: self._directory.is_fresh), (_META_DOWN,),
     ),
     Mutant(
-        "outages: an idle group writes no ticks", Promise.FREE, patch(LockMachine, "is_timing", False),
+        "outages: an idle group writes no ticks", Promise.FREE, patch(LockMachine, "has_running_timers", False),
         (_scenario("test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease"),),
     ),
     Mutant(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from holdfast.agent.quiet import QuietGrants
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.agent_pool import GrantPath
+from holdfast.core.agent_pool import GrantConnection
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
@@ -20,10 +20,10 @@ def _settles_at_once(self: QuietGrants, then: Callable[[], None]) -> None:
     then()
 
 
-def _stays_quiet(self: AgentHold, number: int, asked_ms: float, answer: bytes, way: GrantPath) -> None:
+def _stays_quiet(self: AgentHold, number: int, asked_ms: float, answer: bytes, way: GrantConnection) -> None:
     _GRANTED(self, number, asked_ms, answer, way)
-    if self._quiet_until_ms > asked_ms:
-        self._quiet_until_ms = self.deadline_ms
+    if self._quiet_release_until_ms > asked_ms:
+        self._quiet_release_until_ms = self.deadline_ms
 
 
 MUTANTS = (

@@ -157,7 +157,9 @@ MUTANTS = (
     _mutant(
         "lock_all: held while its first name is",
         Promise.TOLD,
-        patches(patch(LockSet, "hold_lost", _hears_of_one_name), patch(LockSet, "_remaining", RecipeLock._remaining)),
+        patches(
+            patch(LockSet, "hold_lost", _hears_of_one_name), patch(LockSet, "_remaining_s", RecipeLock._remaining_s)
+        ),
         41,
     ),
     _mutant(

@@ -29,7 +29,7 @@ def _ignores_every_write(self: Context, name: bytes, keys: Sequence[bytes]) -> R
     return OK if name == b"set" else _IGNORE_SIGNALS(self, name, keys)
 
 
-_IGNORE_SIGNALS = Context._ignore_signals
+_IGNORE_SIGNALS = Context._skip_signal_list_write
 
 MUTANTS = (
     Mutant(
@@ -42,10 +42,10 @@ MUTANTS = (
     ),
     Mutant(
         "redis commands: a second key is taken for the first", Promise.ONE_HOLDER,
-        patch(Context, "use", _keeps_the_first_name), _COMMANDS,
+        patch(Context, "bind_name", _keeps_the_first_name), _COMMANDS,
     ),
     Mutant(
         "redis commands: a SET of a signal list is acknowledged and ignored", Promise.ONE_HOLDER,
-        patch(Context, "_ignore_signals", _ignores_every_write), _COMMANDS,
+        patch(Context, "_skip_signal_list_write", _ignores_every_write), _COMMANDS,
     ),
 )  # fmt: skip

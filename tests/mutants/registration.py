@@ -15,7 +15,7 @@ _FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_with_numbe
 
 def _forgets_without_a_trace(self: ClientTable, client: Any) -> None:
     _FORGET(self, client)
-    client.tenant.forgotten_ms = 0
+    client.tenant.registration_floor_ms = 0
 
 
 def _ignores_the_nonce(self: LockMachine, tenant: int, number: int, registration: Any) -> Any:

@@ -39,7 +39,7 @@ MUTANTS = (
     ),
     _of_joining(
         "a node returns without its votes",
-        patch(JoinServer, "_check_unused", lambda *_: None),
+        patch(JoinServer, "_check_never_started", lambda *_: None),
         "test_node_that_has_lost_files_cannot_return_under_its_number",
     ),
     _of_joining(

@@ -85,7 +85,7 @@ MUTANTS = (
     _mutant(
         "offers that were being worked on stay unlisted",
         Promise.WORK,
-        patch(filtering, "is_unlisted", lambda mark: False),
+        patch(filtering, "is_unindexed_offer", lambda mark: False),
         _SIMULATED,
     ),
     _mutant(

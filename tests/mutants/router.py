@@ -40,7 +40,7 @@ def _forgets_earlier_copies(self: GroupDispatch, in_flight: InFlight, refusal: R
 
 def _forgets_copies_called_back(self: GroupDispatch, in_flight: InFlight) -> None:
     for batch in in_flight.batches:
-        batch.copies = 0
+        batch.unrefused_sends = 0
     _REQUEUE(self, in_flight)
 
 

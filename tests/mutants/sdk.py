@@ -97,11 +97,11 @@ def _takes_changed_for_unchanged(
 
 
 def _notes_any_change(self: Lease, change: int) -> None:
-    self.change = max(self.change, change)
+    self.change_number = max(self.change_number, change)
 
 
 def _redeems_what_was_promised_since(self: Lease, status: int, detail: Any) -> None:
-    self._fetch_until_ms = self._offered_until_ms
+    self._fetch_until_ms = self._tentative_until_ms
     _FETCHED(self, status, detail)
 
 
@@ -133,7 +133,7 @@ def _renews_once(self: Lease, *waiter: Any) -> None:
         _RENEWED[id(self)] = self
         _RENEW(self, *waiter)
     else:
-        self.group.wheel.add(self, self.until_ms)
+        self.group.lease_timers.add(self, self.until_ms)
 
 
 _RENEW = Lease.renew
@@ -278,7 +278,7 @@ MUTANTS = (
     ),
     Mutant(
         "belief through a halt of the virtual machine", Promise.ONE_HOLDER,
-        patches(patch(ClientCore, "has_jumped", False), patch(ClientCore, "_check_clocks", _sees_no_jump)),
+        patches(patch(ClientCore, "has_clock_jumped", False), patch(ClientCore, "_check_clocks", _sees_no_jump)),
         (Selection(("tests/sdk/test_clock.py",)), _SIMULATION),
     ),
     Mutant("no margin for drift", Promise.ONE_HOLDER, patch(leases, "DRIFT", 0.0), (_VALIDITY, _SIMULATION)),

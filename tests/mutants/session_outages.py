@@ -67,7 +67,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lock in a new group is noted only in another new group", Promise.ONE_HOLDER,
-        patch(SessionParts, "_has_witness", lambda self, group, written: True), _OUTAGES,
+        patch(SessionParts, "_is_noted_in_original_group", lambda self, group, written: True), _OUTAGES,
     ),
     Mutant(
         "a keepalive takes the session's groups from the slot table", Promise.ONE_HOLDER,
@@ -79,7 +79,7 @@ MUTANTS = (
     ),
     Mutant(
         "a session of an earlier release gets no part in a new group", Promise.FULL_TIME,
-        patch(SessionParts, "is_noted", lambda self, group: self.key.has_notes), _OUTAGES,
+        patch(SessionParts, "keeps_note_about", lambda self, group: self.key.has_notes), _OUTAGES,
     ),
     Mutant(
         "a session's lock is not noted in its other parts", Promise.ONE_HOLDER,
@@ -87,19 +87,19 @@ MUTANTS = (
     ),
     Mutant(
         "a keepalive leaves out a group in which the session holds a lock", Promise.ONE_HOLDER,
-        patch(PartsSurvey, "may_hold", lambda self, group, known: False), _OUTAGES,
+        patch(PartsSurvey, "may_hold_locks", lambda self, group, known: False), _OUTAGES,
     ),
     Mutant(
         "a keepalive leaves out a group whose losses are not acknowledged", Promise.TOLD,
-        patch(PartsSurvey, "may_hold", lambda self, group, known: self.note(group).holds), _OUTAGES,
+        patch(PartsSurvey, "may_hold_locks", lambda self, group, known: self.note(group).holds), _OUTAGES,
     ),
     Mutant(
         "a keepalive needs a group in which the session holds nothing", Promise.FULL_TIME,
-        patch(PartsSurvey, "may_hold", lambda self, group, known: True), _OUTAGES,
+        patch(PartsSurvey, "may_hold_locks", lambda self, group, known: True), _OUTAGES,
     ),
     Mutant(
         "an empty part vouches for the home part", Promise.ONE_HOLDER,
-        patch(PartsSurvey, "may_hold", _trusts_the_notes), _OUTAGES,
+        patch(PartsSurvey, "may_hold_locks", _trusts_the_notes), _OUTAGES,
     ),
     Mutant(
         "a part that expired with its locks is opened again", Promise.TOLD,

@@ -15,7 +15,7 @@ from holdfast._client.recipes.claims import Claim
 from holdfast.core import delegated
 from holdfast.core.agent import AgentCore
 from holdfast.core.lock import Hold
-from holdfast.protocol.frames import BY_HOLDER, Reason
+from holdfast.protocol.frames import RELEASED_BY_HOLDER, Reason
 from holdfast.protocol.limits import SESSION_ID_BYTES
 from holdfast.protocol.names import prefixes_of
 from holdfast_router.grpc import calls
@@ -106,7 +106,7 @@ MUTANTS = (
         "test_holder_is_notified_of_loss_after_agent_is_killed",
     ),
     _mutant(
-        "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "CONFIRMED_MS", 60_000),
+        "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "CONFIRMATION_TTL_MS", 60_000),
         "test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_immediately",
     ),
     _mutant(
@@ -118,7 +118,8 @@ MUTANTS = (
         patch(ResumableHolding, "end", _releases_at_its_end), _ROUTERS_STOP,
     ),
     _mutant(
-        "a release by LockID counts as the holder's", Promise.ONE_HOLDER, patch(locks, "FOR_OTHER", BY_HOLDER),
+        "a release by LockID counts as the holder's", Promise.ONE_HOLDER,
+        patch(locks, "RELEASED_ON_BEHALF", RELEASED_BY_HOLDER),
         "test_release_by_a_third_party_revokes_an_http_hold_instead_of_freeing_it",
     ),
     _mutant("request ids are forgotten", Promise.ONCE, patch(RequestIds, "add", _nothing), _LATE_COPY),

@@ -14,13 +14,13 @@ from holdfast_router.resp.commands import Context
 from holdfast_shard.backup import contents
 from holdfast_shard.machine.handlers import redis_keys
 from holdfast_shard.machine.handlers.moves import Moves
-from holdfast_shard.machine.handlers.redis_keys import Keys
+from holdfast_shard.machine.handlers.redis_keys import RedisKeys
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Hold, Lock
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_REVOKE, _EXPORTED, _CHANGE, _UPDATE = LockTable.revoke, Keys.export_key, Keys._change, Keys.update
+_REVOKE, _EXPORTED, _CHANGE, _UPDATE = LockTable.revoke, RedisKeys.export_key, RedisKeys._change, RedisKeys.update
 
 
 def _frees_keys_at_once(self: LockTable, hold: Hold, reason: int, text: str, until: int = 0) -> None:
@@ -29,24 +29,24 @@ def _frees_keys_at_once(self: LockTable, hold: Hold, reason: int, text: str, unt
         self.break_now(hold, Reason.FORCED, text)
 
 
-def _extends_revoked_keys(self: Keys, client: Any, slot: int, name: str, *rest: Any, **named: Any) -> Any:
+def _extends_revoked_keys(self: RedisKeys, client: Any, slot: int, name: str, *rest: Any, **named: Any) -> Any:
     lock = self._find(client.tenant, slot, name)
-    if lock is not None and lock.key is not None:
-        lock.key.revocation = None
+    if lock is not None and lock.redis_key is not None:
+        lock.redis_key.revocation = None
     return _UPDATE(self, client, slot, name, *rest, **named)
 
 
-def _keeps_the_deadline(self: Keys, key: Hold, deadline: int, options: Any) -> Any:
+def _keeps_the_deadline(self: RedisKeys, key: Hold, deadline: int, options: Any) -> Any:
     return _CHANGE(self, key, key.lease.deadline, options)
 
 
-def _keeps_the_token(self: Keys, key: Hold, deadline: int, options: Any) -> Any:
+def _keeps_the_token(self: RedisKeys, key: Hold, deadline: int, options: Any) -> Any:
     key.metadata = options.metadata or key.metadata
     return _CHANGE(self, key, deadline, options)
 
 
 def _exported_with(**fields: object) -> Apply:
-    return patch(Keys, "export_key", lambda self, key: replace(_EXPORTED(self, key), **fields))
+    return patch(RedisKeys, "export_key", lambda self, key: replace(_EXPORTED(self, key), **fields))
 
 
 async def _reports_success_without_writing(self: Procedure, *_: object) -> Any:
@@ -66,7 +66,7 @@ _MOVE = "test_keys_move_with_their_slots_while_they_are_held"
 MUTANTS = (
     _mutant(
         "any hold can be updated", Promise.ONE_HOLDER,
-        patch(Lock, "key", property(lambda lock: next(iter(lock.holders), None))), _NATIVE,
+        patch(Lock, "redis_key", property(lambda lock: next(iter(lock.holders), None))), _NATIVE,
     ),
     _mutant(
         "an update ignores its conditions", Promise.ONE_HOLDER, patch(redis_keys, "_matches", lambda *_: True),
@@ -76,13 +76,15 @@ MUTANTS = (
         "WATCH notices nothing", Promise.ONE_HOLDER, patch(Key, "is_unchanged_since", lambda *_: True),
         "test_transactions_that_race_for_a_key_have_one_winner",
     ),
-    _mutant("an extension has no effect", Promise.KEPT, patch(Keys, "_change", _keeps_the_deadline), _CHANGES),
-    _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(Keys, "_change", _keeps_the_token), _CHANGES),
+    _mutant("an extension has no effect", Promise.KEPT, patch(RedisKeys, "_change", _keeps_the_deadline), _CHANGES),
+    _mutant(
+        "another value keeps the token", Promise.TOKENS_RISE, patch(RedisKeys, "_change", _keeps_the_token), _CHANGES,
+    ),
     _mutant("a revocation frees a key", Promise.ONE_HOLDER, patch(LockTable, "revoke", _frees_keys_at_once), _REVOKED),
-    _mutant("a revoked key is extended", Promise.TOLD, patch(Keys, "update", _extends_revoked_keys), _REVOKED),
+    _mutant("a revoked key is extended", Promise.TOLD, patch(RedisKeys, "update", _extends_revoked_keys), _REVOKED),
     _mutant(
         "a key is acknowledged after the recall alone", Promise.KEPT,
-        patch(Procedure, "_recall", _reports_success_without_writing),
+        patch(Procedure, "_recall_and_create", _reports_success_without_writing),
         "test_key_recalls_a_negative_cache_or_a_delegated_hold",
     ),
     _mutant(

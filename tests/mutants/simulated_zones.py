@@ -22,7 +22,7 @@ MUTANTS = (
     ),
     _mutant(
         "a client never leaves a router that responds",
-        patch(Stalls, "stalled", lambda *_: {}),
+        patch(Stalls, "stalled_groups", lambda *_: {}),
         "test_clients_leave_the_router_of_a_zone_that_is_cut_off",
     ),
 )

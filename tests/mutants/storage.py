@@ -7,7 +7,7 @@ from dataclasses import replace
 from holdfast_shard.raft import segments, snapshots
 from holdfast_shard.raft.disk_errors import DiskError, JournalFailed
 from holdfast_shard.raft.journal import Journal
-from holdfast_shard.raft.segments import KEPT, START, GroupLog, GroupSummary, Tombstone
+from holdfast_shard.raft.segments import LOG_KEPT, SNAPSHOT_START, GroupLog, GroupSummary, Tombstone
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotReceiver, SnapshotStore, SnapshotWriter
 from holdfast_shard.raft.voters import VoterList
 from tests.shard.raft.journal_bugs import BUGS
@@ -47,8 +47,8 @@ def _truncates_in_memory_alone(self: Journal, group: int, from_index: int) -> in
 
 def _keeps_any_tail(self: Journal, group: int, index: int, term: int) -> int:
     log = self._groups.setdefault(group, GroupLog())
-    number = self._append(START, group, index, term, KEPT)
-    log.start(index, kept=True)
+    number = self._append(SNAPSHOT_START, group, index, term, LOG_KEPT)
+    log.restart_at_snapshot(index, kept=True)
     return number
 
 
@@ -133,7 +133,8 @@ MUTANTS = (
         (_JOURNAL, Simulation()),
     ),
     Mutant(
-        "a start keeps the tail of another history", Promise.ALIKE, patch(Journal, "append_start", _keeps_any_tail),
+        "a start keeps the tail of another history", Promise.ALIKE,
+        patch(Journal, "append_snapshot_start", _keeps_any_tail),
         (_JOURNAL,),
     ),
     Mutant(

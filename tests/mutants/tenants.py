@@ -11,7 +11,7 @@ import msgspec
 from holdfast.protocol.changes import AuditRecord, Change, Changed
 from holdfast.protocol.errors import Conflict, HoldfastError
 from holdfast.protocol.limits import KEYS_MAX, TENANTS_MAX
-from holdfast.protocol.messages import Beat
+from holdfast.protocol.messages import MetaHeartbeat
 from holdfast.protocol.security import lockid, signing
 from holdfast.protocol.tenants import ApiKey, Tenant
 from holdfast_router.meta.directory import Directory
@@ -39,7 +39,7 @@ def _forgets_what_it_made(self: Tenancy, change: Change, *context: Any) -> tuple
     return _CHANGE(self, change, *context)
 
 
-def _believes_itself_fresh(self: Directory, beat: Beat) -> None:
+def _believes_itself_fresh(self: Directory, beat: MetaHeartbeat) -> None:
     """Treat the directory as up to date even if it has missed a change."""
     self.is_confirmed = True
     self.fresh_until = self._clock() + self.silence_s

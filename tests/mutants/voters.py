@@ -40,9 +40,9 @@ def _deletes_files_at_once(self: Compaction) -> None:
 
 def _returns_to_the_genesis(self: Replica, *arguments: object) -> None:
     _INIT(self, *arguments)
-    if not self.has_state and self.me in self.compaction.voters().voters:
+    if not self.has_state and self.node_id in self.compaction.voters().voters:
         self.has_state = True
-        self.log.start_voters(self.compaction.voters())
+        self.log.reset_voters(self.compaction.voters())
 
 
 def _stores_the_newest_voters(self: Log, index: int) -> VoterList:
@@ -67,7 +67,7 @@ MUTANTS = (
         _always(Reconfiguration, "has_committed_in_term", True), _CHANGES,
     ),
     _mutant("a change during another", Promise.ELECTED, _always(Reconfiguration, "is_changing", False), _CHANGES),
-    _mutant("two change at once", Promise.ELECTED, _always(Reconfiguration, "is_too_different", False), _CHANGES),
+    _mutant("two change at once", Promise.ELECTED, _always(Reconfiguration, "changes_several_voters", False), _CHANGES),
     _mutant("a leader removes itself", Promise.KEPT, _always(Reconfiguration, "removes_leader", False), _CHANGES),
     _mutant("a change from an older record", Promise.KEPT, _always(Reconfiguration, "is_outdated", False), _CHANGES),
     _mutant("a truncated change stays in force", Promise.ELECTED, _always(Log, "revert_voters", None), _CHANGES),
@@ -91,7 +91,7 @@ MUTANTS = (
         patch(Member, "may_vote", property(lambda self: not self._replaces_lost_disk)), _DELETIONS,
     ),
     _mutant(
-        "a deleted one accepts an older snapshot", Promise.KEPT, _always(SnapshotTransfer, "is_admitted", True),
+        "a deleted one accepts an older snapshot", Promise.KEPT, _always(SnapshotTransfer, "covers_tombstone", True),
         _DELETIONS,
     ),
     _mutant(

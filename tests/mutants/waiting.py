@@ -21,7 +21,7 @@ def _asks_for_tickets_alone(self: GroupClient) -> None:
 
 
 def _tells_the_same_again(self: Groups, groups: list[int]) -> list[GroupRole]:
-    self._announcements = -1
+    self._announcement_count = -1
     return _ROLES_AGAIN(self, groups)
 
 

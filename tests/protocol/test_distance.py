@@ -6,7 +6,7 @@ from itertools import cycle, islice
 
 import pytest
 
-from holdfast.protocol._distance import Distance
+from holdfast.protocol._distance import RoundTripEstimator
 
 
 @pytest.mark.parametrize("before_s", [0.001, 0.03, 0.4])
@@ -22,7 +22,7 @@ from holdfast.protocol._distance import Distance
     ],
 )
 def test_estimate_follows_a_change_within_two_seconds(before_s, times_s, operations, expected_s):
-    distance = Distance()
+    distance = RoundTripEstimator()
     distance.add(0.0, before_s, 1)
     for at, took_s in enumerate(islice(cycle(times_s), 20)):
         distance.add(at / 10, took_s, operations)

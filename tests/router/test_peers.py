@@ -37,11 +37,11 @@ async def test_query_returns_responses_and_names_routers_that_cannot_respond(rou
     second.serve(REPEAT, lambda count: b"b" * count)
 
     gathered = await first.gather(REPEAT, 2, timeout_s=20)
-    assert gathered.responses == {first.me: b"a", second.me: b"bb"}
-    assert gathered.missing == [third.me]
+    assert gathered.responses == {first.own_record: b"a", second.own_record: b"bb"}
+    assert gathered.missing == [third.own_record]
 
     too_large = await first.gather(REPEAT, PAYLOAD_BYTES_MAX + 1, timeout_s=20)
-    assert set(too_large.missing) == {second.me, third.me}
+    assert set(too_large.missing) == {second.own_record, third.own_record}
 
 
 async def test_failing_handler_does_not_disconnect_its_router(routers):
@@ -49,8 +49,8 @@ async def test_failing_handler_does_not_disconnect_its_router(routers):
     first.serve(REPEAT, lambda count: b"")
     second.serve(REPEAT, lambda count: bytes(1 // count))
 
-    assert second.me in (await first.gather(REPEAT, 0, timeout_s=20)).missing
-    assert second.me in (await first.gather(REPEAT, 1, timeout_s=20)).responses
+    assert second.own_record in (await first.gather(REPEAT, 0, timeout_s=20)).missing
+    assert second.own_record in (await first.gather(REPEAT, 1, timeout_s=20)).responses
 
 
 async def test_notice_reaches_every_other_router(routers):
@@ -62,7 +62,7 @@ async def test_notice_reaches_every_other_router(routers):
     sender.publish(GREETING, "hello")
 
     await until(lambda: len(heard) == 2)
-    assert sorted(heard) == [(1, sender.me.identity, "hello"), (2, sender.me.identity, "hello")]
+    assert sorted(heard) == [(1, sender.own_record.identity, "hello"), (2, sender.own_record.identity, "hello")]
 
 
 @pytest.mark.long

@@ -155,7 +155,7 @@ async def test_counters_do_not_fall_when_a_router_misses_a_scrape(shop, monkeypa
     after = await shop.scrape()
     assert after["tenant_metrics_partial{missing=routers}"] == 1
     assert [name for name in after if "_total" in name or "_count" in name if after[name] < before[name]] == []
-    assert all(shop.routers[1].peers.me.identity in name for name in before.keys() - after.keys())
+    assert all(shop.routers[1].peers.own_record.identity in name for name in before.keys() - after.keys())
 
 
 @pytest.mark.long
@@ -226,5 +226,5 @@ async def test_forbidden_operations_of_a_blocking_client_are_counted_when_it_clo
 @pytest.mark.long
 async def test_usage_below_level_5_marks_the_uncounted_figures_as_partial(shop, monkeypatch):
     assert (await shop.usage()).partial == []
-    monkeypatch.setattr("holdfast_router.admin.usage.HARDENED", NEWEST + 1)
+    monkeypatch.setattr("holdfast_router.admin.usage.HARDENED_LEVEL", NEWEST + 1)
     assert (await shop.usage()).partial == ["timeouts", "failed", "wait"]

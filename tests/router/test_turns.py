@@ -19,7 +19,7 @@ async def test_busy_tenant_waits_in_order_and_others_do_not():
     turns, started = Turns(), []
 
     async def request(tenant, number):
-        await turns.take(tenant, TURN_OPERATIONS // 2)
+        await turns.wait_for_turn(tenant, TURN_OPERATIONS // 2)
         started.append(number)
 
     tasks = [asyncio.create_task(request(1 + number // 9, number)) for number in range(10)]
@@ -47,7 +47,7 @@ async def test_requests_with_several_names_take_turns_on_every_interface(node, r
     async def take(_, tenant, operations):
         taken.append(operations)
 
-    monkeypatch.setattr(Turns, "take", take)
+    monkeypatch.setattr(Turns, "wait_for_turn", take)
     async with listening(router, node.key) as dial:
         await (await dial()).pipeline(*(f"{command} {' '.join(names)}" for command in ("MGET", "DEL")))
     caller = await connect(router, node)

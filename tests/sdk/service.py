@@ -109,7 +109,7 @@ class Leader:
 
     def due_in_s(self) -> float | None:
         due = self.machine.due_ms()
-        if self.machine.backlog:
+        if self.machine.has_backlog:
             return 0.0
         return None if due is None else max(due - self.machine.clock_at(self.elapsed_ms), 0) / 1000
 
@@ -294,7 +294,7 @@ class Service:
         """Apply empty entries, as a leader does, until no timer is due."""
         while True:
             self._settle(leader, leader.apply().events)
-            if not leader.machine.backlog:
+            if not leader.machine.has_backlog:
                 return
 
     def _settle(self, leader: Leader, events: list[Event]) -> None:

@@ -51,7 +51,7 @@ class Routers(Service):
 @pytest.fixture
 async def routers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Routers]:
     monkeypatch.setattr(_stalls, "RESULT_TIMEOUT_MS", 100.0)
-    monkeypatch.setattr(_stalls, "PONG_MS", 50.0)
+    monkeypatch.setattr(_stalls, "PONG_TIMEOUT_MS", 50.0)
     monkeypatch.setattr(dialer, "FAILBACK_S", 0.1)
     service = Routers()
     await service.start(3)
@@ -129,7 +129,7 @@ def test_group_stalls_unless_the_router_is_only_busy(kind: Msg, body: object, is
     world.now_ms += _stalls.RESULT_TIMEOUT_MS
     peer.core.advance()
     peer.core.message(kind, group, request, encode(body))
-    assert bool(stalls.stalled(world.now_ms + _stalls.PONG_MS)) == is_stalled
+    assert bool(stalls.stalled_groups(world.now_ms + _stalls.PONG_TIMEOUT_MS)) == is_stalled
 
 
 def test_dial_limit_doubles_after_each_timeout_up_to_its_maximum() -> None:

@@ -120,8 +120,8 @@ async def test_variables_of_the_caller_are_found():
 
 async def test_jobs_of_each_pool_have_distinct_stable_keys():
     def job():
-        assert probes.current_job() == probes.current_job()
-        return probes.current_job()
+        assert probes.current_pool_job() == probes.current_pool_job()
+        return probes.current_pool_job()
 
     with ThreadPoolExecutor(1) as executor, ThreadPool(1) as pool:
         first, second = [
@@ -174,7 +174,7 @@ async def test_awaiter_of_a_task_is_found(wait, is_direct):
 
 async def test_wait_for_runs_in_its_caller_or_in_a_helper_whose_caller_is_found():
     async def tasks():
-        return [asyncio.current_task(), *(task for task, _ in probes.wait_for_callers(asyncio.current_task()))]
+        return [asyncio.current_task(), *(task for task, _ in probes.find_wait_for_callers(asyncio.current_task()))]
 
     found = await asyncio.wait_for(tasks(), 30)
     assert found[sys.version_info < (3, 12) :] == [asyncio.current_task()]
@@ -182,11 +182,11 @@ async def test_wait_for_runs_in_its_caller_or_in_a_helper_whose_caller_is_found(
 
 async def test_parent_of_a_task_group_is_found_once_it_waits():
     async def child():
-        return probes.group_parent(task)
+        return probes.task_group_parent(task)
 
     async with asyncio.TaskGroup() as group:
         task = group.create_task(child())
-        assert probes.group_parent(task) is None
+        assert probes.task_group_parent(task) is None
     assert task.result() is asyncio.current_task()
 
 

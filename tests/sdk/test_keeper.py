@@ -23,7 +23,7 @@ SYSTEMS = [
 WITHOUT_TIMERS = f"""{UNTIL}
 import os, signal, sys, threading
 import holdfast.sync
-from holdfast._transport import blocking
+from holdfast._transport.threaded import transport as blocking
 
 # No timer makes up for a missed wake-up.
 blocking.DOZE_S = 1000.0
@@ -119,7 +119,7 @@ def forked():
     os.wait()
 
 def reconnected():
-    link = client._process.link
+    link = client._process.transport
     old = link._connection
     link.call_soon(lambda: link.drop("a test"))
     until(lambda: link._connection not in (old, None))
@@ -150,7 +150,7 @@ async def test_sleeping_keeper_is_woken_for_an_earlier_timer(service: Service, s
     skip_unless_available(system)
     program = f"""{system}{WITHOUT_TIMERS}
 lock = client.lock("a", ttl=600).acquire()
-link, fired = client._process.link, threading.Event()
+link, fired = client._process.transport, threading.Event()
 
 async def set_timer():
     link.core.after(10, fired.set)
@@ -168,7 +168,7 @@ print(fired.wait(15))
 async def test_threads_are_served_while_a_signal_handler_blocks_the_listener(service: Service) -> None:
     program = f"""{WITHOUT_TIMERS}
 def handler(number, frame):
-    link, has_run = client._process.link, []
+    link, has_run = client._process.transport, []
     link.call_soon(lambda: has_run.append(True))  # This wakes the keeper, as the next timer would.
     until(lambda: has_run)
     in_threads()

@@ -8,7 +8,7 @@ import pytest
 
 import holdfast
 from holdfast.protocol.frames import Kind, Reason
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast_shard.machine import Control, build_entry
 from tests.sdk.moving import NEW, MovingService
 from tests.sdk.service import KEY, Leader, name_in
@@ -123,7 +123,7 @@ async def test_claim_sent_with_an_outdated_table_starts_over(service, client, ot
     await until(lambda: service.count(1, Kind.CLAIM))
     service.announce_table()
     assert (await soon(claiming)).name == A
-    assert not client._transport.core.on_table
+    assert not client._transport.core.table_callbacks
 
 
 async def test_try_any_that_stays_postponed_names_the_cause(service, client):
@@ -149,10 +149,10 @@ async def test_claim_that_the_group_cancels_is_sent_again(service, client):
 
 
 async def test_claim_that_has_waited_since_before_the_upgrade_does_not_keep_slots_from_moving(service):
-    leader = service.leaders[1] = Leader(1, service.leaders[1].clock_ms, COORDINATING)
+    leader = service.leaders[1] = Leader(1, service.leaders[1].clock_ms, COORDINATING_LEVEL)
     async with holdfast.connect(service.url, KEY) as client:
         claiming = await waiting(service, client.claim_any(prefix="jobs/"), 1, 2)
-        upgrade = build_entry(leader.term, leader.elapsed_ms, [], Control(level=HARDENED))
+        upgrade = build_entry(leader.term, leader.elapsed_ms, [], Control(level=HARDENED_LEVEL))
         leader.machine.apply(leader.machine.applied_index + 1, leader.term, upgrade)
         assert leader.machine.move_status().old_claims
         service.elect(1)

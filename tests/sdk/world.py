@@ -304,7 +304,7 @@ class World:
         leader = self.leaders[group]
         while True:
             self.tell(group, leader.apply().events)
-            if not leader.machine.backlog:
+            if not leader.machine.has_backlog:
                 return
 
     def elect(self, group: int) -> None:

@@ -54,7 +54,7 @@ async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
             asked.set()
             return "text/plain", bytes(16 << 20)
 
-    monkeypatch.setattr(metrics_server, "REQUEST_S", 0.3)
+    monkeypatch.setattr(metrics_server, "REQUEST_TIMEOUT_S", 0.3)
     asked, server = asyncio.Event(), metrics_server.MetricsServer(Huge(), None)
     await server.listen("127.0.0.1", 0)
     try:

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from holdfast.protocol.levels import DISTRIBUTED, HARDENED
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
 from holdfast.servers._tunnels import WINDOW_BYTES, Tunnels
@@ -31,7 +31,7 @@ class Wire(asyncio.Transport):
 class Path:
     """A tunnel from a router through node 1 to the target, which supports ``level``."""
 
-    def __init__(self, level: int = DISTRIBUTED) -> None:
+    def __init__(self, level: int = DISTRIBUTED_LEVEL) -> None:
         self.received: list[bytes] = []
         self.accepted: list[Connection] = []
         router, from_router, to_target, target = (self.connection() for _ in range(4))
@@ -40,7 +40,7 @@ class Path:
         middle = Forwarder(self.accept)
         middle.add_router(from_router)
         middle.add_peer(TARGET, to_target, level)
-        Forwarder(self.accept).add_peer(1, target, DISTRIBUTED)
+        Forwarder(self.accept).add_peer(1, target, DISTRIBUTED_LEVEL)
         self.tunnel = self.connection()
         Tunnels(router).open(TARGET, self.tunnel)
 
@@ -84,7 +84,7 @@ async def test_lost_or_repeated_segment_closes_both_ends(copies: int, received: 
 
 
 async def test_tunnel_to_a_node_of_an_earlier_release_closes_without_reaching_it() -> None:
-    path = Path(HARDENED)
+    path = Path(HARDENED_LEVEL)
     path.tunnel.send(Msg.HELLO, 0, 0, b"")
     await path.deliver(stalled=path.onward)
     assert path.tunnel.closed

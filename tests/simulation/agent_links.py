@@ -243,7 +243,7 @@ class SimulatedLink:
             self._timer = self.loop.call_later(min(left_ms, LOOK_MS) / 1000 + 1e-6, self._tick)
 
     def _tick(self):
-        if not self.core.closed and (self.core.wake_ms <= self.core.clock() or self.core.has_jumped):
+        if not self.core.closed and (self.core.wake_ms <= self.core.clock() or self.core.has_clock_jumped):
             self.core.advance()
         self.wake()
 

@@ -128,7 +128,7 @@ class Machine:
 
     def _new_agent(self, instance: str) -> Agent:
         agent = Agent(instance)
-        agent.attend_of = lambda socket: socket.attend if self.is_up.is_set() else None
+        agent.attend_sender_for = lambda socket: socket.attend if self.is_up.is_set() else None
         return agent
 
     async def _ready(self) -> None:
@@ -221,7 +221,7 @@ class Machine:
         for _ in range(SETTLE_LOOKS):
             await asyncio.sleep(SETTLE_S)
             processes = [*self.agent.processes.values()]
-            if self.link.upstream.is_settled and all(process.is_settled for process in processes):
+            if self.link.upstream.can_save and all(process.can_save for process in processes):
                 break
         else:
             self._go_on()
@@ -238,7 +238,7 @@ class Machine:
             after.resume(decode(state, type=SavedProcess), [*before.outlets])
         await self._ready()
         for process in self.agent.processes.values():
-            process.upstream_ready()
+            process.on_upstream_ready()
         self.watch.world.count("state: agent reloaded")
         self._go_on()
 
@@ -315,7 +315,7 @@ class Program:
         self._asks[-1].granted()
         self._watch.world.count("state: granted by an agent")
         if self._listens:
-            self._link.core.watch()
+            self._link.core.watch_losses()
             self._asks[-1].expect_report(lock, after_pause_s=QUERY_TIMEOUT_MS / 1000)
             lock.on_lost(self._lost)
         return lock

@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from tests.simulation.lines import Call, Fields, Front, Grpc, Http, NoAnswer, Refused, ask
 from tests.simulation.watch import Terms
 
@@ -219,7 +219,7 @@ class Caller:
         grant.token, grant.id = told["token"], told["lock_id"]
         grant.lease.extend(sent, told)
         asked.granted()
-        if once and level >= HARDENED:
+        if once and level >= HARDENED_LEVEL:
             self._watch.granted_once[grant.name, self._what] = grant.token
             request, starts = self._front.request("acquire", fields, once), tuple(each.starts for each in self._routers)
             self._granted.append(_Granted(self._front, request, self._what, grant, starts))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast.protocol.admin.cluster import ClusterInfo
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
 from holdfast.servers.formation import FormationError
 from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy
@@ -108,7 +108,7 @@ class Changes:
 
     async def set_groups(self, change: Change) -> None:
         # At an older level, a group cannot tell whether a claim follows the slot table.
-        has_old_claims = self._plan.old_claims or self._plan.level < HARDENED
+        has_old_claims = self._plan.old_claims or self._plan.level < HARDENED_LEVEL
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
         fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": has_old_claims}
         await self._operator.insist({"type": "cluster.set", **fields})

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from holdfast.protocol.frames import Kind, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import MOVE_SLOT_ROWS_MAX
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.move_records import ExportSlots, ImportSlots, MovedRequest, decode_move_step
@@ -58,7 +58,7 @@ class Costs:
         imported = (row for step in steps if isinstance(step, ImportSlots) for row in step.rows)
         self._operations.update(row.tenant for row in imported if isinstance(row, MovedRequest))
         has_moved = any(isinstance(step, ExportSlots | ImportSlots) for step in steps)
-        if machine._lock_table.work.deferred:
+        if machine._lock_table.work_budget.deferred:
             self._watch.world.count("state: work deferred")
         for tenant in TENANTS:
             self._units_max[tenant] = max(self._units_max[tenant], sum(machine.usage_of(tenant)))
@@ -66,7 +66,7 @@ class Costs:
             marks = abs(machine.usage_of(tenant)[0] - before[tenant].held) if has_moved else 0
             work = machine.work_of(tenant) - before[tenant].work
             limit = work_max(counts[tenant] + min(marks, MOVE_SLOT_ROWS_MAX))
-            if work > limit and machine.level >= HARDENED:
+            if work > limit and machine.level >= HARDENED_LEVEL:
                 text = f"group {self._group}, entry {index}: tenant {tenant} took {work} steps of {limit}"
                 self._watch.violate("an entry's work is bounded", text)
         if index % WEIGHED_EVERY == 0:

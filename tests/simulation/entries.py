@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from holdfast.protocol.frames import (
-    BY_HOLDER,
-    FOR_OTHER,
+    RELEASED_BY_HOLDER,
+    RELEASED_ON_BEHALF,
     Event,
     Kind,
     MarkKind,
@@ -15,9 +15,9 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
     decode_answer_list,
-    decode_attributed,
+    decode_stamped_with_caller,
 )
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.table.rows import DelegatedHold, Hold, Lock, Waiter
@@ -48,7 +48,7 @@ class Operation(NamedTuple):
 
 def operations_of(frames: list[bytes], result: EntryResult) -> Iterator[Operation]:
     for frame, encoded in zip(frames, result.answers, strict=True):
-        for stamped, answers in zip(decode_attributed(frame), decode_answer_list(encoded), strict=True):
+        for stamped, answers in zip(decode_stamped_with_caller(frame), decode_answer_list(encoded), strict=True):
             batch = stamped.batch
             for at, seq in enumerate(batch.seqs):
                 is_claimed = batch.kinds[at] == Kind.CLAIM and answers.statuses[at] == Status.OK
@@ -79,7 +79,7 @@ class Entries:
                 self._watch.taken_at[each.name] = self._world.now
         self._check_steals(machine, ours, events)
         self._note_robberies(machine, ours, events)
-        if machine.level >= HARDENED:
+        if machine.level >= HARDENED_LEVEL:
             for each in ours:
                 self._watch.keys.note_operation(each)
                 if each.status == Status.OK:
@@ -92,7 +92,9 @@ class Entries:
         """Check that a repeated operation gets its original response, unless the client has cancelled it since."""
         for each in operations:
             answer = (each.status, each.answered_token)
-            is_kept = each.status < Status.UNREGISTERED or (each.status == Status.MOVED and machine.level >= HARDENED)
+            is_kept = each.status < Status.UNREGISTERED or (
+                each.status == Status.MOVED and machine.level >= HARDENED_LEVEL
+            )
             if each.status == Status.MOVED:
                 self._world.count("state: operation answered MOVED")
             if not each.place[1] or each.status == Status.CANCELLED or not is_kept:
@@ -111,7 +113,7 @@ class Entries:
             steals = [each.options for each in accepted if each.options.steal]
             self._watch.robbers.update(steal.metadata.decode() for steal in steals)
             # With several steals in one entry, the events do not say which of them robbed.
-            if len(steals) == 1 and steals[0].request and machine.level >= HARDENED:
+            if len(steals) == 1 and steals[0].request and machine.level >= HARDENED_LEVEL:
                 if steals[0].request in self._watch.have_robbed:
                     self._watch.violate("a steal robs once", f"{steals[0].metadata.decode()} has robbed {name} again")
                 self._watch.have_robbed.add(steals[0].request)
@@ -131,12 +133,15 @@ class Entries:
                     self._watch.robberies.add(name, tokens)
 
     def _check_effect(self, machine: LockMachine, done: Operation) -> None:
-        """Check the effects of level 5 operations. The holder checks verify that ``FOR_OTHER`` only revokes a hold."""
+        """Check the effects of level 5 operations.
+
+        The holder checks verify that ``RELEASED_ON_BEHALF`` only revokes a hold.
+        """
         if done.kind == Kind.SEAL:
             self._world.count("state: session sealed")
-        elif done.kind == Kind.RELEASE and done.lease == FOR_OTHER:
+        elif done.kind == Kind.RELEASE and done.lease == RELEASED_ON_BEHALF:
             self._world.count("state: released for a third party")
-        elif done.kind == Kind.RELEASE and done.lease == BY_HOLDER:
+        elif done.kind == Kind.RELEASE and done.lease == RELEASED_BY_HOLDER:
             self._world.count("state: released with the holder's proof")
             self._check_freed(machine, done)
         elif done.kind == Kind.FINISH:
@@ -174,4 +179,4 @@ def who_of(item: Hold | Waiter) -> str:
 
 
 def row_of(machine: LockMachine, name: str) -> Lock | None:
-    return machine._lock_table.tables[slot_of(TENANT, name)].get(TENANT, {}).get(name)
+    return machine._lock_table.locks_by_slot[slot_of(TENANT, name)].get(TENANT, {}).get(name)

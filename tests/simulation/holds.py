@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from tests.simulation.callers import ANSWER_S, COPIES_MAX, Caller, Clocks, Grant, clocks
 from tests.simulation.lines import Fields, Http, NoAnswer, Refused, Stream
 from tests.simulation.processes import DRIFT
@@ -133,7 +133,7 @@ class HoldCaller(Caller):
         terms = Terms(wait_ms=COPIES_MAX * (wait_s + ANSWER_S) * 1000)
         asked = self._watch.asks(self._process, hold, terms, self._what)
         asked.runs_out = True  # A router that dies, or a release that gets no response, leaves the lock to expire.
-        once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED else ""
+        once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED_LEVEL else ""
         copies: list[_Events] = []
         event = None
         try:

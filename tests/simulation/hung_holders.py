@@ -45,7 +45,7 @@ async def outlast(watch: Watch, lock: holdfast.Lock, step: Step) -> bool:
     await asyncio.sleep(step.hold + 0.05)
     if lock.held:
         watch.violate(RULE, f"{lock!r} is held beyond its limit of {step.hold} s")
-    has_reached_limit = "max_duration" in lock._hold.text
+    has_reached_limit = "max_duration" in lock._hold.reason_text
     if has_reached_limit:
         watch.world.count("state: lost at its max_duration")
     return has_reached_limit

@@ -64,11 +64,11 @@ class KeyLog:
 
     def note_row(self, name: str, lock: Lock | None, clock_ms: int) -> None:
         """Record a name's row after an entry that has touched it."""
-        is_taken = lock is not None and bool(lock.holders or lock.queue or lock.closed_until > clock_ms)
+        is_taken = lock is not None and bool(lock.holders or lock.queue or lock.delayed_until > clock_ms)
         self._note(self._taken_until, name, is_taken)
         self._note(self._lasting_until, name, lock is not None and lock.is_held_forever)
-        if lock is not None and lock.key is not None and lock.key.revocation is not None:
-            self.revoked.add((name, lock.key.token))
+        if lock is not None and lock.redis_key is not None and lock.redis_key.revocation is not None:
+            self.revoked.add((name, lock.redis_key.token))
 
     def _note(self, until: dict[str, float], name: str, is_so: bool) -> None:
         if is_so:

@@ -25,7 +25,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
-from holdfast_shard.machine.table.rows import RESOURCE_HELD, STOLEN, DelegatedHold
+from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, RESOURCE_HELD, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
@@ -173,7 +173,7 @@ class Logs:
         assert machine.process is not None
         self._nodes[machine.number] = machine
         node.executor._engine = _Engine(node.engine, self._world.count)
-        if node.engine.journal.torn is not None:
+        if node.engine.journal.torn_tail is not None:
             self._world.count("state: torn tail cut")
 
         def look() -> None:
@@ -316,7 +316,7 @@ class Logs:
             return
         tenant = machine._lock_table.tenant(TENANT)
         self._held[group] = tenant.held
-        if tenant.refused[RESOURCE_HELD]:
+        if tenant.refusal_counts[RESOURCE_HELD]:
             self._world.count("state: share used up")
         if tenant.version > 1:
             self._world.count("state: share moved")
@@ -328,7 +328,7 @@ class Logs:
         """Check that this tenant's ended holds are freed in turn, however many of the other tenant's are pending."""
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
-        before, log.neighbours = log.neighbours, neighbour.account.active_holds if neighbour is not None else 0
+        before, log.neighbours = log.neighbours, neighbour.stats.active_holds if neighbour is not None else 0
         rows = [row for name in self._tokens if (row := row_of(machine, name)) is not None] if before else []
         holds = {(row.name, hold.token) for row in rows for hold in row.holders if lock_table.has_ended(hold)}
         waiters = {
@@ -336,7 +336,9 @@ class Logs:
         }
         over = frozenset(holds | waiters)
         has_had_turn = not log.over <= over
-        if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.last_freed_tenant == TENANT):
+        if NEIGHBOUR in lock_table.pending_frees and (
+            TENANT in lock_table.pending_frees or lock_table.last_freed_tenant == TENANT
+        ):
             self._world.count("state: tenants wait for each other")
         if has_had_turn or not holds:
             log.passed_over = 0
@@ -402,7 +404,9 @@ class Logs:
                 continue
             self._places[name] = (group, place)
             has_no_turn = (
-                place in steals or hold.grant_kind == STOLEN or (name, hold.token) in self._watch.keys.successors
+                place in steals
+                or hold.grant_kind == GRANTED_BY_STEAL
+                or (name, hold.token) in self._watch.keys.successors
             )
             if hold.mode != Mode.CACHE and not has_no_turn:
                 # Whoever came first and still waits was not passed by.
@@ -461,7 +465,7 @@ class Logs:
             state = states[0]
             if isinstance(state, LockMachine):
                 self._costs[group].check_memory(state)
-                for table in state._lock_table.tables:
+                for table in state._lock_table.locks_by_slot:
                     for lock in table.get(TENANT, {}).values():
                         self._no_ghost(lock)
 

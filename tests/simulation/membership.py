@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.protocol.layout import GroupLayout, Layout, genesis_layout
-from holdfast.protocol.levels import HARDENED
-from holdfast_shard.formation import FRESH_FILE
+from holdfast.protocol.levels import HARDENED_LEVEL
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.raft import Replica
 from holdfast_shard.raft.log import CONFIG
@@ -102,7 +102,7 @@ class Membership:
 
     def survives(self, survivors: Iterable[NodeMachine]) -> bool:
         """Return whether every group would keep a majority with only these disks, whichever of its lists prevails."""
-        nodes = {each.number for each in survivors if not each.disk.exists(FRESH_FILE)}
+        nodes = {each.number for each in survivors if not each.disk.exists(CATCHING_UP_MARKER_FILE)}
         for number, group in self._groups.items():
             phases = {node: phase for node, copies in self._copies.items() if (phase := copies[number].phase)}
             able = nodes.intersection(node for node, phase in phases.items() if phase.has_state)
@@ -200,13 +200,17 @@ class Membership:
     # Elections.
 
     def asks_for_votes(self, replica: Replica) -> None:
-        if replica.me not in replica.voters:
-            text = f"node {replica.me} campaigns in group {replica.group}, whose voters it knows as {replica.voters}"
+        if replica.node_id not in replica.voters:
+            text = (
+                f"node {replica.node_id} campaigns in group {replica.group}, whose voters it knows as {replica.voters}"
+            )
             self._violate("only voters campaign", text)
 
     def votes(self, replica: Replica) -> None:
         if not replica.has_state:
-            self._violate(STATELESS, f"node {replica.me} has voted in term {replica.term} of group {replica.group}")
+            self._violate(
+                STATELESS, f"node {replica.node_id} has voted in term {replica.term} of group {replica.group}"
+            )
 
     def became_leader(self, replica: Replica) -> None:
         group, term, log = self._groups[replica.group], replica.term, replica.log
@@ -214,9 +218,9 @@ class Membership:
         self.asks_for_votes(replica)
         # A paused node may still win an earlier term, in which it can commit nothing.
         if term > max(group.leaders, default=0) and not _has(replica, *group.last, log.last_index):
-            self._violate(SURVIVE, f"{where}: node {replica.me} leads without entry {group.last[0]}")
-        if (other := group.leaders.setdefault(term, replica.me)) != replica.me:
-            self._violate("one leader in a term", f"{where}: nodes {other} and {replica.me}")
+            self._violate(SURVIVE, f"{where}: node {replica.node_id} leads without entry {group.last[0]}")
+        if (other := group.leaders.setdefault(term, replica.node_id)) != replica.node_id:
+            self._violate("one leader in a term", f"{where}: nodes {other} and {replica.node_id}")
 
     # Entries.
 
@@ -249,7 +253,7 @@ class Membership:
         differing = {*before.voters} ^ {*after.voters}
         if len(differing) > 1 or after.version < before.version:
             self._violate("voters change one at a time", text)
-        if group.level < HARDENED:
+        if group.level < HARDENED_LEVEL:
             self._violate("an older level stays readable", f"{text} at level {group.level}")
         for node in differing.intersection(after.voters):
             # The disk may have been lost since the leader added the voter, as the disk of any voter may.
@@ -281,7 +285,7 @@ class Membership:
 
     def _add_group(self, added: GroupLayout) -> None:
         first = VoterList(added.voters, added.index, 0)
-        self._groups[added.group] = _Group(first, {first.index: first.voters}, level=HARDENED)
+        self._groups[added.group] = _Group(first, {first.index: first.voters}, level=HARDENED_LEVEL)
         for copies in (*self._copies.values(), *self._lost.values()):
             copies[added.group] = _Copy()
         self._announce("group added", added.group, added.voters[:1])

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
 from tests.simulation.callers import Grant
@@ -202,7 +202,7 @@ class Bulkheads:
         is_meta = self._outage.group == META_GROUP
         if is_meta and WAYS[way].is_split:
             return False
-        if min(level for group, level in self._watch.levels.items() if group != META_GROUP) >= HARDENED:
+        if min(level for group, level in self._watch.levels.items() if group != META_GROUP) >= HARDENED_LEVEL:
             return True
         # Below level 5, no hold is resumable, and a session over HTTP or gRPC needs every lock group.
         return way != "resumable" and (is_meta or way not in ("http-session", "attach", "split-http-session"))

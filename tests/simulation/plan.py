@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from holdfast.protocol.levels import COORDINATING, NEWEST
+from holdfast.protocol.levels import COORDINATING_LEVEL, NEWEST
 from holdfast.protocol.limits import FREED_PER_ENTRY_MAX, STEPS_PER_ENTRY_MAX
 from tests.simulation.geography import NEAR, Geography
 
@@ -231,7 +231,7 @@ TOTALS = (0, 0, 0, 0, 0, 3, 5)
 """The choices for the tenant's quota of held locks. Most are unlimited; the low ones force quota shares to move."""
 
 NODES = (1, *(3,) * 17, 5, 5)
-LEVELS = (1, 1, 2, 3, COORDINATING, COORDINATING, *(NEWEST,) * 9)
+LEVELS = (1, 1, 2, 3, COORDINATING_LEVEL, COORDINATING_LEVEL, *(NEWEST,) * 9)
 UPGRADED_SHARE = 0.75
 """The fraction of older clusters that are upgraded to the newest level."""
 FREED_MAX = (1, 2, *(FREED_PER_ENTRY_MAX,) * 4)
@@ -449,7 +449,7 @@ def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[f
         faults=(*plan.faults, *restarts),
         recipes=recipes,
         total=plan.total and plan.total + MARKS_ROOM,
-        upgrades=plan.upgrades or plan.level < COORDINATING,
+        upgrades=plan.upgrades or plan.level < COORDINATING_LEVEL,
     )
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.core.client import LOOK_MS
-from holdfast.core.runtime import GRAIN_MS
+from holdfast.core.runtime import BUCKET_MS
 from holdfast.protocol.frames import Reason
 
 if TYPE_CHECKING:
     import holdfast
     from tests.simulation.watch import Ask, Watch
 
-LATE_S = (GRAIN_MS + 4) / 1000
+LATE_S = (BUCKET_MS + 4) / 1000
 """The time allowed for a report: the resolution of the SDK's timers plus a few event loop iterations."""
 RULE = "a loss is reported"
 

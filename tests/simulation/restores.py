@@ -18,7 +18,7 @@ from unittest import mock
 
 import holdfast
 from holdfast.fencing import TokenTooOld
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.servers.formation import FormationFile
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
@@ -191,7 +191,7 @@ class Disaster:
         assert nodes[0].node is not None
         self._watch = Watch(world, nodes[0].node.formation)
         """The clients' beliefs. No log is checked against them, because a restore does lose acknowledged grants."""
-        self._has_marks = all(machine.level >= COORDINATING for machine in self._newest().values())
+        self._has_marks = all(machine.level >= COORDINATING_LEVEL for machine in self._newest().values())
         self._held: dict[str, holdfast.Lock] = {}
         self._passed: dict[str, int] = {}
         self._ran: list[str] = []

@@ -133,7 +133,7 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
     if plan.seed % 3 != 2 and all(change.what != "set_leader_zone" for change in plan.changes):
         return contextlib.nullcontext()
     return mock.patch.multiple(
-        "holdfast_shard.node.control.leader_plan", CONNECTED_S=0.5, MOVE_EVERY_S=2.0, RECOVERED_S=2.0
+        "holdfast_shard.node.control.leader_plan", CONNECTED_MIN_S=0.5, MOVE_EVERY_S=2.0, SLOW_COOLDOWN_S=2.0
     )
 
 
@@ -273,7 +273,9 @@ class Run:
         if self.plan.narrow:
             patches.enter_context(NarrowTables(self.plan).wanted())
         if self.plan.old_claims:
-            patches.enter_context(mock.patch.multiple("holdfast.core.claim", FOLLOWS_TABLE=1, FOLLOWS_TABLE_UNHELD=0))
+            patches.enter_context(
+                mock.patch.multiple("holdfast.core.claim", FOLLOWS_SLOT_TABLE=1, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD=0)
+            )
         if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
             patches.enter_context(mock.patch("holdfast_shard.node.control.placement.MOVES_MAX", 0))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:

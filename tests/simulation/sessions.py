@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.v1 import sessions_pb2 as pb
 from tests.simulation.callers import ANSWER_S, Caller, Clocks, Grant, Lease, clocks
 from tests.simulation.lines import Fields, Grpc, NoAnswer, Refused, Stream, take_response
@@ -70,7 +70,7 @@ class SessionCaller(Caller):
 
     async def revive(self, step: Step) -> None:
         """End a session and send the request that created it again. The old session must stay ended."""
-        if self._watch.first_level < HARDENED:
+        if self._watch.first_level < HARDENED_LEVEL:
             return
         self._front = self._http
         once, fields = self._request_id("sessions"), {"ttl_ms": int(min(step.ttl, 2.0) * 1000)}
@@ -140,7 +140,7 @@ class SessionCaller(Caller):
 
     async def _attached(self, session: _Session) -> None:
         """Keep the session alive through one stream, and hang up."""
-        if min(self._watch.levels.values()) < HARDENED:
+        if min(self._watch.levels.values()) < HARDENED_LEVEL:
             session.seen = ""  # Lower levels do not know which losses a stream has acknowledged.
         front, stream = Grpc(self._application.machine.key), Stream()
         sent: dict[int, tuple[Clocks, set[Key]]] = {}

@@ -71,7 +71,7 @@ class Slots:
         """Return the rows that :meth:`check` needs from before an entry, if that entry may export slots."""
         rows = (row_of(machine, name) for name in self._names) if b"export" in payload else ()
         return {
-            lock.name: Before(_marks_of(machine, lock.name, 0), lock.closed_until, _key_of(machine, lock.name, 0))
+            lock.name: Before(_marks_of(machine, lock.name, 0), lock.delayed_until, _key_of(machine, lock.name, 0))
             for lock in rows
             if lock
         }
@@ -178,7 +178,7 @@ class Slots:
 
 def _key_of(machine: LockMachine, name: str, since_ms: int) -> KeyRow | None:
     lock = row_of(machine, name)
-    if lock is None or (key := lock.key) is None:
+    if lock is None or (key := lock.redis_key) is None:
         return None
     until = inf if lock.is_held_forever else key.lease.deadline - since_ms
     return KeyRow(key.token, key.key_type, key.metadata, key.revocation is not None, until)
@@ -188,4 +188,4 @@ def _marks_of(machine: LockMachine, name: str, since_ms: int) -> Marks:
     """Return a name's marks, with their times counted from ``since_ms``."""
     lock = row_of(machine, name)
     marks = lock.marks.values() if lock is not None and lock.marks else ()
-    return {mark.kind: (mark.value, mark.until - since_ms if mark.until else None) for mark in marks}
+    return {mark.kind: (mark.value, mark.expires_at - since_ms if mark.expires_at else None) for mark in marks}

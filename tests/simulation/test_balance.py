@@ -61,7 +61,7 @@ class Scene:
         return [each for machine in self.nodes if machine.node for each in machine.node.engine.host.replicas.values()]
 
     def led(self) -> Counter[int]:
-        return Counter(replica.me for replica in self.replicas() if replica.ready)
+        return Counter(replica.node_id for replica in self.replicas() if replica.ready)
 
     def terms(self) -> list[int]:
         return [replica.term for replica in self.replicas()]
@@ -126,14 +126,16 @@ def test_no_leader_moves_if_all_nodes_are_slow(scene: Scene) -> None:
 def test_late_or_repeated_transfer_has_no_effect(scene: Scene) -> None:
     scene.within(1)
     replica = next(each for each in scene.replicas() if each.group == 1 and each.ready)
-    machine, term, target = scene.nodes[replica.me - 1], replica.term, replica.peers[0]
+    machine, term, target = scene.nodes[replica.node_id - 1], replica.term, replica.peers[0]
 
     def order(term: int) -> None:
-        machine.process.call(machine.node.executor.execute, Steps((Transfer(1, term, replica.me, target, "balance"),)))
+        machine.process.call(
+            machine.node.executor.execute, Steps((Transfer(1, term, replica.node_id, target, "balance"),))
+        )
         scene.within(0.5)
 
     order(term - 1)
-    assert (replica.leader, replica.term) == (replica.me, term)
+    assert (replica.leader, replica.term) == (replica.node_id, term)
     for _ in range(2):
         order(term)
         assert (replica.leader, replica.term) == (target, term + 1)
@@ -158,10 +160,10 @@ def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
     for _ in range(6):
         scene.within(0.45)
         replica = next(each for each in scene.replicas() if each.group == group and each.ready)
-        machine = scene.nodes[replica.me - 1]
+        machine = scene.nodes[replica.node_id - 1]
         elapsed_ms = replica.elapsed_ms(machine.process.clock_s())
         readings.append(scene.world.now - machine.node.engine.machines[group].clock_at(elapsed_ms) / 1000)
-        transfer = Transfer(group, replica.term, replica.me, replica.peers[0], "balance")
+        transfer = Transfer(group, replica.term, replica.node_id, replica.peers[0], "balance")
         machine.process.call(machine.node.executor.execute, Steps((transfer,)))
     assert readings[-1] - readings[0] < 0.25
 
@@ -170,8 +172,8 @@ def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
 def test_balance_waits_after_elections_that_the_controller_did_not_plan(scene: Scene) -> None:
     scene.settle()
     target = scene.controller().number
-    for replica in [each for each in scene.replicas() if each.ready and each.me != target]:
-        machine = scene.nodes[replica.me - 1]
+    for replica in [each for each in scene.replicas() if each.ready and each.node_id != target]:
+        machine = scene.nodes[replica.node_id - 1]
         machine.process.call(machine.node.engine.transfer, replica.group, target)
     scene.within(9)
     assert scene.led() == {target: GROUPS + 1}

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.levels import COORDINATING, OLDEST
+from holdfast.protocol.levels import COORDINATING_LEVEL, OLDEST
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
 from tests.simulation.search import first_failure
@@ -57,7 +57,7 @@ def test_newcomer_that_is_cut_off_is_withdrawn_when_the_change_is_undone() -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [OLDEST, COORDINATING])
+@pytest.mark.parametrize("level", [OLDEST, COORDINATING_LEVEL])
 def test_older_cluster_changes_only_after_its_upgrade(level: int) -> None:
     _check(_replicas(0.5, 3), replicas=1, meta_replicas=1, level=level, reaches=("voters of the meta group changed",))
 

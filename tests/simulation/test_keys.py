@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from tests.simulation.key_plans import KEYS_FROM, has_keys
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
@@ -122,7 +122,7 @@ def test_moving_key_survives_a_power_failure(moment: str, victim: str) -> None:
 @pytest.mark.long
 def test_keys_are_refused_until_the_upgrade() -> None:
     steps = (Step("take", "a", think=0.5),) * 20
-    _check(_redis(*steps), seconds=10.0, level=COORDINATING, reaches=("upgraded", "key granted"))
+    _check(_redis(*steps), seconds=10.0, level=COORDINATING_LEVEL, reaches=("upgraded", "key granted"))
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ import holdfast
 from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import parse_url
-from holdfast.cli.job.lease_watch import RECOVERY_S, margin_s, renew_early
+from holdfast.cli.job.lease_watch import FAULT_RECOVERY_S, margin_s, renew_early
 from tests.simulation.geography import Geography
 from tests.simulation.plan import Plan
 from tests.simulation.processes import ROUTER_PORT, ClientMachine
@@ -123,7 +123,7 @@ def test_lock_of_a_command_is_renewed_early_enough_for_a_failover_before_its_mar
         scene.process.spawn(renew_early(10, lock.remaining, lock.renew), "renewals")
         for _ in range(50):
             scene.wait(0.1)
-            assert lock.remaining() - margin_s(10) > RECOVERY_S - 0.1
+            assert lock.remaining() - margin_s(10) > FAULT_RECOVERY_S - 0.1
 
 
 def test_waiter_and_watcher_that_send_nothing_leave_a_router_that_is_cut_off() -> None:

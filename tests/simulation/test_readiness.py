@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast_shard.node.control.eligibility import STALE_DNS_S, UNREACHED_S
-from holdfast_shard.node.control.leader_plan import CONNECTED_S
+from holdfast_shard.node.control.eligibility import HAND_OVER_AFTER_S, STALE_DNS_S
+from holdfast_shard.node.control.leader_plan import CONNECTED_MIN_S
 from tests.simulation.geography import FAR, NEAR, Geography
 from tests.simulation.plan import Change, Client, Fault, Plan, Step
 from tests.simulation.processes import NodeMachine
@@ -30,7 +30,7 @@ class Scene:
 
     def leaders(self) -> list[tuple[int, int]]:
         """Return the node and term of each leader."""
-        return [(each.me, each.term) for node in self.nodes for each in node.replicas.values() if each.ready]
+        return [(each.node_id, each.term) for node in self.nodes for each in node.replicas.values() if each.ready]
 
     def leading_nodes(self) -> list[int]:
         return [node for node, _ in self.leaders()]
@@ -121,7 +121,7 @@ def test_node_leads_only_while_the_router_reaches_it(geography: Geography) -> No
     with started(1, geography) as scene:
         assert scene.within(20, lambda: scene.leading_nodes() == [1, 2, 3])
         scene.cut("router1", "node3")
-        scene.within(UNREACHED_S + 10)
+        scene.within(HAND_OVER_AFTER_S + 10)
         assert scene.leading_nodes() in ([1, 1, 2], [1, 2, 2])
         assert scene.nodes[2].node.status([])["unreached"] == "is reached by 0 of 1 routers"
         assert not scene.within(5, lambda: 3 in scene.leading_nodes())
@@ -132,15 +132,15 @@ def test_node_leads_only_while_the_router_reaches_it(geography: Geography) -> No
 @pytest.mark.long
 def test_no_leader_moves_when_the_only_router_restarts_and_connects_to_one_node_late() -> None:
     with started(1) as scene:
-        scene.within(CONNECTED_S + 5)
+        scene.within(CONNECTED_MIN_S + 5)
         leaders = scene.leaders()
         scene.routers[0].kill()
-        scene.within(UNREACHED_S + 1)
+        scene.within(HAND_OVER_AFTER_S + 1)
         scene.cut("router1", "node3")
         scene.routers[0].start()
         scene.within(2.5)
         scene.world.network.calm()
-        scene.within(UNREACHED_S)
+        scene.within(HAND_OVER_AFTER_S)
         assert scene.leaders() == leaders
 
 

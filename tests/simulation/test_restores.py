@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
+from holdfast.protocol.levels import COORDINATING_LEVEL, NEWEST, OLDEST
 from holdfast.protocol.messages import slot_owners
 from tests.simulation.plan import Plan
 from tests.simulation.restores import DAY_S, Circumstances, Disaster
@@ -60,7 +60,7 @@ def test_restored_cluster_stays_closed_through_a_power_failure() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [OLDEST, COORDINATING])
+@pytest.mark.parametrize("level", [OLDEST, COORDINATING_LEVEL])
 def test_backup_of_an_older_level_is_restored_and_later_jobs_rerun_on_request(level: int) -> None:
     _check(Circumstances(rerun_windows=True), level=level)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, NEWEST
 from holdfast_shard.node.serving import service
 from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
@@ -57,7 +57,7 @@ def test_disconnected_agent_stops_granting_locks_that_were_confirmed_together() 
 
 
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
-@pytest.mark.parametrize("level", [COORDINATING, NEWEST])
+@pytest.mark.parametrize("level", [COORDINATING_LEVEL, NEWEST])
 def test_http_hold_survives_router_restarts(step: str, level: int) -> None:
     holder = _client(Step(step, "a", ttl=10.0, hold=3.0, think=START_S))
     faults = tuple(Fault(1.5, "terminate_router", router, seconds=0.1) for router in range(2))
@@ -124,7 +124,7 @@ def test_dead_group_hurts_neither_callers_nor_sessions_of_a_healthy_group() -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [HARDENED, NEWEST])
+@pytest.mark.parametrize("level", [HARDENED_LEVEL, NEWEST])
 def test_holders_move_to_restarted_routers_while_the_meta_group_is_down(level: int) -> None:
     _check_outage(Outage(0, ways=("sdk", "http")), level)
 
@@ -136,7 +136,7 @@ def test_holders_move_to_restarted_routers_while_the_meta_group_is_down(level: i
         (Outage(0, "power", is_graceful=True), NEWEST),
         (Outage(0, "cut"), 1),
         (Outage(1, "cut", is_graceful=True), NEWEST),
-        (Outage(2, "power", ways=("agent", "grpc", "split-sdk-session", "old-attach")), COORDINATING),
+        (Outage(2, "power", ways=("agent", "grpc", "split-sdk-session", "old-attach")), COORDINATING_LEVEL),
     ],
 )
 def test_every_way_to_hold_a_lock_works_while_another_group_is_down(outage: Outage, level: int) -> None:

@@ -299,7 +299,7 @@ class SdkWorker:
         ask = self._watch.asks(self._process, mine, terms, f"{self._what} task {number}")
         try:
             async with lock:
-                mine.lock = lock._for_caller()
+                mine.lock = lock._caller_handle()
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
                 if _nests(step):

@@ -88,8 +88,8 @@ class BaseLock(SharedLockObject[Owner]):
     """The base class of all lock objects.
 
     When tasks or threads share a lock object, each acquires through its own copy, called its *handle* (see
-    :meth:`_for_caller`). Public properties describe the caller's handle. The step coroutines act on the object itself
-    and never check the current task or thread, because another thread may run them.
+    :meth:`_caller_handle`). Public properties describe the caller's handle. The step coroutines act on the object
+    itself and never check the current task or thread, because another thread may run them.
     """
 
     __slots__ = (
@@ -98,13 +98,13 @@ class BaseLock(SharedLockObject[Owner]):
         "_callbacks",
         "_granted_ms",
         "_hold",
+        "_id_release_waiter",
         "_is_acquiring",
+        "_is_first_acquire",
         "_is_id_exposed",
         "_is_lazy",
-        "_is_new",
-        "_lost",
+        "_lost_signal",
         "_max_duration_ms",
-        "_released_by_id",
         "_transport",
         "_wait_ms",
     )  # fmt: skip
@@ -122,25 +122,27 @@ class BaseLock(SharedLockObject[Owner]):
         session: SessionOfLocks | None,
         renew: bool,
     ) -> None:
-        self._owner = self._other_handles = self._unreleased = self._is_release_counted = self._waits_behind = None
+        self._owner = self._other_handles = self._unreleased_losses = self._is_release_counted = (
+            self._blocking_handle
+        ) = None
         self._call_path: CallPath | None = None
         """The call that has acquired through this object. It is None once a block has the grant."""
-        self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
+        self.is_preacquired = self.in_block = self._awaits_release = self._is_lazy = False
         self._is_acquiring = False
         """Whether a task or thread is inside an acquire of this object.
 
         The hold of a failed acquire is idle before its caller has resumed and cleaned up.
         """
-        self._is_new = True
+        self._is_first_acquire = True
         """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
         self._transport = link
         self._wait_ms = wait_ms
         self._max_duration_ms = 0
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
-        self._lost: Any = None
+        self._lost_signal: Any = None
         """The ``lost`` signal or event of the subclass, created on first use."""
         self._callbacks: list[LostCallback] | None = None
-        self._released_by_id: Waiter | None = None
+        self._id_release_waiter: Waiter | None = None
         """The waiter for a release by LockID that went through this client. It is kept until this object is released
         too."""
         self._is_id_exposed = False
@@ -155,7 +157,7 @@ class BaseLock(SharedLockObject[Owner]):
             return
         if hold.state is IDLE or hold.core.closed:
             return
-        hold.listen(self)  # keeps this object alive for its callbacks
+        hold.set_listener(self)  # keeps this object alive for its callbacks
         if not hold.renews:
             self._schedule_expiry_check()
         elif not self._is_id_exposed:
@@ -172,7 +174,7 @@ class BaseLock(SharedLockObject[Owner]):
         """Make the client notice when the lease expires. The program has dropped the lock object and cannot check
         it."""
 
-    def _for_caller(self) -> Self:
+    def _caller_handle(self) -> Self:
         """Return the lock object (the handle) through which the calling task or thread has acquired."""
         raise NotImplementedError
 
@@ -181,12 +183,12 @@ class BaseLock(SharedLockObject[Owner]):
         raise NotImplementedError
 
     def _notify_release(self) -> None:
-        """React to the holder's own release. Called only if ``_lost`` exists."""
+        """React to the holder's own release. Called only if ``_lost_signal`` exists."""
 
     def _reset_lost_signal(self) -> None:
-        """Prepare ``_lost`` for the next grant. Called only if it exists."""
+        """Prepare ``_lost_signal`` for the next grant. Called only if it exists."""
 
-    def _stop_block(self) -> None:
+    def _interrupt_block(self) -> None:
         """Interrupt the ``with`` block that is running under the lost lock. Only the asyncio subclass can do this."""
 
     # Sharing.
@@ -226,26 +228,30 @@ class BaseLock(SharedLockObject[Owner]):
             self._other_handles = {
                 key: other for key, other in (self._other_handles or {}).items() if other is not handle
             }
-        elif not self._admits_first_block:
+        elif not self._block_may_adopt_grant:
             handle = self._clone()
             handle._hold, self._hold = self._hold, handle._hold
-            handle._lost, self._lost = self._lost, None
-            handle._granted_ms, handle._is_id_exposed, handle._is_new = self._granted_ms, self._is_id_exposed, False
-            handle._hold.listen(weakref.proxy(handle))
+            handle._lost_signal, self._lost_signal = self._lost_signal, None
+            handle._granted_ms, handle._is_id_exposed, handle._is_first_acquire = (
+                self._granted_ms,
+                self._is_id_exposed,
+                False,
+            )
+            handle._hold.set_listener(weakref.proxy(handle))
         handle._forget_owner()
-        handle._call_path, handle.handed_out = None, True
+        handle._call_path, handle.is_preacquired = None, True
         return handle
 
     def _check_unambiguous(self) -> None:
-        """Raise if :meth:`_for_caller` returned this object only because it could not tell which grant the caller
+        """Raise if :meth:`_caller_handle` returned this object only because it could not tell which grant the caller
         means."""
 
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
-        self._owner = self._other_handles = self._lost = self._released_by_id = self._call_path = self._unreleased = (
-            None
-        )
-        self.handed_out = self.in_block = self._is_id_exposed = self._awaits_release = self._is_acquiring = False
+        self._owner = self._other_handles = self._lost_signal = self._id_release_waiter = self._call_path = (
+            self._unreleased_losses
+        ) = None
+        self.is_preacquired = self.in_block = self._is_id_exposed = self._awaits_release = self._is_acquiring = False
 
     @property
     def _is_active(self) -> bool:
@@ -307,7 +313,7 @@ class BaseLock(SharedLockObject[Owner]):
         """Set the ``max_duration`` of a new lock object, and return the object."""
         if max_duration is not None:
             self._max_duration_ms = max_duration_ms_of(max_duration)
-            self._is_new = False  # Only ``run_acquire`` starts the limit.
+            self._is_first_acquire = False  # Only ``run_acquire`` starts the limit.
         return self
 
     # The caller's grant.
@@ -316,7 +322,7 @@ class BaseLock(SharedLockObject[Owner]):
     def held(self) -> bool:
         """Whether the lock is held and its lease is valid at this moment. This uses the local clock, not the
         service."""
-        return self._for_caller()._remaining() > 0.0
+        return self._caller_handle()._remaining_s() > 0.0
 
     def remaining(self) -> float:
         """Return how long the lease stays valid without a renewal.
@@ -324,15 +330,15 @@ class BaseLock(SharedLockObject[Owner]):
         Returns:
             The remaining time in seconds, or 0 if the lock is not held.
         """
-        return self._for_caller()._remaining()
+        return self._caller_handle()._remaining_s()
 
-    def _remaining(self) -> float:
+    def _remaining_s(self) -> float:
         hold = self._hold
         until_ms = hold.until_ms
         if not until_ms:
             return 0.0
         if hold.in_doubt:
-            if hold.core.has_jumped:
+            if hold.core.has_clock_jumped:
                 self._transport.call_soon(self._transport.advance)  # this renews the lease
             return 0.0
         return max((until_ms - hold.core.clock()) / 1000, 0.0)
@@ -345,7 +351,7 @@ class BaseLock(SharedLockObject[Owner]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         hold = handle._hold
         if hold.until_ms > hold.core.clock():
             return hold.token
@@ -359,7 +365,7 @@ class BaseLock(SharedLockObject[Owner]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._is_id_exposed = True
         hold, token = handle._hold, handle.token
         return LockID(hold.core.tenant, hold.name, token).text(hold.core.signing_key)
@@ -367,7 +373,7 @@ class BaseLock(SharedLockObject[Owner]):
     @property
     def loss(self) -> Reason:
         """The reason why the lock was lost, or ``Reason.NONE`` if it was not lost or has been acquired again."""
-        return self._for_caller()._hold.reason
+        return self._caller_handle()._hold.reason
 
     @property
     def held_by(self) -> Literal["client", "agent"]:
@@ -376,7 +382,7 @@ class BaseLock(SharedLockObject[Owner]):
         If this process is killed, an ``"agent"`` releases a renewed lock after its lock delay. A lock that the
         ``"client"`` holds stays held until its lease expires.
         """
-        return "client" if isinstance(self._for_caller()._hold, Hold) else "agent"
+        return "client" if isinstance(self._caller_handle()._hold, Hold) else "agent"
 
     def _not_held_error(self) -> LockLost | NotHeld:
         """Return the error that explains why this object does not hold the lock."""
@@ -384,16 +390,16 @@ class BaseLock(SharedLockObject[Owner]):
         if hold.core.closed and hold.state is HELD:
             return NotHeld(f"lock {hold.name!r} is not held: the client was closed, or belongs to the parent process")
         if hold.state is LOST or hold.reason:
-            return LockLost(hold.name, hold.token, hold.reason, hold.text)
+            return LockLost(hold.name, hold.token, hold.reason, hold.reason_text)
         if hold.state is HELD:
-            if (duration := hold.duration) is not None and duration.until_ms <= hold.core.clock():
+            if (duration := hold.duration_limit) is not None and duration.until_ms <= hold.core.clock():
                 return LockLost(hold.name, hold.token, Reason.EXPIRED, duration.text)
             return LockLost(hold.name, hold.token, Reason.EXPIRED, "the lease could not be renewed in time")
         return NotHeld(f"lock {hold.name!r} is not held")
 
     # Steps: acquiring.
 
-    async def _wait_ready(self, wait_ms: int | None = None) -> None:
+    async def _prepare_transport(self, wait_ms: int | None = None) -> None:
         """Wait until the transport can send an acquire."""
         await self._transport.ready((self._wait_ms if wait_ms is None else wait_ms) / 1000 or inf)
 
@@ -403,26 +409,26 @@ class BaseLock(SharedLockObject[Owner]):
         :meta private:
         """
         # ``holdfast.Lock.acquire`` inlines this for a new lock. A step that a new lock needs must be added there too.
-        self._is_new = False
+        self._is_first_acquire = False
         hold = self._hold
         core = hold.core
         if not core.ready:
-            await self._wait_ready(wait_ms)
+            await self._prepare_transport(wait_ms)
         hold.wait_ms = self._wait_ms if wait_ms is None else wait_ms
         core.check_acquire(hold.name, hold.options)
         if hold.state is not IDLE:
-            hold.check_clock()
+            hold.check_expiry()
             if hold.state is LOST:
                 self.release_if_lost()
             elif hold.state is RELEASING:
                 # The caller has stopped waiting for its release, which continues in the old hold.
-                hold = self._hold = self._unused_hold()
+                hold = self._hold = self._new_idle_hold()
             elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"the lock object for {hold.name!r} is in use: create another with client.lock()")
-        if self._lost is not None:
+        if self._lost_signal is not None:
             self._reset_lost_signal()
-        self._released_by_id = None
-        self.handed_out = self._awaits_release = self._is_release_counted = False
+        self._id_release_waiter = None
+        self.is_preacquired = self._awaits_release = self._is_release_counted = False
         if self._max_duration_ms:  # A blocked holder cannot release, so its agent must stop renewing by itself.
             hold.limit_silence(self._max_duration_ms)
         waiter = self._transport.waiter()
@@ -452,16 +458,16 @@ class BaseLock(SharedLockObject[Owner]):
         hold, token = self._hold, self._hold.token
 
         def limit() -> None:
-            if self._hold is hold and hold.token == token and self._is_valid and hold.duration is None:
+            if self._hold is hold and hold.token == token and self._is_valid and hold.duration_limit is None:
                 text = "a release may have been meant for it or for an earlier, lost grant: use hand_over()"
-                ttl_ms = hold.ttl_ms or int(self._remaining() * 1000)
+                ttl_ms = hold.ttl_ms or int(self._remaining_s() * 1000)
                 self._limit_duration(DurationLimit(hold.core.clock(), ttl_ms, text))
 
         self._transport.call_soon(limit)
 
     def _explain_wait(self) -> str | None:
         """Return advice if this object's block waits for a grant that the program may have meant it to enter."""
-        other = None if self._waits_behind is None else self._waits_behind()
+        other = None if self._blocking_handle is None else self._blocking_handle()
         if other is None or not self.in_block or other.in_block or not other._is_valid:
             return None
         return (
@@ -473,11 +479,11 @@ class BaseLock(SharedLockObject[Owner]):
         """Clean up after an acquire that has failed or was interrupted."""
         self._awaits_release = False  # The lock may have been granted and lost before the caller resumed.
         hold.cancel_or_release()
-        self._note_own_hold(error, hold)
+        self._annotate_timeout(error, hold)
         if self._transport.reporter is not None:
             self._transport.reporter.not_acquired(error)
 
-    def _note_own_hold(self, error: BaseException, hold: BackendHold) -> None:
+    def _annotate_timeout(self, error: BaseException, hold: BackendHold) -> None:
         """Say so in a timeout of ``hold`` if the calling task or thread holds the lock itself."""
         if isinstance(error, LockTimeout) and (advice := self._explain_wait()):
             error.add_note(advice)
@@ -491,11 +497,11 @@ class BaseLock(SharedLockObject[Owner]):
         self.cancel_or_release()
         return loss_error
 
-    def _unused_hold(self) -> BackendHold:
+    def _new_idle_hold(self) -> BackendHold:
         old = self._hold
         return self._transport.hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
 
-    def end_steal(self) -> None:
+    def clear_steal_options(self) -> None:
         """Turn a lock that was just stolen into an ordinary held lock, whose later acquires wait for their turn.
 
         :meta private:
@@ -503,7 +509,7 @@ class BaseLock(SharedLockObject[Owner]):
         hold = self._hold
         assert hold.options is not None
         hold.options = msgspec.structs.replace(hold.options, steal=False, now=False, reason="")
-        self.handed_out = True
+        self.is_preacquired = True
 
     def cancel_or_release(self) -> None:
         """Cancel the acquire or release the lock without waiting, because the caller was interrupted or has ended.
@@ -517,7 +523,7 @@ class BaseLock(SharedLockObject[Owner]):
 
     async def _renew(self) -> None:
         hold = self._hold
-        hold.check_clock()
+        hold.check_expiry()
         lease = hold.lease
         if lease is None or hold.state is not HELD:
             raise self._not_held_error()
@@ -539,12 +545,12 @@ class BaseLock(SharedLockObject[Owner]):
             lease.ttl_ms = hold.ttl_ms
         await self._renew()
 
-    async def _locked(self) -> bool:
+    async def _query_locked(self) -> bool:
         status, _, detail = await self._transport.ask(Kind.GET, self._hold.name)
         return status == Status.OK and bool(msgspec.convert(detail, LockView).holders)
 
-    async def _owned(self) -> bool:
-        token = self._hold.token if self._remaining() else 0
+    async def _query_owned(self) -> bool:
+        token = self._hold.token if self._remaining_s() else 0
         return bool(token) and (await self._transport.ask(Kind.CHECK, self._hold.name, token))[0] == Status.OK
 
     # Steps: releasing.
@@ -561,7 +567,7 @@ class BaseLock(SharedLockObject[Owner]):
             self._hold.release(waiter)
         else:
             waiter = self._transport.reporter.sampler.release(self._hold, waiter, self._granted_ms)
-        if self._lost is not None:
+        if self._lost_signal is not None:
             self._notify_release()
         return waiter
 
@@ -572,11 +578,11 @@ class BaseLock(SharedLockObject[Owner]):
         """
         # ``holdfast.Lock.release`` inlines this for a valid lock. Keep the branch for HELD the same in both.
         hold = self._hold
-        hold.check_clock()
+        hold.check_expiry()
         self._awaits_release = False
-        if self._released_by_id is not None:
-            released, self._released_by_id = self._released_by_id, None
-            await self._transport.shielded(released)
+        if self._id_release_waiter is not None:
+            release_waiter, self._id_release_waiter = self._id_release_waiter, None
+            await self._transport.shielded(release_waiter)
         elif hold.state is HELD:
             try:
                 await self._start_release()
@@ -616,7 +622,7 @@ class BaseLock(SharedLockObject[Owner]):
         """
         self.in_block = False
         hold = self._hold
-        hold.check_clock()
+        hold.check_expiry()
         self._awaits_release = False
         if hold.state is HELD:
             try:
@@ -628,9 +634,9 @@ class BaseLock(SharedLockObject[Owner]):
                 pass
             return None
         if hold.state is not LOST and not lost_for_certain:
-            if self._released_by_id is not None:
+            if self._id_release_waiter is not None:
                 with contextlib.suppress(OutcomeUnknown, Rejected):
-                    await self._transport.shielded(self._released_by_id)
+                    await self._transport.shielded(self._id_release_waiter)
             return None
         loss_error = self._not_held_error()
         self.release_if_lost()
@@ -653,21 +659,21 @@ class BaseLock(SharedLockObject[Owner]):
             self._transport.log(logging.WARNING, "lost lock %r: %s", hold.name, description)
         if hold.state is RELEASING:
             # It was released by its LockID through this client. A block ends as if it had released the lock itself.
-            self._released_by_id = hold.release_waiter
+            self._id_release_waiter = hold.release_waiter
             self._notify_loss(reason)
             return
         self._notify_loss(reason)
         if reason == Reason.RELEASED and not self.in_block and not hold.core.closing:
             # Confirm the release at once: another client is waiting for that, and no block runs under the lock.
             self.release_if_lost()
-        self._stop_block()
+        self._interrupt_block()
 
     def hold_released(self) -> None:
         """Handle the client's release or handover of the lock at program exit.
 
         :meta private:
         """
-        if self._lost is not None:
+        if self._lost_signal is not None:
             self._notify_release()
 
     def __repr__(self) -> str:

@@ -18,7 +18,7 @@ class CallNamer:
     """Matches the parameters of ``name`` with those of ``work``."""
 
     def __init__(self, name: Callable[..., Any], work: Callable[..., Any]) -> None:
-        self._name = name
+        self._name_function = name
         self.signature = _signature_of(work)
         name_signature = _signature_of(name)
         self._parameters = list(name_signature.parameters.values())
@@ -64,7 +64,7 @@ class CallNamer:
                 keywords[parameter.name] = value
             else:
                 positional.append(value)
-        return self._name(*positional, **keywords)
+        return self._name_function(*positional, **keywords)
 
 
 def _signature_of(function: Callable[..., Any]) -> Signature:

@@ -239,7 +239,7 @@ class Client:
             await lock.acquire()
         except LockTimeout:
             return None
-        lock.handed_out = True
+        lock.is_preacquired = True
         return lock
 
     @overload
@@ -395,7 +395,7 @@ class Client:
             renew=renew,
         )
         await lock._with_max_duration(max_duration).acquire()
-        lock.end_steal()
+        lock.clear_steal_options()
         if now and self._agent is not None:
             await revoking.notify_of_steal(self._transport, name, lock._hold.token, reason, self._agent)
         return lock
@@ -623,7 +623,7 @@ class Client:
             claim = await claim.acquire()
         except LockTimeout:
             return None
-        claim.handed_out = True
+        claim.is_preacquired = True
         return claim
 
     async def offer(self, *names: str) -> int:

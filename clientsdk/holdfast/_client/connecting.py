@@ -36,7 +36,7 @@ class Connecting:
         self._transport = link
         self._lazy = lazy
         self._client = Client(link)
-        link.end_with(self._client)
+        link.close_when_collected(self._client)
 
     def __repr__(self) -> str:
         return f"<holdfast.Connecting for {self._client!r}>"

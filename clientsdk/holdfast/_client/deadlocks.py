@@ -82,8 +82,8 @@ def _holds_of(core: Core, name: str, token: int) -> Sequence[AnyHold]:
     holds = [
         hold
         for group in core.groups.copy().values()
-        for held_token in ([token] if token else group.held.copy())
-        if (lease := group.held.get(held_token)) is not None
+        for held_token in ([token] if token else group.leases_by_token.copy())
+        if (lease := group.leases_by_token.get(held_token)) is not None
         for hold in lease.holds_of(held_token)
     ]
     return [hold for hold in holds if isinstance(hold, Hold) and hold.name == name and hold.state is HELD]
@@ -101,7 +101,7 @@ def watch_deadlocks(transport: Transport, on_deadlock: OnDeadlock) -> None:
     transport.note_own_hold = note_own_hold
     register(transport)
     if isinstance(transport, TransportWithAgent):
-        reporter.agent, transport.agent.on_acquires = transport.agent.core, reporter.start
+        reporter.agent, transport.agent.on_period_start = transport.agent.core, reporter.start
         register(transport.agent)
 
 
@@ -114,7 +114,7 @@ class _PendingAcquire:
     acquire_id: int
     """The number that distinguishes this acquire from others through the same hold."""
     owner: Owner
-    seen_ms: float
+    first_seen_ms: float
     error: Deadlock | None = None
 
     @property
@@ -136,7 +136,7 @@ class WaitReporter:
 
     def __init__(self, transport: Transport, *, may_fail: bool) -> None:
         self._transport = transport
-        self._may_fail = may_fail
+        self._raises_on_deadlock = may_fail
         self.agent: AgentCore | None = None
         self._pending: dict[tuple[int, int], _PendingAcquire] = {}
         self._is_check_scheduled = self._needs_recheck = self._has_reported = False
@@ -151,7 +151,7 @@ class WaitReporter:
             self._is_check_scheduled = True
             self._transport.core.after(REPORT_EVERY_MS, self._check)
 
-    def raise_if_chosen(self) -> None:
+    def raise_if_victim(self) -> None:
         """Raise :class:`Deadlock` if the calling thread, which waits for the agent, was chosen to fail.
 
         Another thread cannot cancel that acquire, because the waiting thread might accept the grant at the same time.
@@ -168,7 +168,7 @@ class WaitReporter:
         if self._pending or self._needs_recheck:
             self.start()
         for acquire in self._pending.values():
-            if core.clock() - acquire.seen_ms >= EXPLAIN_AFTER_MS and (advice := explain_wait(acquire.hold)):
+            if core.clock() - acquire.first_seen_ms >= EXPLAIN_AFTER_MS and (advice := explain_wait(acquire.hold)):
                 self._warn_once(advice, "%s", advice)
         waits = self._describe([acquire for key, acquire in self._pending.items() if key in previous])
         if waits and not core.connected:
@@ -207,14 +207,14 @@ class WaitReporter:
             )
         self._holdings = holdings
         waits, free_bytes = [], REPORT_BYTES_MAX - _ENVELOPE_BYTES
-        for acquire in sorted(pending, key=lambda acquire: acquire.seen_ms):
+        for acquire in sorted(pending, key=lambda acquire: acquire.first_seen_ms):
             name, options = acquire.hold.name, acquire.hold.options or Options()
             holds = holdings.blocked_by(acquire.owner, acquire.hold)[-HOLDS_MAX:]
             if not holds or options.steal:
                 continue
             task = acquire.owner.name if isinstance(acquire.owner, threading.Thread) else acquire.owner.get_name()
             task = task[:TASK_CHARS_MAX].encode(errors="replace").decode() if core.process else ""
-            waited_ms = int(core.clock() - acquire.seen_ms)
+            waited_ms = int(core.clock() - acquire.first_seen_ms)
             wait = Wait(
                 id=acquire.id,
                 name=name,
@@ -222,7 +222,7 @@ class WaitReporter:
                 permits=options.permits,
                 waited_ms=waited_ms,
                 task=task,
-                may_fail=self._may_fail,
+                may_fail=self._raises_on_deadlock,
                 holds=holds,
             )
             if (size := len(encode(wait))) <= free_bytes and acquire.is_waiting:
@@ -243,7 +243,7 @@ class WaitReporter:
         deadlock, text = notice.deadlock, describe(notice.deadlock)
         self._warn_once(deadlock.id, "deadlock %s: %s", deadlock.id, text)
         for acquire in self._pending.values():
-            if acquire.id == notice.victim and acquire.is_waiting and self._may_fail:
+            if acquire.id == notice.victim and acquire.is_waiting and self._raises_on_deadlock:
                 acquire.error = Deadlock(acquire.hold.name, tuple(one.waits_for for one in deadlock.waiters), text)
                 if isinstance(acquire.hold, Hold | TaskHold):
                     acquire.hold.fail_wait(acquire.error)

@@ -18,7 +18,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 L = TypeVar("L", bound=BaseLock[Any])
 
-_innermost: ContextVar[Any] = ContextVar("holdfast lock of the innermost decorated call")
+_innermost_lock: ContextVar[Any] = ContextVar("holdfast lock of the innermost decorated call")
 
 
 def current_token() -> int:
@@ -31,14 +31,14 @@ def current_token() -> int:
         LockLost: If the lock was lost.
         NotHeld: If the caller is not inside a decorated function.
     """
-    lock = _innermost.get(None)
+    lock = _innermost_lock.get(None)
     if lock is None:
         raise NotHeld("current_token() must be called inside a function that a lock decorates: use lock.token here")
     return cast(int, lock.token)
 
 
 @contextmanager
-def _assigned(variable: ContextVar[T], value: T) -> Iterator[None]:
+def _set_temporarily(variable: ContextVar[T], value: T) -> Iterator[None]:
     outer = variable.set(value)
     try:
         yield
@@ -61,7 +61,7 @@ def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, A
         try:
             with lock:
                 has_started = True
-                with _assigned(_innermost, lock):
+                with _set_temporarily(_innermost_lock, lock):
                     return work(*args, **kwargs)
         except NotDue:
             if has_started:
@@ -84,7 +84,7 @@ def locked_coroutine_function(
         try:
             async with lock:
                 has_started = True
-                with _assigned(_innermost, lock):
+                with _set_temporarily(_innermost_lock, lock):
                     return await work(*args, **kwargs)
         except NotDue:
             if has_started:
@@ -100,9 +100,9 @@ class _PerCall(Generic[L]):
     def __init__(self, name: Callable[..., Any], create: Callable[[Any], L], example: object = "{name}") -> None:
         if iscoroutinefunction(name):
             raise InvalidArgument(f"name must be a string or an ordinary function, got the coroutine function {name!r}")
-        self._name = name
+        self._name_function = name
         self._create = create
-        self._example: Any = create(example)
+        self._validation_lock: Any = create(example)
         """A lock that is never acquired. It rejects invalid arguments and functions before the first call."""
         self._current: ContextVar[L] = ContextVar("holdfast lock of the call")
 
@@ -133,8 +133,8 @@ class _PerCall(Generic[L]):
             raise InvalidArgument(
                 f"a lock must decorate a function, got {work!r:.40}: pass a name in @client.lock(name)"
             )
-        self._example(work)
-        namer = CallNamer(self._name, work)
+        self._validation_lock(work)
+        namer = CallNamer(self._name_function, work)
 
         @contextmanager
         def locked_work(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[Any]:
@@ -142,7 +142,7 @@ class _PerCall(Generic[L]):
             if callable(name):
                 raise InvalidName(f"the result of a name function must be a lock name, got the function {name!r}")
             lock: Any = self._create(name)
-            with _assigned(self._current, lock):
+            with _set_temporarily(self._current, lock):
                 yield lock(work)
 
         def function(*args: Any, **kwargs: Any) -> Any:

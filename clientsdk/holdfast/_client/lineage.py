@@ -48,7 +48,7 @@ class AcquireCall:
         """Search again for the tasks that await the calling task."""
         self._awaiters[:] = _awaiters_of(self.task)
 
-    def has_started(self, task: Task) -> bool:
+    def has_spawned(self, task: Task) -> bool:
         """Return whether ``task`` descends from the calling task, and was started after this call."""
         lineage = introspection.context_of(task).get(_lineage, ())
         return task is not self.task and any(
@@ -57,11 +57,11 @@ class AcquireCall:
 
     def includes(self, task: Task) -> bool:
         """Return whether ``task`` has made this call or descends from it."""
-        return task is self.task or self.has_started(task)
+        return task is self.task or self.has_spawned(task)
 
-    def recipients(self, locks: Collection[object]) -> list[Task]:
+    def tasks_given_lock(self, locks: Collection[object]) -> list[Task]:
         """Return the running tasks that were started after this call and were given the lock or may release it."""
-        started = filter(self.has_started, asyncio.all_tasks())
+        started = filter(self.has_spawned, asyncio.all_tasks())
         return [
             task for task in started if introspection.was_started_with(task, locks) or introspection.calls_release(task)
         ]

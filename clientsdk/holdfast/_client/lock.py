@@ -29,7 +29,7 @@ from holdfast._client.decorators import locked_coroutine_function
 from holdfast._client.signals import Signal
 from holdfast._util import introspection
 from holdfast._util.arguments import Seconds, wait_ms_of_call
-from holdfast._util.introspection import direct_awaiter, generator_id, get_frame, wait_for_callers
+from holdfast._util.introspection import direct_awaiter, find_wait_for_callers, generator_id, get_frame
 from holdfast.core.grant import IDLE, LOST, RELEASING
 from holdfast.core.lock import SessionOfLocks
 from holdfast.core.session import SessionCore
@@ -65,20 +65,20 @@ class Lock(BaseLock[_Task]):
     """
 
     __slots__ = (
+        "_acquire_call",
         "_awaiter",
-        "_awaiter_cancelling",
-        "_call",
-        "_callers",
-        "_cancelled",
-        "_cancelling",
+        "_awaiter_cancel_count",
+        "_block_task",
+        "_cancel_count",
+        "_cancelled_by_loss",
         "_client",
-        "_generator",
-        "_task",
+        "_generator_id",
+        "_wait_for_callers",
     )  # fmt: skip
 
     _public_module = "holdfast"
     _transport: Transport
-    _lost: Signal[Reason] | None
+    _lost_signal: Signal[Reason] | None
 
     def __init__(
         self,
@@ -91,22 +91,22 @@ class Lock(BaseLock[_Task]):
         renew: bool,
     ) -> None:
         BaseLock.__init__(self, link, name, ttl_ms, wait_ms, options, session, renew)
-        self._client = link.owner()
+        self._client = link.client_ref()
         """A reference that keeps the client from being garbage collected, which would disconnect it."""
-        self._task: asyncio.Task[object] | None = None
+        self._block_task: asyncio.Task[object] | None = None
         """The task to cancel on a loss. It is set inside ``async with``."""
-        self._generator = 0
+        self._generator_id = 0
         """The id of the frame that entered the ``async with`` block, if that frame belongs to an asynchronous
         generator."""
         self._awaiter: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
-        self._call: AcquireCall | None = None
+        self._acquire_call: AcquireCall | None = None
         """The call that has acquired through this object. It is None once a block has the grant."""
-        self._callers: _Callers = ()
+        self._wait_for_callers: _Callers = ()
         """The tasks whose calls of ``wait_for`` ran the latest acquire."""
-        self._cancelled = False
-        self._cancelling = self._awaiter_cancelling = 0
-        """The ``cancelling()`` counts of ``_task`` and ``_awaiter`` when the block was entered."""
+        self._cancelled_by_loss = False
+        self._cancel_count = self._awaiter_cancel_count = 0
+        """The ``cancelling()`` counts of ``_block_task`` and ``_awaiter`` when the block was entered."""
 
     def _release_when_orphaned(self) -> None:
         self._transport.call_soon(self._release_if_owner_ended)
@@ -115,11 +115,11 @@ class Lock(BaseLock[_Task]):
         owner = self._owner
         if owner is not None and owner.done():
             # The caller goes on relying on an acquire that ran in a helper task.
-            owner = self._awaiter if self._call is None else self._call.task
+            owner = self._awaiter if self._acquire_call is None else self._acquire_call.task
         if owner is not None and not owner.done():
             owner.add_done_callback(self._release_if_owner_ended)
             return
-        was_held = self._remaining() > 0
+        was_held = self._remaining_s() > 0
         self.cancel_or_release()
         if was_held:
             text = f"lock {self._hold.name!r} was not released by the task that acquired it, which has ended"
@@ -129,14 +129,24 @@ class Lock(BaseLock[_Task]):
         """Reset the lock if the test kit has restarted the client, unless a running block has yet to see that it was
         lost."""
         transport, old = self._transport.latest(), self._hold
-        blocks = [handle._task for handle in self._handles if handle._task is not None and not handle._task.done()]
+        blocks = [
+            handle._block_task
+            for handle in self._handles
+            if handle._block_task is not None and not handle._block_task.done()
+        ]
         if transport is self._transport or any(not task.get_loop().is_closed() for task in blocks):
             return
-        if not old.core.closed and any(handle._remaining() or not handle.idle for handle in self._handles):
+        if not old.core.closed and any(handle._remaining_s() or not handle.idle for handle in self._handles):
             return  # The kit keeps the old transport open for this lock.
         # The listener is the ``Session``, whose module imports this one.
         session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
-        self._transport, self._task, self._awaiter, self._callers, self._cancelled = transport, None, None, (), False
+        self._transport, self._block_task, self._awaiter, self._wait_for_callers, self._cancelled_by_loss = (
+            transport,
+            None,
+            None,
+            (),
+            False,
+        )
         self._hold = transport.hold(
             transport.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews
         )
@@ -150,35 +160,39 @@ class Lock(BaseLock[_Task]):
     def _is_owned_by(self, owner: _Task | None) -> bool:
         if owner is None or self._owner is None:
             return False
-        return self._owner is owner or (self._owner.done() and (self._awaiter is owner or self._caller is owner))
+        return self._owner is owner or (
+            self._owner.done() and (self._awaiter is owner or self._wait_for_caller is owner)
+        )
 
     @property
-    def _caller(self) -> _Task | None:
+    def _wait_for_caller(self) -> _Task | None:
         """The task to which ``wait_for`` has returned the grant: the innermost caller that is still running."""
-        for task, _ in self._callers:
+        for task, _ in self._wait_for_callers:
             if not task.done():
                 return task
         return None
 
     @property
     def _is_orphaned(self) -> bool:
-        return super()._is_orphaned and (self._awaiter is None or self._awaiter.done()) and self._caller is None
+        return (
+            super()._is_orphaned and (self._awaiter is None or self._awaiter.done()) and self._wait_for_caller is None
+        )
 
-    def _heir_test(self) -> Callable[[_Task], bool] | None:
-        return None if self._call is None else self._call.includes
+    def _acquirer_predicate(self) -> Callable[[_Task], bool] | None:
+        return None if self._acquire_call is None else self._acquire_call.includes
 
-    def _is_of_caller(self, owner: _Task) -> bool:
-        return super()._is_of_caller(owner) or self._is_owned_by(direct_awaiter(owner))
+    def _belongs_to_caller(self, owner: _Task) -> bool:
+        return super()._belongs_to_caller(owner) or self._is_owned_by(direct_awaiter(owner))
 
     def _forget_owner(self) -> None:
-        self._owner, self._awaiter, self._callers = None, None, ()
+        self._owner, self._awaiter, self._wait_for_callers = None, None, ()
 
     def _handle_for(self, owner: _Task | None) -> Self:
         """Reuse the task's lock object, even if one of its acquires runs in a helper task of ``wait_for``."""
         others = self._other_handles or {}
         if owner is None or owner in others:
             return super()._handle_for(owner)
-        callers = wait_for_callers(owner)
+        callers = find_wait_for_callers(owner)
 
         def is_own(handle: Self) -> bool:
             return handle._is_owned_by(owner) or (
@@ -194,38 +208,38 @@ class Lock(BaseLock[_Task]):
         return handle
 
     def _may_enter(self, handle: Self, owner: _Task) -> bool:
-        call, runner, locks = handle._call, handle._owner, (self, handle)
+        call, runner, locks = handle._acquire_call, handle._owner, (self, handle)
         if call is None or handle._call_path is None or handle._is_acquiring:
             return handle._is_owned_by(owner)
         if runner is not None and runner is not call.task and not runner.done():
             return runner is owner  # It has awaited a coroutine that another task had created.
         if owner is call.task:
-            return handle.handed_out or introspection.continues_call(call.path, locks, owner)
+            return handle.is_preacquired or introspection.continues_call(call.path, locks, owner)
         if runner is None or not runner.done():
             return False
         is_result = introspection.has_returned(runner, locks)
-        for caller, _ in wait_for_callers(owner):
+        for caller, _ in find_wait_for_callers(owner):
             # In later versions of Python, ``wait_for(work())`` runs in the caller's task.
             if caller is call.task:
-                return call.has_started(owner) and handle._blocks_copies
-            if is_result and caller is handle._caller and introspection.was_started_with(owner, locks):
-                return handle._blocks_copies
+                return call.has_spawned(owner) and handle._excludes_copies
+            if is_result and caller is handle._wait_for_caller and introspection.was_started_with(owner, locks):
+                return handle._excludes_copies
         if is_result and (handle._awaiter is owner or introspection.caller_refers_to(runner, owner)):
             return True
         if call.has_returned_to(owner, locks):
-            return not self._recipients(call, handle)
+            return not self._tasks_using_grant(call, handle)
         # A task that runs only the acquire counts as the acquiring task, unless it is a helper that asyncio started.
-        has_ended = handle._caller is None if call.task is not runner and handle._awaiter else call.task.done()
-        is_given = has_ended and call.has_started(owner) and introspection.was_started_with(owner, locks)
-        return is_given and self._recipients(call, handle) == [owner]
+        has_ended = handle._wait_for_caller is None if call.task is not runner and handle._awaiter else call.task.done()
+        is_given = has_ended and call.has_spawned(owner) and introspection.was_started_with(owner, locks)
+        return is_given and self._tasks_using_grant(call, handle) == [owner]
 
-    def _recipients(self, call: AcquireCall, handle: Self) -> list[_Task]:
+    def _tasks_using_grant(self, call: AcquireCall, handle: Self) -> list[_Task]:
         """Return the tasks that may be working under the grant. A task that waits for its own grant is not."""
         waiting = {other._owner for other in self._handles if other._is_used}
-        return [task for task in call.recipients((self, handle)) if task not in waiting]
+        return [task for task in call.tasks_given_lock((self, handle)) if task not in waiting]
 
     @property
-    def _blocks_copies(self) -> bool:
+    def _excludes_copies(self) -> bool:
         """Whether a copy of this lock object has to wait for as long as this one holds the lock."""
         options = self._hold.options
         if options is not None and options.mode == Mode.PERMITS:
@@ -239,14 +253,14 @@ class Lock(BaseLock[_Task]):
         a helper of ``wait_for``, the same applies to the tasks that its callers create.
         """
         _add_context_handle(handle)
-        for _, context in wait_for_callers(self._transport.current_task()):
+        for _, context in find_wait_for_callers(self._transport.current_task()):
             with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
                 context.run(_add_context_handle, handle)
 
     def _inherited_handles(self) -> list[Self]:
         return [handle for ref in _context_handles.get() if (handle := ref()) is not None]
 
-    def _for_caller(self) -> Self:
+    def _caller_handle(self) -> Self:
         if self._transport.successor is not None:
             self._follow_restart()
         return self._find_handle(asyncio.current_task(self._transport.loop)) if self._other_handles else self
@@ -257,14 +271,14 @@ class Lock(BaseLock[_Task]):
 
         ``await lock.lost`` returns the reason, which is ``Reason.RELEASED`` after a normal release.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._check_unambiguous()
-        if handle._lost is None:
-            handle._lost = Signal()
+        if handle._lost_signal is None:
+            handle._lost_signal = Signal()
             hold = handle._hold
             if hold.token and hold.state in (IDLE, RELEASING, LOST):
-                handle._lost.set(hold.reason or Reason.RELEASED)
-        return handle._lost
+                handle._lost_signal.set(hold.reason or Reason.RELEASED)
+        return handle._lost_signal
 
     def on_lost(self, callback: LostCallback) -> None:
         """Register a function to call when the lock is lost, including when its session is ended.
@@ -323,13 +337,13 @@ class Lock(BaseLock[_Task]):
         path = None if call is None else call.path
         hold = self._hold
         core = hold.core
-        if self._is_new and type(self) is Lock and not returns_bool and core.ready:
+        if self._is_first_acquire and type(self) is Lock and not returns_bool and core.ready:
             # This is ``run_acquire`` for the usual case. A further coroutine or call is a measurable cost in a busy
             # process.
             transport = self._transport
             task = self._owner = transport.current_task()
-            self._call, self._call_path, self._callers = call, path, wait_for_callers(task)
-            self._is_new = False
+            self._acquire_call, self._call_path, self._wait_for_callers = call, path, find_wait_for_callers(task)
+            self._is_first_acquire = False
             core.check_acquire(hold.name, hold.options)
             waiter = transport.waiter()
             try:
@@ -347,14 +361,14 @@ class Lock(BaseLock[_Task]):
                 self._is_acquiring = False
             if hold.until_ms <= core.clock():
                 raise self._discard_lost_grant()
-            self._awaiter = direct_awaiter(task) or self._caller
+            self._awaiter = direct_awaiter(task) or self._wait_for_caller
             if call is not None and call.may_be_eager:
                 call.find_awaiters()
             return self
         wait_ms = wait_ms_of_call(blocking, wait) if returns_bool else None
         if not core.ready:
             self._follow_restart()
-            await self._wait_ready(wait_ms)
+            await self._prepare_transport(wait_ms)
         try:
             task, handle = self._transport.current_task(), self
             if self._other_handles is None and self.idle and not (self.in_block or self._awaits_release):
@@ -367,15 +381,15 @@ class Lock(BaseLock[_Task]):
             if (
                 not handle._is_valid or handle._owner is task
             ):  # else the grant keeps its owner, and AlreadyHeld is raised
-                handle._awaiter, handle._callers = None, wait_for_callers(task)
+                handle._awaiter, handle._wait_for_callers = None, find_wait_for_callers(task)
             if not handle._is_valid:
-                handle._call, handle._call_path = call, path
+                handle._acquire_call, handle._call_path = call, path
             try:
                 handle._is_acquiring = True
                 await handle.run_acquire(wait_ms)
             finally:
                 handle._is_acquiring = False
-            handle._awaiter = direct_awaiter(task) or handle._caller
+            handle._awaiter = direct_awaiter(task) or handle._wait_for_caller
             if call is not None and call.may_be_eager:
                 call.find_awaiters()
         except LockTimeout:
@@ -399,7 +413,7 @@ class Lock(BaseLock[_Task]):
             LockLost: If the lock has been lost.
             NotHeld: If the lock is not held.
         """
-        return self._hand_over(self._for_caller())
+        return self._hand_over(self._caller_handle())
 
     async def release(self) -> None:
         """Release the lock. Cancelling this call does not cancel the release.
@@ -411,11 +425,11 @@ class Lock(BaseLock[_Task]):
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         hold = self._hold
-        if self._unreleased or self._other_handles:
+        if self._unreleased_losses or self._other_handles:
             self._check_late_release(self._transport.current_task())
         if self._other_handles is not None:
             try:
-                await self._for_caller().release_or_raise()
+                await self._caller_handle().release_or_raise()
             finally:
                 self._prune_handles()
         elif type(self) is Lock and hold.until_ms > hold.core.clock():
@@ -438,7 +452,7 @@ class Lock(BaseLock[_Task]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._for_caller()._renew()
+        await self._caller_handle()._renew()
 
     async def extend(self, seconds: Seconds) -> None:
         """Renew the lease now with a new duration, which also applies to all later renewals.
@@ -452,7 +466,7 @@ class Lock(BaseLock[_Task]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._for_caller()._extend(seconds)
+        await self._caller_handle()._extend(seconds)
 
     async def locked(self) -> bool:
         """Ask the service whether the lock is held by any client.
@@ -463,7 +477,7 @@ class Lock(BaseLock[_Task]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await self._for_caller()._locked()
+        return await self._caller_handle()._query_locked()
 
     async def owned(self) -> bool:
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
@@ -474,7 +488,7 @@ class Lock(BaseLock[_Task]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await self._for_caller()._owned()
+        return await self._caller_handle()._query_owned()
 
     def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         """Decorate a coroutine function, so that each call of it runs under the lock.
@@ -495,7 +509,7 @@ class Lock(BaseLock[_Task]):
     async def __aenter__(self) -> Self:
         if not self._hold.core.ready:
             self._follow_restart()
-            await self._wait_ready()
+            await self._prepare_transport()
         task = self._transport.current_task()
         assert task is not None, "coroutines run in tasks"
         handle = self
@@ -512,17 +526,17 @@ class Lock(BaseLock[_Task]):
             raise AlreadyHeld(f"the lock object for {handle._hold.name!r} is already in a block: create another")
         handle.in_block = True
         handle._owner = task
-        handle._call = handle._call_path = None
+        handle._acquire_call = handle._call_path = None
         has_grant = False
         try:
-            handle._awaiter, handle._callers = None, wait_for_callers(task)
+            handle._awaiter, handle._wait_for_callers = None, find_wait_for_callers(task)
             if handle._hold.until_ms <= handle._hold.core.clock():
                 await handle.run_acquire()
             has_grant = True
-            handle._generator = generator_id(get_frame(1))
+            handle._generator_id = generator_id(get_frame(1))
             handle._start_block(task)
         except BaseException:
-            handle._task, handle.in_block = None, False
+            handle._block_task, handle.in_block = None, False
             if has_grant:  # a signal handler has raised
                 handle.cancel_or_release()
             self._prune_handles()
@@ -531,12 +545,12 @@ class Lock(BaseLock[_Task]):
 
     def _start_block(self, task: _Task) -> None:
         """Make a loss cancel ``task``."""
-        self.handed_out = self._cancelled = False
-        awaiter = self._awaiter = direct_awaiter(task) or (self._caller if self._callers else None)
+        self.is_preacquired = self._cancelled_by_loss = False
+        awaiter = self._awaiter = direct_awaiter(task) or (self._wait_for_caller if self._wait_for_callers else None)
         if awaiter is not None:
-            self._awaiter_cancelling = awaiter.cancelling()
-        self._cancelling = task.cancelling()
-        self._task = task
+            self._awaiter_cancel_count = awaiter.cancelling()
+        self._cancel_count = task.cancelling()
+        self._block_task = task
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
@@ -545,8 +559,8 @@ class Lock(BaseLock[_Task]):
         try:
             task = asyncio.current_task(self._transport.loop)
             handle = self._exiting_handle(task, get_frame(1)) if self._other_handles is not None else self
-            entered, handle._task = handle._task, None
-            cancelled, handle._cancelled = handle._cancelled, False
+            entering_task, handle._block_task = handle._block_task, None
+            cancelled, handle._cancelled_by_loss = handle._cancelled_by_loss, False
             handle._on_block_end(exc_type)
             loss_error = await handle.exit_block(lost_for_certain=cancelled)
         except (asyncio.CancelledError, HoldfastError):
@@ -555,23 +569,25 @@ class Lock(BaseLock[_Task]):
             # A signal handler has raised, perhaps before the release was sent.
             if handle is None:
                 handle = self._exiting_handle(asyncio.current_task(self._transport.loop), get_frame(1))
-            handle._task, handle.in_block = None, False
+            handle._block_task, handle.in_block = None, False
             handle.cancel_or_release()
             raise
         if self._other_handles is not None:
             self._prune_handles()
         if loss_error is not None:
-            handle._raise_loss(loss_error, exc, entered, cancelled=cancelled)
+            handle._raise_loss(loss_error, exc, entering_task, cancelled=cancelled)
 
     def _raise_loss(
-        self, loss_error: Exception, exc: BaseException | None, entered: _Task | None, *, cancelled: bool
+        self, loss_error: Exception, exc: BaseException | None, entering_task: _Task | None, *, cancelled: bool
     ) -> None:
-        """Raise ``loss_error`` at the end of the block that the task ``entered`` began, unless ``exc`` takes
+        """Raise ``loss_error`` at the end of the block that the task ``entering_task`` began, unless ``exc`` takes
         precedence."""
         if cancelled:
             task = asyncio.current_task(self._transport.loop)
             assert task is not None
-            cancelled_by_others = task.uncancel() > (self._cancelling if task is entered else self._awaiter_cancelling)
+            cancelled_by_others = task.uncancel() > (
+                self._cancel_count if task is entering_task else self._awaiter_cancel_count
+            )
             if exc is not None and (cancelled_by_others or type(exc) is not asyncio.CancelledError):
                 # The task was also cancelled from elsewhere, or the body raised its own error. Let that propagate.
                 return
@@ -582,31 +598,31 @@ class Lock(BaseLock[_Task]):
     def _exiting_handle(self, task: _Task | None, frame: FrameType) -> Self:
         """Return the lock object whose block ``task`` is leaving in ``frame``. Another task may have entered that
         block."""
-        entered = [handle for handle in self._handles if handle._task is not None]
+        entered = [handle for handle in self._handles if handle._block_task is not None]
         candidates = (
-            [handle for handle in entered if handle._generator == id(frame)]
+            [handle for handle in entered if handle._generator_id == id(frame)]
             or [handle for handle in entered if handle._body_task is task]
-            or [handle for handle in entered if handle._task is not None and handle._task.done()]
+            or [handle for handle in entered if handle._block_task is not None and handle._block_task.done()]
             or [handle for handle in entered if handle._body_task is direct_awaiter(task)]
             or (entered if len(entered) == 1 else [self])
         )
         return candidates[0]
 
     def _reset_lost_signal(self) -> None:
-        if self._lost is not None and self._lost.is_set():
-            self._lost = None
+        if self._lost_signal is not None and self._lost_signal.is_set():
+            self._lost_signal = None
 
     def _notify_release(self) -> None:
-        if self._lost is not None:
-            self._lost.set(Reason.RELEASED)
+        if self._lost_signal is not None:
+            self._lost_signal.set(Reason.RELEASED)
 
     def _notify_loss(self, reason: Reason) -> None:
-        if self._lost is not None:
-            self._lost.set(reason)
+        if self._lost_signal is not None:
+            self._lost_signal.set(reason)
         for callback in self._callbacks or ():
             self._transport.notify(callback, reason)
 
-    def _stop_block(self) -> None:
+    def _interrupt_block(self) -> None:
         task = self._body_task
         if task is None:
             return
@@ -623,11 +639,11 @@ class Lock(BaseLock[_Task]):
     def _body_task(self) -> _Task | None:
         """The task that runs the ``async with`` body. If the entering task has ended, this is the task that awaited
         it."""
-        return self._awaiter if self._task is not None and self._task.done() else self._task
+        return self._awaiter if self._block_task is not None and self._block_task.done() else self._block_task
 
     def _cancel_body(self, task: _Task) -> None:
-        if self._body_task is task and not self._cancelled:
-            self._cancelled = True
+        if self._body_task is task and not self._cancelled_by_loss:
+            self._cancelled_by_loss = True
             task.cancel()
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold
-from holdfast.core.runtime import Waiter, fail, settle
+from holdfast.core.runtime import Waiter, complete, fail
 from holdfast.errors import HoldfastError, LockLost, LockTimeout
 from holdfast.protocol.frames import Mode, Options, Reason
 from holdfast.protocol.limits import CACHE_TTL_MS_MAX
@@ -43,7 +43,7 @@ class NegativeCache:
         if name in self._entries:
             self._entries[name].waiters.append(waiter)
         elif len(self._entries) >= CACHED_MAX:
-            settle(waiter)
+            complete(waiter)
         else:
             entry = _Entry(self, self._core, name, waiter)
             entry.hold.acquire(entry, entry)
@@ -77,7 +77,7 @@ class _Entry:
     def set_result(self, result: object, /) -> None:
         waiters, self.waiters = self.waiters, []
         for waiter in waiters:
-            settle(waiter)
+            complete(waiter)
 
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from holdfast._steps.parallel import Attempt
-from holdfast._util.introspection import direct_awaiter, gathered_by, group_parent, is_same_site
+from holdfast._util.introspection import direct_awaiter, gathered_by, is_same_site, task_group_parent
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.client import ClientCore
@@ -75,23 +75,23 @@ class Holdings:
             for hold in _holds_in(core):
                 if hold.state is HELD and hold.renews and (owner := owner_of(hold)) is not None:
                     self._holds[owner].append(hold)
-        self._gatherers = {child: owner for owner in self._holds for child in gathered_by(owner)}
+        self._gather_parents = {child: owner for owner in self._holds for child in gathered_by(owner)}
 
-    def blocked_by(self, waiter: Owner, wanted: AnyHold) -> list[tuple[str, int]]:
-        """Return the name and token of each lock that stays held while ``waiter`` waits for ``wanted``."""
+    def blocked_by(self, waiter: Owner, awaited_hold: AnyHold) -> list[tuple[str, int]]:
+        """Return the name and token of each lock that stays held while ``waiter`` waits for ``awaited_hold``."""
         holds = [
             hold
             for owner in self._blocked_with(waiter)
             for hold in self._holds.get(owner, ())
             if hold.state is HELD and owner_of(hold) is owner
         ]
-        return [(hold.name, hold.token) for hold in holds if _is_kept_by_owner(hold, wanted)]
+        return [(hold.name, hold.token) for hold in holds if _is_kept_by_owner(hold, awaited_hold)]
 
     def _blocked_with(self, waiter: Owner) -> set[Owner]:
         """Return the waiter and all tasks that await it."""
         blocked, to_visit = {waiter}, [waiter]
         while to_visit and isinstance(task := to_visit.pop(), asyncio.Task):
-            for other in (direct_awaiter(task), self._gatherers.get(task), group_parent(task)):
+            for other in (direct_awaiter(task), self._gather_parents.get(task), task_group_parent(task)):
                 if other is not None and other not in blocked:
                     blocked.add(other)
                     to_visit.append(other)
@@ -103,16 +103,16 @@ def _holds_in(core: Core) -> Iterator[AnyHold]:
         yield from core.held.copy().values()
         return
     for group in core.groups.copy().values():
-        for token, lease in group.held.copy().items():
+        for token, lease in group.leases_by_token.copy().items():
             yield from (hold for hold in lease.holds_of(token) if isinstance(hold, Hold))
 
 
-def _is_kept_by_owner(hold: AnyHold, wanted: AnyHold) -> bool:
+def _is_kept_by_owner(hold: AnyHold, awaited_hold: AnyHold) -> bool:
     """Return whether the owner keeps the lock itself, as opposed to having left its release to other code."""
     lock = _lock_of(hold)
     if lock is None or isinstance(hold.listener, Attempt):
         return lock is not None
-    waiting = _lock_of(wanted)
+    waiting = _lock_of(awaited_hold)
     try:
         if waiting is None or getattr(lock, "_job", None) != getattr(waiting, "_job", None):
             return False  # An earlier job of the pool thread has acquired it.
@@ -120,7 +120,7 @@ def _is_kept_by_owner(hold: AnyHold, wanted: AnyHold) -> bool:
             return not lock._is_id_exposed
         if lock._is_id_exposed and not lock.in_block:  # The program may have passed the LockID to another process.
             return False
-        if lock.in_block or hold.name != wanted.name:
+        if lock.in_block or hold.name != awaited_hold.name:
             return True
         # A loop acquires a lock or a permit for each job, and leaves the release to the job's worker.
         held_at, wanted_at = lock._call_path, waiting._call_path

@@ -8,11 +8,11 @@ from types import TracebackType
 from typing import Self
 
 from holdfast._util.arguments import Seconds, wait_ms_of_call
-from holdfast._util.introspection import generator_id, get_frame, wait_for_callers
+from holdfast._util.introspection import find_wait_for_callers, generator_id, get_frame
 
 from .lineage import AcquireCall
 from .lock import Lock
-from .nesting import Grant, Level, Nesting
+from .nesting import NestedAcquire, Nesting, ReentrantGrant
 
 
 class ReentrantLock(Nesting, Lock):
@@ -24,49 +24,51 @@ class ReentrantLock(Nesting, Lock):
         except RuntimeError:  # A helper thread reads a property.
             return None
 
-    def _inherits(self, grant: Grant) -> bool:
-        call, task = grant.lock._call, self._current_owner()
-        return call is not None and task is not None and bool(call.has_started(task))
+    def _may_be_owners_helper(self, grant: ReentrantGrant) -> bool:
+        call, task = grant.lock._acquire_call, self._current_owner()
+        return call is not None and task is not None and bool(call.has_spawned(task))
 
-    def _grant_of(self, owner: Hashable) -> Grant | None:
+    def _grant_of(self, owner: Hashable) -> ReentrantGrant | None:
         grant = super()._grant_of(owner)
         if grant is not None and isinstance(grant.owner, asyncio.Task) and grant.owner.done():
-            grant.owner = grant.lock._caller or grant.owner  # Python 3.11's wait_for has returned it to its caller.
+            grant.owner = (
+                grant.lock._wait_for_caller or grant.owner
+            )  # Python 3.11's wait_for has returned it to its caller.
         return grant
 
-    def _start_in_task(self, level: Level, lock: Lock, owner: Hashable) -> None:
-        grant = self._record_grant(level, lock, owner)
-        for caller, _ in lock._callers:
-            if (known := self._grant_of(caller)) is None or not known.levels:
+    def _start_in_task(self, acquire: NestedAcquire, lock: Lock, owner: Hashable) -> None:
+        grant = self._record_grant(acquire, lock, owner)
+        for caller, _ in lock._wait_for_callers:
+            if (known := self._grant_of(caller)) is None or not known.acquires:
                 self._register(grant, caller)
 
     async def _acquire(self, call: AcquireCall | None, blocking: bool | None, wait: Seconds | None) -> Self | bool:
         returns_bool = blocking is not None or wait is not None
         if returns_bool:
             wait_ms_of_call(blocking, wait)  # A nested acquire validates its arguments too.
-        task, level = asyncio.current_task(), Level(self._callbacks)
+        task, acquire = asyncio.current_task(), NestedAcquire(self._callbacks)
         owner = task if call is None else call.task
-        may_nest = owner is task or any(caller is owner for caller, _ in wait_for_callers(task))
-        if not (may_nest and self._nest(level, owner)):
+        may_nest = owner is task or any(caller is owner for caller, _ in find_wait_for_callers(task))
+        if not (may_nest and self._nest(acquire, owner)):
             lock = self._new_lock()
             if not await lock._acquire(call, blocking, wait):
                 return False
-            self._start_in_task(level, lock, owner)
+            self._start_in_task(acquire, lock, owner)
         return True if returns_bool else self
 
     async def release(self) -> None:
         """End the latest acquire, and release the lock if that was the outermost one."""
-        level, grant = self._level_to_release()
-        if self._remove_level(level, is_release=True):
+        acquire, grant = self._acquire_to_release()
+        if self._remove_acquire(acquire, is_release=True):
             await grant.lock.release()
         elif not grant.lock._is_valid:
             raise grant.lock._not_held_error()
 
     async def __aenter__(self) -> Self:
-        task, level = asyncio.current_task(), Level(self._callbacks, True, generator_id(get_frame(1)))
-        grant = self._adopt(level, task) or self._nest(level, task)
+        task, acquire = asyncio.current_task(), NestedAcquire(self._callbacks, True, generator_id(get_frame(1)))
+        grant = self._adopt(acquire, task) or self._nest(acquire, task)
         if grant is None:
-            self._start_in_task(level, await self._new_lock().__aenter__(), task)
+            self._start_in_task(acquire, await self._new_lock().__aenter__(), task)
         elif not grant.lock.in_block:
             assert task is not None, "coroutines run in tasks"
             grant.lock._forget_owner()
@@ -77,14 +79,19 @@ class ReentrantLock(Nesting, Lock):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        level, grant = self._level_to_exit(generator_id(get_frame(1)))
+        acquire, grant = self._acquire_to_exit(generator_id(get_frame(1)))
         lock = grant.lock
-        self._remove_level(level)
-        if not grant.levels:
+        self._remove_acquire(acquire)
+        if not grant.acquires:
             await lock.__aexit__(exc_type, exc, traceback)
             return
-        entered, cancelled = lock._task, False
+        entered, cancelled = lock._block_task, False
         if not grant.has_block:  # An acquire outside the blocks keeps the lock.
-            cancelled, lock._cancelled, lock._task, lock.in_block = lock._cancelled, False, None, False
+            cancelled, lock._cancelled_by_loss, lock._block_task, lock.in_block = (
+                lock._cancelled_by_loss,
+                False,
+                None,
+                False,
+            )
         if not lock._is_valid:
             lock._raise_loss(lock._not_held_error(), exc, entered, cancelled=cancelled)

@@ -57,7 +57,7 @@ class Session:
 
     def _start(self, transport: Transport, ttl_ms: int, metadata: bytes) -> None:
         self._transport = transport
-        self._client = transport.owner()
+        self._client = transport.client_ref()
         self._id = transport.rng.randbytes(16)
         self._core = SessionCore(transport.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()

@@ -29,8 +29,8 @@ class _LostGrant:
     """A lost grant whose lock object was reused or forgotten before its release."""
 
     error: LockLost | NotHeld
-    is_heir: Callable[[Any], bool] | None
-    copy: weakref.ref[SharedLockObject[Any]] | None = None
+    is_acquirer_or_child: Callable[[Any], bool] | None
+    handle_ref: weakref.ref[SharedLockObject[Any]] | None = None
     """The forgotten lock object, through which the program may still release the grant."""
     is_released: bool = False
 
@@ -44,27 +44,28 @@ class SharedLockObject(Generic[Owner]):
 
     __slots__ = (
         "_awaits_release",
+        "_blocking_handle",
         "_is_release_counted",
         "_other_handles",
         "_owner",
-        "_unreleased",
-        "_waits_behind",
-        "handed_out",
+        "_unreleased_losses",
         "in_block",
+        "is_preacquired",
     )
 
     _owner: Owner | None
     """The task or thread that has acquired this object, or is about to."""
     _other_handles: dict[Owner | Self, Self] | None
     """The lock objects of the other tasks or threads, oldest first. One that has no owner is its own key."""
-    _unreleased: list[_LostGrant] | None
+    _unreleased_losses: list[_LostGrant] | None
     _is_release_counted: bool | None
-    """Whether this grant is already in ``_unreleased``, or a release that was rejected may have been meant for it."""
-    _waits_behind: weakref.ref[Self] | None
+    """Whether this grant is already in ``_unreleased_losses``, or a release that was rejected may have been meant for
+    it."""
+    _blocking_handle: weakref.ref[Self] | None
     """The lock object with the grant that the latest block was not allowed to enter."""
     _awaits_release: bool
     """Whether the grant was ended from outside, but its task or thread has not yet called release or left its block."""
-    handed_out: bool
+    is_preacquired: bool
     """Whether the lock is already acquired, as by ``try_lock``, and belongs to the first task or thread that enters it.
 
     :meta private:
@@ -100,13 +101,15 @@ class SharedLockObject(Generic[Owner]):
     def _not_held_error(self) -> LockLost | NotHeld:
         raise NotImplementedError
 
-    def _heir_test(self) -> Callable[[Owner], bool] | None:
+    def _acquirer_predicate(self) -> Callable[[Owner], bool] | None:
         """Return a test of whether a task has made the acquire of this object, or was started by it afterwards."""
         return None
 
-    def _is_of_caller(self, owner: Owner) -> bool:
+    def _belongs_to_caller(self, owner: Owner) -> bool:
         """Return whether the running code, which ``owner`` runs, is known to work for the grant of this object."""
-        return self._is_owned_by(owner) or ((is_heir := self._heir_test()) is not None and is_heir(owner))
+        return self._is_owned_by(owner) or (
+            (is_acquirer_or_child := self._acquirer_predicate()) is not None and is_acquirer_or_child(owner)
+        )
 
     def _expire_unless_released(self) -> None:
         raise NotImplementedError
@@ -137,9 +140,9 @@ class SharedLockObject(Generic[Owner]):
     # The state of one handle.
 
     @property
-    def _admits_first_block(self) -> bool:
+    def _block_may_adopt_grant(self) -> bool:
         """Whether rule 3 applies to this object."""
-        return self.handed_out
+        return self.is_preacquired
 
     @property
     def _is_used(self) -> bool:
@@ -151,7 +154,7 @@ class SharedLockObject(Generic[Owner]):
             return True
         if self.idle and not self._awaits_release:
             return False
-        return not (self.handed_out or self._is_orphaned) or self._is_valid
+        return not (self.is_preacquired or self._is_orphaned) or self._is_valid
 
     @property
     def _has_grant(self) -> bool:
@@ -208,7 +211,7 @@ class SharedLockObject(Generic[Owner]):
 
         That is one whose grant the block may enter, or else one through which it can acquire.
         """
-        if self._admits_first_block and self._is_valid and not self.in_block:
+        if self._block_may_adopt_grant and self._is_valid and not self.in_block:
             self._owner = owner
             return self
         handles, listed = self._handles, (self._other_handles or {}).get(owner)
@@ -220,15 +223,15 @@ class SharedLockObject(Generic[Owner]):
         others = [handle for handle in handles if handle._is_valid and not handle.in_block and handle not in own]
         enterable = next((handle for handle in grants + others if self._may_enter(handle, owner)), None)
         for handle in grants:
-            self._assign(handle, None)
+            self._set_owner(handle, None)
         if enterable is None:
             enterable = self._handle_for(owner)
-            enterable._waits_behind = next((weakref.ref(handle) for handle in grants + others), None)
+            enterable._blocking_handle = next((weakref.ref(handle) for handle in grants + others), None)
         else:
-            self._assign(enterable, owner)
+            self._set_owner(enterable, owner)
         return enterable
 
-    def _assign(self, handle: Self, owner: Owner | None) -> None:
+    def _set_owner(self, handle: Self, owner: Owner | None) -> None:
         """Give a lock object to another task or thread. With None, it only waits to be released."""
         handle._forget_owner()
         handle._owner = owner
@@ -261,27 +264,31 @@ class SharedLockObject(Generic[Owner]):
 
     def _save_unreported_loss(self, handle: Self) -> None:
         if (handle._is_granted or handle._awaits_release) and not handle._is_release_counted:
-            lost = _LostGrant(handle._not_held_error(), handle._heir_test())
+            lost = _LostGrant(handle._not_held_error(), handle._acquirer_predicate())
             if handle is not self:
-                lost.copy, handle._unreleased = weakref.ref(handle), [lost]
-            self._unreleased = [*(self._unreleased or ()), lost][-LOSSES_MAX:]
+                lost.handle_ref, handle._unreleased_losses = weakref.ref(handle), [lost]
+            self._unreleased_losses = [*(self._unreleased_losses or ()), lost][-LOSSES_MAX:]
             handle._is_release_counted = True
 
     def _check_late_release(self, owner: Owner | None) -> None:
         """Raise if ``owner`` may be releasing a lost grant that was left to it, and would end another one instead."""
-        for lost in self._unreleased or ():
-            lost.is_released |= lost.copy is not None and lost.copy() is self
+        for lost in self._unreleased_losses or ():
+            lost.is_released |= lost.handle_ref is not None and lost.handle_ref() is self
         handle = self._find_handle(owner)
-        if owner is None or handle._is_of_caller(owner) or (handle._is_granted and not handle._is_valid):
+        if owner is None or handle._belongs_to_caller(owner) or (handle._is_granted and not handle._is_valid):
             return
         if handle._is_valid:
             self._prune_handles()
-        self._unreleased = [each for each in self._unreleased or () if not each.is_released]
-        if not self._unreleased:
+        self._unreleased_losses = [each for each in self._unreleased_losses or () if not each.is_released]
+        if not self._unreleased_losses:
             return
-        inherited = [each for each in self._unreleased if each.is_heir is not None and each.is_heir(owner)]
-        loss = inherited[-1] if inherited else self._unreleased[0]
-        self._unreleased.remove(loss)
+        inherited = [
+            each
+            for each in self._unreleased_losses
+            if each.is_acquirer_or_child is not None and each.is_acquirer_or_child(owner)
+        ]
+        loss = inherited[-1] if inherited else self._unreleased_losses[0]
+        self._unreleased_losses.remove(loss)
         if handle._is_valid and not (inherited or handle.in_block):
             # If the program never releases lost grants, no further release will come for this one.
             handle._is_release_counted = True

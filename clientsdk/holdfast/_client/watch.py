@@ -18,7 +18,7 @@ class Watching:
 
     def __init__(self, link: Transport, target: str, *, prefix: bool) -> None:
         self._transport = link
-        self._client = link.owner()
+        self._client = link.client_ref()
         self._watch = Watch(link.core, target, prefix=prefix)
 
     def __repr__(self) -> str:

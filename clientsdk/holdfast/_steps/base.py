@@ -33,7 +33,7 @@ class StepTransport(Protocol):
     def trace(self) -> TraceContext | None: ...
     async def ready(self, limit_s: float = inf) -> None: ...
     async def pause(self, seconds: float) -> None: ...
-    def log(self, level: int, text: str, /, *what: object) -> None: ...
+    def log(self, level: int, text: str, /, *args: object) -> None: ...
 
 
 class WaitLimit:
@@ -43,7 +43,7 @@ class WaitLimit:
         self._clock = transport.core.clock
         self._until_ms = self._clock() + wait_ms if wait_ms < WAIT_MS_MAX else inf
         self.seconds = wait_ms / 1000 if wait_ms < WAIT_MS_MAX else None
-        self.only_tries = wait_ms == 0
+        self.is_nonblocking = wait_ms == 0
 
     @property
     def is_over(self) -> bool:
@@ -52,7 +52,7 @@ class WaitLimit:
     @property
     def left_ms(self) -> int:
         """The time limit for the next request, in milliseconds."""
-        return 0 if self.only_tries else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
+        return 0 if self.is_nonblocking else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
 
 
 class Recipe:

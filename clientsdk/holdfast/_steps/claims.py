@@ -53,7 +53,7 @@ SAME_GROUP_SHARE: Final = 0.9
 
 The remaining claims keep the other groups from starving.
 """
-REMEMBERED_MAX: Final = 4096
+HISTORY_ENTRIES_MAX: Final = 4096
 WITHDRAWAL: Final = Record(MarkKind.OFFER)
 
 
@@ -61,11 +61,11 @@ class History:
     """Hints that a client has collected from earlier claims. They only affect speed, and can be dropped at any time."""
 
     def __init__(self) -> None:
-        self.skipped: dict[tuple[str, int], float] = {}
+        self.skip_until_ms: dict[tuple[str, int], float] = {}
         """The time until which a group is not worth trying, by prefix and group number."""
         self.backoffs_ms: dict[str, float] = {}
         """For each claimed name, the backoff to apply if its work is left unfinished once more."""
-        self.finishing: GroupClient | None = None
+        self.last_done_group: GroupClient | None = None
         """The group for which a ``done(wait=False)`` has just been queued."""
 
 
@@ -145,7 +145,7 @@ class Claiming(Recipe):
 
     async def _run_steps(self, limit: WaitLimit) -> None:
         core, (names, prefix) = self._step_transport.core, self._choice
-        if not (names or prefix or limit.only_tries):
+        if not (names or prefix or limit.is_nonblocking):
             raise InvalidArgument("there are no names to wait for: pass at least one")
         if not core.ready:
             await self._step_transport.ready(limit.left_ms / 1000 or inf)
@@ -154,25 +154,25 @@ class Claiming(Recipe):
         for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
             core.check_permission(Kind.CLAIM, name, None)
         parallel = Parallel(self._step_transport)
-        core.on_table[parallel.wake] = None
+        core.table_callbacks[parallel.wake] = None
         try:
             await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
         finally:
-            del core.on_table[parallel.wake]
+            del core.table_callbacks[parallel.wake]
 
     async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
         core = self._step_transport.core
         routing = _Routing(core, self._choice)
         requests = routing.requests
         core.rng.shuffle(requests)
-        finishing, self._history.finishing = self._history.finishing, None
-        if finishing is not None and core.rng.random() < SAME_GROUP_SHARE:
-            requests.sort(key=lambda request: request.group is not finishing)
+        last_done_group, self._history.last_done_group = self._history.last_done_group, None
+        if last_done_group is not None and core.rng.random() < SAME_GROUP_SHARE:
+            requests.sort(key=lambda request: request.group is not last_done_group)
         promising: list[_Request] = []
         skipped: list[_Request] = []
         for request in requests:
             (skipped if self._is_skipped(request.group) else promising).append(request)
-        if limit.only_tries:
+        if limit.is_nonblocking:
             await self._try_each(parallel, routing, promising + skipped, limit)
             return
         if len(requests) > 1:
@@ -213,10 +213,10 @@ class Claiming(Recipe):
                     continue
                 for attempt in attempts:
                     self._skip(attempt.hold.group, SLOW_SKIPPED_MS)
-                if untried and (limit.only_tries or not limit.is_over):
+                if untried and (limit.is_nonblocking or not limit.is_over):
                     self._start(parallel, attempts, untried.popleft(), 0)
                     slow_at_ms = clock() + min(SLOW_MS, limit.left_ms or SLOW_MS)
-                elif attempts and limit.only_tries:
+                elif attempts and limit.is_nonblocking:
                     slow_at_ms = inf
                 else:
                     raise failure or LockTimeout(self._name, 0)
@@ -265,12 +265,12 @@ class Claiming(Recipe):
             failure = Unavailable(f"could not claim {self._name!r}; nothing is held: {hold.core.last_error}")
             failure.__cause__ = error
             return failure
-        return error or LockLost(hold.name, hold.token, hold.reason, hold.text)
+        return error or LockLost(hold.name, hold.token, hold.reason, hold.reason_text)
 
     def _adopt_first_held(self, attempts: _Attempts) -> bool:
         held = [attempt.hold for attempt in attempts if attempt.is_held]
         for hold in held:
-            self._history.skipped.pop((self._choice.prefix, hold.group.number), None)
+            self._history.skip_until_ms.pop((self._choice.prefix, hold.group.number), None)
         if held:
             self._adopt(held[0])
         return bool(held)
@@ -281,13 +281,18 @@ class Claiming(Recipe):
                 attempt.hold.cancel_or_release()
 
     def _is_skipped(self, group: GroupClient) -> bool:
-        return self._history.skipped.get((self._choice.prefix, group.number), -inf) > self._step_transport.core.clock()
+        return (
+            self._history.skip_until_ms.get((self._choice.prefix, group.number), -inf)
+            > self._step_transport.core.clock()
+        )
 
     def _skip(self, group: GroupClient, duration_ms: float) -> None:
-        if len(self._history.skipped) >= REMEMBERED_MAX:
-            self._history.skipped.clear()
+        if len(self._history.skip_until_ms) >= HISTORY_ENTRIES_MAX:
+            self._history.skip_until_ms.clear()
         if self._choice.prefix:
-            self._history.skipped[self._choice.prefix, group.number] = self._step_transport.core.clock() + duration_ms
+            self._history.skip_until_ms[self._choice.prefix, group.number] = (
+                self._step_transport.core.clock() + duration_ms
+            )
 
 
 def _cancel_attempts(attempts: _Attempts, requests: list[_Request]) -> None:

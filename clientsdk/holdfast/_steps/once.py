@@ -55,8 +55,8 @@ class JobStart(Recipe):
         if not self._retry:
             # All callers of a window send the same value here, so the service accepts it from only one of them.
             await self._mark_if_due(self._window_ms, limit)
-            if self._record.value > self._window_ms:
-                await self._mark(self._record.value, limit.left_ms)
+            if self._window_record.value > self._window_ms:
+                await self._mark(self._window_record.value, limit.left_ms)
         self._check_held()
 
     async def _acquire_job_lock(self, limit: WaitLimit) -> None:
@@ -88,7 +88,7 @@ class JobStart(Recipe):
             raise NotDue(self._name, running=False)
 
     @property
-    def _record(self) -> Record:
+    def _window_record(self) -> Record:
         ttl_ms = mark_ttl_ms(self._windows.longest_ms + CLOCK_ALLOWANCE_MS)
         return Record(MarkKind.WINDOW, self._windows.mark_for_call(self._called_ms), ttl_ms)
 
@@ -96,6 +96,6 @@ class JobStart(Recipe):
         """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
         [(status, last_ms, _)] = await request_each(
             self._step_transport, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
-            ttl_ms=self._record.ttl_ms, wait_ms=wait_ms,
+            ttl_ms=self._window_record.ttl_ms, wait_ms=wait_ms,
         )  # fmt: skip
         return None if status == Status.OK else last_ms

@@ -11,7 +11,7 @@ from holdfast.core.call import Answer, CoordinatingCall
 from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
-from holdfast.core.runtime import Waiter, settle
+from holdfast.core.runtime import Waiter, complete
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_change
 from holdfast.protocol.frames import Kind, Options, Reason, Status
@@ -56,13 +56,13 @@ class Parallel:
         reporter.acquired.count += 1
 
     def wake(self) -> None:
-        settle(self._waiter)
+        complete(self._waiter)
 
     async def wait_for_change(self, limit_ms: float = inf) -> None:
         """Wait until a request completes or a lock is lost, for at most ``limit_ms``."""
         waiter = self._waiter = self._transport.waiter()
         if limit_ms != inf:
-            self._transport.core.after(limit_ms, partial(settle, waiter))
+            self._transport.core.after(limit_ms, partial(complete, waiter))
         await waiter
 
 
@@ -112,7 +112,7 @@ class Attempt(Pending):
 
     @property
     def is_held(self) -> bool:
-        self.hold.check_clock()
+        self.hold.check_expiry()
         return self.hold.state is HELD
 
     def hold_lost(self, reason: Reason, text: str) -> None:
@@ -165,7 +165,7 @@ async def request_each(
                     exceeded = error
         finally:
             for _, call in calls:
-                settle(call)  # cancels the calls that have no response yet
+                complete(call)  # cancels the calls that have no response yet
         # Throttling may have left no time for a quota share to arrive, so retry as long as there is progress.
         if exceeded is not None and len(answers) == answered_before:
             raise exceeded

@@ -17,7 +17,7 @@ from holdfast._sync.agent_threads import BlockingAgentTransport, CompletedWaiter
 from holdfast._sync.process import OWNER_CHECK_MS, ProcessClient, ThreadTransport
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
-from holdfast._util.process_id import PROCESS
+from holdfast._util.process_id import FORK_MARKER
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.backend import BackendHold
@@ -56,7 +56,7 @@ class AgentProcess(ProcessClient):
             transport = self._agent
             if transport is None or transport.core.closed:
                 transport = self._agent = BlockingAgentTransport(address, api_key, timeout_s, router_client, telemetry)
-                transport.core.pool.describe(process())
+                transport.core.pool.set_process_info(process())
                 # This finalizer only keeps the transport alive. Otherwise the garbage collector would close its sockets
                 # before __del__ runs.
                 weakref.finalize(self, id, transport)
@@ -72,7 +72,7 @@ class AgentProcess(ProcessClient):
     def transport(self) -> ThreadTransport:
         agent = self._agent
         if agent is self._transport and agent is not None:  # noqa: SIM102 - every lock takes this path three times
-            if not agent.is_broken if agent.has_routers else agent.core.owner == PROCESS[0]:
+            if not agent.is_broken if agent.has_routers else agent.core.creator_marker == FORK_MARKER[0]:
                 return agent
         if boottime_ms() >= self._recheck_at_ms:
             self._transport = None  # Locks that are held through a router stay there.
@@ -104,7 +104,7 @@ class AgentProcess(ProcessClient):
     def release_at_exit(self) -> None:
         # The agent's transport may hold locks even during a fallback. The router's client releases its own locks.
         agent = self._agent
-        if agent is not None and not agent.core.closed and agent.core.keeps_alive:
+        if agent is not None and not agent.core.closed and agent.core.needs_exit_cleanup:
             agent.run(agent.release_at_exit())
 
     def release_when_orphaned(
@@ -115,7 +115,7 @@ class AgentProcess(ProcessClient):
 
     def schedule_expiry_check(self, transport: ThreadTransport, hold: BackendHold) -> None:
         if transport is self._agent and hold.until_ms:
-            transport.core.after(hold.until_ms - boottime_ms() + OWNER_CHECK_MS, hold.check_clock)
+            transport.core.after(hold.until_ms - boottime_ms() + OWNER_CHECK_MS, hold.check_expiry)
 
     def get_cached(self, name: str) -> LockInfo:
         """Read through the agent's cache. Use the process's own cache if the agent has ended or does not support
@@ -133,12 +133,12 @@ class AgentProcess(ProcessClient):
 
     def release(self, lock_id: str) -> bool:
         transport = self._agent
-        if transport is None or transport.core.closed or not (transport.core.held or transport.core.lost):
+        if transport is None or transport.core.closed or not (transport.core.held or transport.core.lost_holds):
             return False
         core = transport.core
         parsed_id = parse_lock_id(lock_id, core.tenant, core.signing_key)
         key = (parsed_id.name, parsed_id.token)
-        hold = core.held.get(key) or core.lost.get(key)
+        hold = core.held.get(key) or core.lost_holds.get(key)
         if hold is None:
             return False
         if hold.state is HELD:

@@ -29,7 +29,7 @@ from holdfast._transport.threads import CallbackThread, start_thread
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
-from holdfast._util.process_id import PROCESS, this_process
+from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_keys import KeyFollower
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
 _THREAD_NAME: Final = "holdfast agent"
-_EXHAUSTED: Final = cast(Generator[None, None, None], iter(()))
+_EMPTY_ITERATOR: Final = cast(Generator[None, None, None], iter(()))
 """An exhausted iterator. ``await`` accepts it, and it is cheaper than a new generator."""
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class CompletedWaiter:
     def __await__(self) -> Generator[None, None, None]:
         if self._error is not None:
             raise self._error
-        return _EXHAUSTED
+        return _EMPTY_ITERATOR
 
 
 class BlockingAgentTransport:
@@ -111,10 +111,12 @@ class BlockingAgentTransport:
         self._connections: WeakSet[AgentConnection] = WeakSet()
         keys = key_source_of(api_key)
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
-        this_process()
+        current_fork_marker()
         install_exit_handlers()
         self._throttle_log = ThrottleLog(boottime_ms, self.log)
-        self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        self.core = AgentCore(
+            self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
+        )
         if keys.has_file:
             self.core.pool.key_file = KeyFollower(keys, self.core)
         self.core.on_connection = self._notify_listeners
@@ -150,7 +152,7 @@ class BlockingAgentTransport:
             try:
                 while core.wake_ms != inf and not core.closed:
                     left_ms = core.wake_ms - boottime_ms()
-                    if left_ms <= 0 or core.has_jumped:
+                    if left_ms <= 0 or core.has_clock_jumped:
                         core.advance()
                     else:  # Sleep only briefly, because this timeout does not advance while the machine is suspended.
                         self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
@@ -167,7 +169,7 @@ class BlockingAgentTransport:
         if self.core.acquiring and not self.core.closing and deadlocks.holds_locks():
             transport = self._router_client.transport
             if isinstance(reporter := getattr(transport, "wait_reporter", None), deadlocks.WaitReporter):
-                reporter.raise_if_chosen()
+                reporter.raise_if_victim()
                 reporter.agent = self.core
                 transport.call_in_background(reporter.start)
 
@@ -232,14 +234,17 @@ class BlockingAgentTransport:
             raise
 
     def notify(self, callback: Callable[[T], object], value: T) -> None:
-        """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
+        """Run a non-blocking callback in a background thread.
+
+        Use :meth:`submit_user_callback` for the program's own callbacks.
+        """
         self._notifications.submit(partial(callback, value))
 
-    def call_back(self, callback: Callable[[T], object], value: T) -> None:
+    def submit_user_callback(self, callback: Callable[[T], object], value: T) -> None:
         self._callbacks.submit(partial(run_user_callback, callback, value))
 
-    def watch(self) -> None:
-        self.core.watch()
+    def watch_losses(self) -> None:
+        self.core.watch_losses()
 
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
@@ -254,7 +259,7 @@ class BlockingAgentTransport:
         """Connect unless ``lazy`` is set. Raise an error if the agent or the service behind it is unavailable."""
         if not lazy:
             pool = self.core.pool
-            pool.idle.append(await pool.connect(boottime_ms() + self.core.timeout_ms))
+            pool.idle_connections.append(await pool.connect(boottime_ms() + self.core.timeout_ms))
 
     @property
     def is_broken(self) -> bool:
@@ -268,16 +273,16 @@ class BlockingAgentTransport:
     def is_connected(self) -> bool:
         pool = self.core.pool
         pool.read_losses()  # This also detects that the agent has exited.
-        return bool(pool.idle) or self.is_there()
+        return bool(pool.idle_connections) or self.is_there()
 
     def listen(self, callback: Callable[[bool], object]) -> None:
         """Call ``callback(connected)`` whenever the connection to the agent is opened or lost."""
         self._listeners.append(callback)
-        self.core.watch()
+        self.core.watch_losses()
 
     def _notify_listeners(self, connected: bool) -> None:
         for callback in self._listeners:
-            self.call_back(callback, connected)
+            self.submit_user_callback(callback, connected)
 
     async def ready(self, limit_s: float) -> None:
         """Return immediately, because each request connects to the agent by itself."""

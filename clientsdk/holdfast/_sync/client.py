@@ -17,7 +17,7 @@ from holdfast._client.revoking import force_release, notify_of_steal
 from holdfast._steps.gate import DEFAULT_GATE_KEEP
 from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
-from holdfast._util.blocks import Block, watch_block, watched
+from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast.errors import LockTimeout
 from holdfast.protocol.limits import LIST_PAGE_MAX
 
@@ -43,7 +43,7 @@ class Client:
         """The client that talks to a router."""
         self._holder = holder or process
         """The client that holds ordinary locks. If the URL names an agent, it talks to the agent."""
-        self._block: Block | None = None
+        self._block: WithBlock | None = None
 
     @property
     def _client(self) -> holdfast.Client:
@@ -59,7 +59,7 @@ class Client:
         self._block = watch_block(self, self._close_in_background)
         return self
 
-    @watched
+    @detect_skipped_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -238,7 +238,7 @@ class Client:
             lock.acquire()
         except LockTimeout:
             return None
-        lock.handed_out = True
+        lock.is_preacquired = True
         return lock
 
     @overload
@@ -393,7 +393,7 @@ class Client:
             renew=renew,
         )
         lock._with_max_duration(max_duration)._bind(holder, core, 0).acquire()
-        lock.end_steal()
+        lock.clear_steal_options()
         if now and (agent := self._holder.agent_core) is not None:
             self._process.run(notify_of_steal(self._client._transport, name, lock._hold.token, reason, agent))
         return lock
@@ -619,7 +619,7 @@ class Client:
             claim = claim.acquire()
         except LockTimeout:
             return None
-        claim.handed_out = True
+        claim.is_preacquired = True
         return claim
 
     def offer(self, *names: str) -> int:

@@ -13,10 +13,17 @@ from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.decorators import locked_function
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.arguments import Seconds, wait_ms_of_call
-from holdfast._util.blocks import Block, watch_block, watched
+from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast._util.clock import boottime_ms
-from holdfast._util.introspection import CallPath, call_path, continues_call, current_job, get_frame, is_context_manager
-from holdfast._util.process_id import this_process
+from holdfast._util.introspection import (
+    CallPath,
+    call_path,
+    continues_call,
+    current_pool_job,
+    get_frame,
+    is_context_manager,
+)
+from holdfast._util.process_id import current_fork_marker
 from holdfast.core.backend import BackendHold
 from holdfast.core.grant import IDLE
 from holdfast.core.lock import SessionOfLocks
@@ -42,8 +49,8 @@ class Lock(BaseLock[threading.Thread]):
 
     _public_module = "holdfast.sync"
     _transport: ThreadTransport
-    _lost: threading.Event | None
-    _block: Block | None = None
+    _lost_signal: threading.Event | None
+    _block: WithBlock | None = None
     """The ``with`` statement that has entered this lock object. It is cleared when ``__exit__`` begins."""
     _ends_when_dropped = False
     """Whether the lock was entered by an ``ExitStack`` or another context manager, which keeps it until its own
@@ -63,7 +70,7 @@ class Lock(BaseLock[threading.Thread]):
         self._process = process
         self._session = session
         self._max_hold_ms = max_hold_ms
-        self._process_marker = this_process()
+        self._process_marker = current_fork_marker()
         """The marker of the process to which the grants of this object belong."""
         self._restarts = process.restarts
         self._handles_mutex = threading.RLock()
@@ -85,20 +92,22 @@ class Lock(BaseLock[threading.Thread]):
     def _follow_transport(self) -> None:
         """Switch to the current transport. A held lock stays on its old one until it is released, except in a forked
         child."""
-        if self._transport is self._process.transport or self._remaining():
+        if self._transport is self._process.transport or self._remaining_s():
             return
-        is_forked = self._process_marker != this_process()
+        is_forked = self._process_marker != current_fork_marker()
         if is_forked:
-            self._process_marker, self._handles_mutex = this_process(), threading.RLock()
+            self._process_marker, self._handles_mutex = current_fork_marker(), threading.RLock()
         with self._handles_mutex:
             predates_restart = self._predates_restart
             if is_forked or predates_restart or not any(handle._is_used for handle in self._handles):
-                lost = self._find_handle(threading.current_thread())._lost  # the program may have kept this event
+                lost = self._find_handle(
+                    threading.current_thread()
+                )._lost_signal  # the program may have kept this event
                 if predates_restart and lost is not None:
                     lost.clear()
                 self._switch_transport()
                 self._reset()
-                self._lost = lost
+                self._lost_signal = lost
 
     @property
     def _predates_restart(self) -> bool:
@@ -119,24 +128,24 @@ class Lock(BaseLock[threading.Thread]):
             # Another object takes over the old hold, so that its end is not mistaken for the end of the new one.
             old_handle = self._clone()
             old_handle._hold, old_handle._is_id_exposed = old, True
-            if self._lost is not None and self._is_granted:
+            if self._lost_signal is not None and self._is_granted:
                 # Set the event here, because the other object could set it after the next acquire has cleared it.
-                self._lost.set()
-            old.listen(old_handle)
+                self._lost_signal.set()
+            old.set_listener(old_handle)
             self._transport.call_in_background(old_handle._release_old_hold)
         session = self._session() if self._session is not None else None
         hold = transport.hold(transport.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
         hold.limit_silence(self._max_hold_ms)
-        self._transport, self._hold, self._released_by_id = transport, hold, None
+        self._transport, self._hold, self._id_release_waiter = transport, hold, None
         self._restarts = self._process.restarts
 
-    def _unused_hold(self) -> BackendHold:
-        hold = super()._unused_hold()
+    def _new_idle_hold(self) -> BackendHold:
+        hold = super()._new_idle_hold()
         hold.limit_silence(self._max_hold_ms)
         return hold
 
     def _release_old_hold(self) -> None:
-        self._hold.check_clock()
+        self._hold.check_expiry()
         self.cancel_or_release()
 
     def _run(self, step: Coroutine[Any, Any, T]) -> T:
@@ -152,24 +161,24 @@ class Lock(BaseLock[threading.Thread]):
     def _may_enter(self, handle: Self, owner: threading.Thread) -> bool:
         if handle._owner is not owner:
             return False
-        return handle.handed_out or handle._call_path is None or continues_call(handle._call_path, (self, handle))
+        return handle.is_preacquired or handle._call_path is None or continues_call(handle._call_path, (self, handle))
 
-    def _is_of_caller(self, owner: threading.Thread) -> bool:
-        return self._owner is owner and self._job == current_job()
+    def _belongs_to_caller(self, owner: threading.Thread) -> bool:
+        return self._owner is owner and self._job == current_pool_job()
 
     def _disown_earlier_jobs(self, thread: threading.Thread, job: object) -> None:
         """Take from a pool thread the lock objects that it has used for other jobs."""
         for handle in self._handles:
             if handle._owner is thread and handle._job != job:
-                self._assign(handle, None)
+                self._set_owner(handle, None)
 
     def _clone(self) -> Self:
         return super()._clone()._bind(self._process, self._session, self._max_hold_ms)
 
-    def _remaining(self) -> float:
-        return 0.0 if self._is_cancelled else super()._remaining()
+    def _remaining_s(self) -> float:
+        return 0.0 if self._is_cancelled else super()._remaining_s()
 
-    def _for_caller(self) -> Self:
+    def _caller_handle(self) -> Self:
         # A loss is reported until the next acquire.
         if self._transport is not self._process.transport and (not self._hold.reason or self._predates_restart):
             self._follow_transport()
@@ -177,7 +186,7 @@ class Lock(BaseLock[threading.Thread]):
             return self
         with self._handles_mutex:
             handle = self._find_handle(threading.current_thread())
-            is_stale = handle._job is not None and not handle._has_grant and handle._job != current_job()
+            is_stale = handle._job is not None and not handle._has_grant and handle._job != current_pool_job()
             return self._find_handle(None) if is_stale else handle
 
     # Losses.
@@ -190,18 +199,18 @@ class Lock(BaseLock[threading.Thread]):
             LockLost: If the lock was lost.
             NotHeld: If the lock was released or never acquired.
         """
-        self._for_caller()._transport.watch()  # a release by this id waits for this client's confirmation
+        self._caller_handle()._transport.watch_losses()  # a release by this id waits for this client's confirmation
         return super().id
 
     @property
     def lost(self) -> threading.Event:
         """An event that is set when the lock is lost. A release through this object does not set it."""
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._check_unambiguous()
-        handle._transport.watch()
+        handle._transport.watch_losses()
         with handle._handles_mutex:
-            event = handle._lost = handle._lost or threading.Event()
-            if handle._hold.reason or handle._released_by_id is not None:
+            event = handle._lost_signal = handle._lost_signal or threading.Event()
+            if handle._hold.reason or handle._id_release_waiter is not None:
                 event.set()
         return event
 
@@ -214,24 +223,24 @@ class Lock(BaseLock[threading.Thread]):
             callback: The function. It receives the :class:`~holdfast.Reason`. Callbacks run one after another in a
                 thread of the client, and may use the client.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         with self._handles_mutex:
             self._add_callback(callback)
         if handle._hold.reason:
-            handle._transport.call_back(callback, handle._hold.reason)
-        handle._transport.watch()
+            handle._transport.submit_user_callback(callback, handle._hold.reason)
+        handle._transport.watch_losses()
 
     def _notify_loss(self, reason: Reason) -> None:
-        if self._lost is not None or self._callbacks:
+        if self._lost_signal is not None or self._callbacks:
             callbacks = list(self._callbacks or ())
             self._transport.notify(partial(self._deliver_loss, self._hold.token, callbacks), reason)
 
     def _deliver_loss(self, token: int, callbacks: list[LostCallback], reason: Reason) -> None:
         with self._handles_mutex:
-            if self._lost is not None and self._hold.token == token:  # else the lock has been acquired again
-                self._lost.set()
+            if self._lost_signal is not None and self._hold.token == token:  # else the lock has been acquired again
+                self._lost_signal.set()
         for callback in callbacks:
-            self._transport.call_back(callback, reason)
+            self._transport.submit_user_callback(callback, reason)
 
     # Acquiring.
 
@@ -278,7 +287,7 @@ class Lock(BaseLock[threading.Thread]):
         transport = self._process.transport
         if self._transport is not transport:
             self._follow_transport()
-        handle, thread, job = None, threading.current_thread(), current_job()
+        handle, thread, job = None, threading.current_thread(), current_pool_job()
         try:
             with self._handles_mutex:
                 if (
@@ -292,26 +301,26 @@ class Lock(BaseLock[threading.Thread]):
                 else:
                     self._disown_earlier_jobs(thread, job)
                     handle = self._handle_for(thread)
-                if not handle._remaining():  # else the grant keeps its call, and AlreadyHeld is raised
+                if not handle._remaining_s():  # else the grant keeps its call, and AlreadyHeld is raised
                     handle._call_path, handle._job = path, job
                 handle._is_acquiring = True
-            handle._acquire_here(wait_ms, transport)
+            handle._acquire_with_fallback(wait_ms, transport)
         except BaseException as error:
             if handle is None:
                 raise  # this object itself may be in use by another thread
             if isinstance(error, AlreadyHeld):
                 handle._is_acquiring = False  # this thread keeps what it acquired before
             else:
-                self._cancel_or_release_place(handle)
+                self._cancel_or_release_handle(handle)
             raise
         return handle
 
-    def _acquire_here(self, wait_ms: int | None, transport: ThreadTransport) -> None:
+    def _acquire_with_fallback(self, wait_ms: int | None, transport: ThreadTransport) -> None:
         """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names one.
 
         ``transport`` is the process's current transport, which the caller has just looked up.
         """
-        if self._transport is not transport and not self._remaining():
+        if self._transport is not transport and not self._remaining_s():
             self._switch_transport()
         started_ms, definite = boottime_ms(), True
         while True:
@@ -329,16 +338,16 @@ class Lock(BaseLock[threading.Thread]):
                     raise
                 started_ms = now_ms
                 self._switch_transport()
-        if self._lost is not None or self._callbacks:
-            self._transport.watch()  # the program may have subscribed to losses on an earlier transport
-        if self._lost is not None and self._lost.is_set():
+        if self._lost_signal is not None or self._callbacks:
+            self._transport.watch_losses()  # the program may have subscribed to losses on an earlier transport
+        if self._lost_signal is not None and self._lost_signal.is_set():
             with self._handles_mutex:
                 if not self._hold.reason:  # else it has been lost again
-                    self._lost.clear()
+                    self._lost_signal.clear()
         self._grant_count += 1
         self._is_acquiring = self._is_cancelled = False
 
-    def _cancel_or_release_place(self, handle: Self) -> None:
+    def _cancel_or_release_handle(self, handle: Self) -> None:
         """Clean up after a call that failed or was interrupted, so that no lock is held without the caller knowing."""
         try:
             handle._is_cancelled = True
@@ -365,7 +374,7 @@ class Lock(BaseLock[threading.Thread]):
             LockLost: If the lock has been lost.
             NotHeld: If the lock is not held.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         with self._handles_mutex:
             return self._hand_over(handle)
 
@@ -378,8 +387,8 @@ class Lock(BaseLock[threading.Thread]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
-        if self._unreleased or self._other_handles:
-            self._for_caller()  # After a fork, this replaces the mutex.
+        if self._unreleased_losses or self._other_handles:
+            self._caller_handle()  # After a fork, this replaces the mutex.
             with self._handles_mutex:
                 self._check_late_release(threading.current_thread())
         self._run_release(type(self).release_or_raise)
@@ -388,15 +397,15 @@ class Lock(BaseLock[threading.Thread]):
         """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
         handle = snapshot = None
         try:
-            is_plain = self._other_handles is None and self._transport is self._process.transport
-            handle = self if is_plain else self._for_caller()
+            is_fast_path = self._other_handles is None and self._transport is self._process.transport
+            handle = self if is_fast_path else self._caller_handle()
             snapshot = (handle._owner, handle._grant_count)
-            (self._transport.run if is_plain else handle._run)(step(handle))
+            (self._transport.run if is_fast_path else handle._run)(step(handle))
         except BaseException:
-            handle = self._for_caller() if handle is None else handle
+            handle = self._caller_handle() if handle is None else handle
             with self._handles_mutex:
                 if not handle._is_reused_since(snapshot):
-                    self._cancel_or_release_place(handle)
+                    self._cancel_or_release_handle(handle)
             raise
         if self._other_handles:
             with self._handles_mutex:
@@ -417,7 +426,7 @@ class Lock(BaseLock[threading.Thread]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._run(handle._renew())
 
     def extend(self, seconds: Seconds) -> None:
@@ -432,7 +441,7 @@ class Lock(BaseLock[threading.Thread]):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._run(handle._extend(seconds))
 
     def locked(self) -> bool:
@@ -444,8 +453,8 @@ class Lock(BaseLock[threading.Thread]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        handle = self._for_caller()
-        return handle._run(handle._locked())
+        handle = self._caller_handle()
+        return handle._run(handle._query_locked())
 
     def owned(self) -> bool:
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
@@ -456,8 +465,8 @@ class Lock(BaseLock[threading.Thread]):
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        handle = self._for_caller()
-        return handle._run(handle._owned())
+        handle = self._caller_handle()
+        return handle._run(handle._query_owned())
 
     # Blocks.
 
@@ -481,7 +490,7 @@ class Lock(BaseLock[threading.Thread]):
         if self._transport is not transport:
             self._follow_transport()
         handle, entered, is_acquiring = self, False, False
-        thread, job = threading.current_thread(), current_job()
+        thread, job = threading.current_thread(), current_pool_job()
         try:
             with self._handles_mutex:
                 is_unused = self._hold.state is IDLE and not (
@@ -503,29 +512,29 @@ class Lock(BaseLock[threading.Thread]):
                 block.clean_up = handle._end_interrupted_block
             handle._block = block
             handle._ends_when_dropped = block is None and is_context_manager(get_frame(1))
-            handle.handed_out = False
-            if handle._hold.state is IDLE or not handle._remaining():
+            handle.is_preacquired = False
+            if handle._hold.state is IDLE or not handle._remaining_s():
                 is_acquiring = handle._is_acquiring = True
-                handle._acquire_here(None, transport)
+                handle._acquire_with_fallback(None, transport)
         except BaseException:
             if entered:
                 handle._block, handle.in_block = None, False
             if is_acquiring:
-                self._cancel_or_release_place(handle)
+                self._cancel_or_release_handle(handle)
             raise
         return handle
 
-    @watched
+    @detect_skipped_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         handle = snapshot = None
         try:
-            is_plain = self._other_handles is None and self._transport is self._process.transport
-            handle = self if is_plain else self._exiting_handle(get_frame(1))
+            is_fast_path = self._other_handles is None and self._transport is self._process.transport
+            handle = self if is_fast_path else self._exiting_handle(get_frame(1))
             snapshot, handle._block = (handle._owner, handle._grant_count), None
             handle._on_block_end(kind)
-            loss_error = (self._transport.run if is_plain else handle._run)(handle.exit_block())
+            loss_error = (self._transport.run if is_fast_path else handle._run)(handle.exit_block())
         except BaseException:
             handle = self._exiting_handle(get_frame(1)) if handle is None else handle
             if not handle._is_reused_since(snapshot):
@@ -540,7 +549,7 @@ class Lock(BaseLock[threading.Thread]):
     def _exiting_handle(self, frame: FrameType) -> Self:
         """Return the lock object whose block ``frame`` is leaving. A generator may have entered the block in another
         thread."""
-        own_handle = self._for_caller()
+        own_handle = self._caller_handle()
         if self._other_handles and (own_handle._block is None or own_handle._block.frame_id != id(frame)):
             with self._handles_mutex:
                 for handle in self._handles:
@@ -552,7 +561,7 @@ class Lock(BaseLock[threading.Thread]):
         """Release this object's grant without waiting, because its block has ended without completing
         :meth:`exit_block`."""
         try:
-            if self._process_marker == this_process():  # else the grant is the parent's
-                self._cancel_or_release_place(self)
+            if self._process_marker == current_fork_marker():  # else the grant is the parent's
+                self._cancel_or_release_handle(self)
         finally:
             self._block, self.in_block = None, False

@@ -43,7 +43,7 @@ class ThreadCore(Backend, Protocol):
     """The part of a transport's core that the client for threads uses."""
 
     @property
-    def keeps_alive(self) -> bool: ...
+    def needs_exit_cleanup(self) -> bool: ...
     @property
     def holds_locks(self) -> bool: ...
     def after(self, delay_ms: float, callback: Callable[[], None], /) -> None: ...
@@ -60,8 +60,8 @@ class ThreadTransport(LockTransport, Protocol):
     def releases_at_exit(self) -> bool: ...
     def run(self, work: Coroutine[Any, Any, T], /) -> T: ...
     def call_in_background(self, callback: Callable[[], object], /) -> None: ...
-    def call_back(self, callback: Callable[[T], object], value: T, /) -> None: ...
-    def watch(self) -> None: ...
+    def submit_user_callback(self, callback: Callable[[T], object], value: T, /) -> None: ...
+    def watch_losses(self) -> None: ...
     def listen(self, callback: Callable[[bool], object], /) -> None: ...
     def is_connected(self) -> bool: ...
     async def open(self, *, lazy: bool) -> None: ...
@@ -87,7 +87,7 @@ class ProcessClient:
 
     def __init__(self, create_transport: Callable[[], ThreadTransport]) -> None:
         self._create_transport = create_transport
-        self._substitute: Callable[[ProcessClient], ThreadTransport] | None = None
+        self._test_transport_factory: Callable[[ProcessClient], ThreadTransport] | None = None
         self.restarts = 0
         self._transport: ThreadTransport | None = None
         self._client: Client | None = None
@@ -116,12 +116,12 @@ class ProcessClient:
         return self._transport is not None and self._transport.core.closing
 
     def _new_transport(self) -> ThreadTransport:
-        return self._create_transport() if self._substitute is None else self._substitute(self)
+        return self._create_transport() if self._test_transport_factory is None else self._test_transport_factory(self)
 
     def restart(self, substitute: Callable[[ProcessClient], ThreadTransport]) -> ThreadTransport | None:
         """Switch to the test kit's transports, as after a fork. Return the previous one for the caller to close."""
         with _creation_mutex:
-            transport, self._transport, self._substitute = self._transport, None, substitute
+            transport, self._transport, self._test_transport_factory = self._transport, None, substitute
             self.restarts += 1
         return transport
 
@@ -219,13 +219,13 @@ class ProcessClient:
     def _release_if_owner_ended(
         self, transport: ThreadTransport, lock: BaseLock[Any], owner: threading.Thread | None
     ) -> None:
-        if not lock._remaining():
+        if not lock._remaining_s():
             lock.cancel_or_release()
         elif owner is not None and owner.is_alive():
             transport.core.after(OWNER_CHECK_MS, partial(self._release_if_owner_ended, transport, lock, owner))
         else:
             lock.cancel_or_release()
-            transport.call_back(_warn_of_unreleased_lock, lock._hold.name)
+            transport.submit_user_callback(_warn_of_unreleased_lock, lock._hold.name)
 
     def schedule_expiry_check(self, transport: ThreadTransport, hold: BackendHold) -> None:
         """End ``hold`` at its deadline, so that it cannot keep an unclosed client open. Only the agent transport needs
@@ -234,7 +234,7 @@ class ProcessClient:
     def release_at_exit(self) -> None:
         """Release the locks of a client that is still open when the program exits."""
         transport = self._transport
-        if transport is not None and not transport.core.closed and transport.core.keeps_alive:
+        if transport is not None and not transport.core.closed and transport.core.needs_exit_cleanup:
             transport.run(transport.release_at_exit())
 
 

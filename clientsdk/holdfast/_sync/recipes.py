@@ -127,7 +127,7 @@ class Leadership(LeadershipSteps, _Recipe):
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._run(handle._proclaim(value))
 
     def resign(self) -> None:

@@ -16,7 +16,7 @@ from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
 from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
-from holdfast._util.blocks import Block, watch_block, watched
+from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 
@@ -38,7 +38,7 @@ class Session:
         self._create_session = make
         """The function that creates a new session on the current transport, also in a forked child."""
         self._callbacks: list[SessionLostCallback] = []
-        self._block: Block | None = None
+        self._block: WithBlock | None = None
         self._start()
 
     def __repr__(self) -> str:
@@ -51,7 +51,7 @@ class Session:
         self._restarts = self._process.restarts
         self._session.on_lost(lambda loss: lost.set())
         for callback in self._callbacks:
-            self._session.on_lost(partial(self._transport.call_back, callback))
+            self._session.on_lost(partial(self._transport.submit_user_callback, callback))
 
     @property
     def lost(self) -> threading.Event:
@@ -70,7 +70,7 @@ class Session:
         """
         session = self.wrapped
         self._callbacks.append(callback)
-        session.on_lost(partial(self._transport.call_back, callback))
+        session.on_lost(partial(self._transport.submit_user_callback, callback))
 
     @property
     def id(self) -> str:
@@ -243,7 +243,7 @@ class Session:
         self._block = watch_block(self, self._end_in_background)
         return self
 
-    @watched
+    @detect_skipped_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -23,7 +23,7 @@ from holdfast.protocol.security.tls import as_trust_store
 from holdfast.protocol.text.addresses import join_address
 
 from .._util.throttling import retry_throttled
-from ..core.runtime import fail, settle
+from ..core.runtime import complete, fail
 from ..protocol.changes import CHANGE_ID_BYTES
 from ..protocol.errors import BadMessage, Conflict, Forbidden, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from ..protocol.frames import DECODE_ERRORS, encode
@@ -128,7 +128,7 @@ class AdminTransport:
             return
         waiter = self._waiters.get(request) if connection is self._connection else self._handshakes.get(connection)
         if kind in (Msg.WELCOME, Msg.ADMIN):
-            settle(waiter, body)
+            complete(waiter, body)
         elif kind == Msg.REFUSED:
             try:
                 fail(waiter, decode_refusal(body).error())
@@ -144,11 +144,11 @@ class AdminTransport:
             if not waiter.done():
                 waiter.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
 
-    async def _page(self, request: AdminRequest, page_type: type[T]) -> T:
+    async def _fetch_page(self, request: AdminRequest, page_type: type[T]) -> T:
         """Fetch one page of a listing, and wait if necessary: a long listing exceeds the tenant's rate by itself."""
-        return await retry_throttled(lambda: self._request_newer(request, page_type), self._timeout_s)
+        return await retry_throttled(lambda: self._request_if_supported(request, page_type), self._timeout_s)
 
-    async def _request_newer(self, request: AdminRequest | BackupRequest, result_type: type[T]) -> T:
+    async def _request_if_supported(self, request: AdminRequest | BackupRequest, result_type: type[T]) -> T:
         """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
         try:
             return await self._request(request, result_type)

@@ -26,7 +26,7 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child
 from holdfast._util.wait_for_release import within
-from holdfast.core.runtime import settle
+from holdfast.core.runtime import complete
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
 from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import Msg
@@ -68,10 +68,10 @@ class AsyncTransport(Transport):
         self._task: asyncio.Task[None] | None = None
         self._connection_closed: asyncio.Future[None]
         self._dialer_sleep: asyncio.Future[None] | None = None
-        self._opening: dict[Connection, Attempt] = {}
+        self._opening_connections: dict[Connection, Attempt] = {}
         """The connections of the attempts that are under way."""
         self._forked = False
-        self._thread = 0
+        self._loop_thread = 0
         """The thread in which the event loop was last seen running."""
         self._callback_tasks: set[asyncio.Task[object]] = set()
         """The running tasks of coroutine callbacks, referenced here so that they are not garbage collected."""
@@ -105,7 +105,7 @@ class AsyncTransport(Transport):
             return
         try:
             if self._task is not None and self.loop.is_closed():
-                await self._move_to_running_loop(connect=self.core.connected and self.core.keeps_alive)
+                await self._move_to_running_loop(connect=self.core.connected and self.core.needs_exit_cleanup)
             async with asyncio.timeout(min(CLOSE_TIMEOUT_S, self._timeout_s)):
                 await self._release_all()
                 self._end_core()
@@ -130,8 +130,8 @@ class AsyncTransport(Transport):
         connection."""
         self._hang_up()
         self._task = self._dialer_sleep = None
-        self._plan.attempts.clear()  # Their tasks and connections belong to the old loop.
-        self._plan.on_disconnected(-inf)
+        self._dial_plan.attempts.clear()  # Their tasks and connections belong to the old loop.
+        self._dial_plan.on_disconnected(-inf)
         self._end_reconnect_delay()
         self.core.stop("the client's event loop was closed")
         self.start()
@@ -169,12 +169,12 @@ class AsyncTransport(Transport):
     def current_task(self) -> asyncio.Task[Any] | None:
         task = asyncio.current_task(self.loop)
         # In Python 3.11, get_running_loop makes a system call. It is not needed while a task runs in the loop's thread.
-        if task is None or get_ident() != self._thread:
+        if task is None or get_ident() != self._loop_thread:
             if asyncio.get_running_loop() is not self.loop:
                 raise RuntimeError(
                     "this client belongs to another event loop; create a separate client for each event loop"
                 )
-            self._thread = get_ident()
+            self._loop_thread = get_ident()
         return task
 
     def shielded(self, waiter: asyncio.Future[None]) -> asyncio.Future[None]:
@@ -199,16 +199,16 @@ class AsyncTransport(Transport):
 
     # Cleaning up after a client that was garbage collected.
 
-    def end_with(self, client: object) -> None:
+    def close_when_collected(self, client: object) -> None:
         """Disconnect when the program no longer refers to ``client`` or to any object that the client has returned."""
-        self.owner = weakref.ref(client, self._on_client_collected)
+        self.client_ref = weakref.ref(client, self._on_client_collected)
 
     def _on_client_collected(self, _: object) -> None:
         if self._task is None or self.core.closing or not self.releases_at_exit or sys.is_finalizing():
             return
         if not self.loop.is_closed():
             self.call_soon(self._end_when_idle)
-        elif not self.core.keeps_alive:  # Otherwise the exit handler releases the locks.
+        elif not self.core.needs_exit_cleanup:  # Otherwise the exit handler releases the locks.
             self._hang_up()
             self.core.forked()
             _unclosed.pop(self, None)
@@ -258,12 +258,12 @@ class AsyncTransport(Transport):
     def _keep_connected(self) -> None:
         """Restart the connection task if necessary. The program may have cancelled all tasks except its own."""
         has_ended = self._task is not None and self._task.done() and not self.core.closing
-        if has_ended and (self._plan.attempts or self._next_attempt_s() != inf):
+        if has_ended and (self._dial_plan.attempts or self._next_attempt_s() != inf):
             self._start_task()
 
     def _wake_dialer(self) -> None:
         if self._task is not None and not self.core.closed and not self.loop.is_closed():
-            settle(self._dialer_sleep)
+            complete(self._dialer_sleep)
             self._keep_connected()
 
     async def _run(self) -> None:
@@ -271,7 +271,7 @@ class AsyncTransport(Transport):
         while True:
             sleep = self._dialer_sleep = self.loop.create_future()
             seconds = self._dial()
-            timer = None if seconds == inf else self.loop.call_later(seconds, settle, sleep)
+            timer = None if seconds == inf else self.loop.call_later(seconds, complete, sleep)
             try:
                 await sleep
             except asyncio.CancelledError:
@@ -286,14 +286,14 @@ class AsyncTransport(Transport):
 
     async def _open(self, attempt: Attempt) -> None:
         def on_open(connection: Connection) -> None:
-            if attempt in self._plan.attempts:
-                self._opening[connection] = attempt
+            if attempt in self._dial_plan.attempts:
+                self._opening_connections[connection] = attempt
                 connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
 
         host, port = attempt.host
         try:
             self._check_confinement()
-            address = self._plan.choose_address(attempt.host, await self._addresses_of(host, port))
+            address = self._dial_plan.choose_address(attempt.host, await self._addresses_of(host, port))
             self._wake_dialer()  # The host may have more addresses than were known.
             factory = partial(Connection, self._on_message, self._on_closed, on_open=on_open)
             attempt.cancel = (await connect_protocol(factory, address, port, self._tls, host)).abort
@@ -308,10 +308,10 @@ class AsyncTransport(Transport):
                 self.core.message(kind, group, request, body)
             except (*DECODE_ERRORS, ValueError) as error:
                 connection.abort(BadMessage(f"the router sent an invalid message: {error}"))
-        elif (attempt := self._opening.get(connection)) and self._on_attempt_message(
+        elif (attempt := self._opening_connections.get(connection)) and self._on_attempt_message(
             attempt, connection.send, kind, group, request, body
         ):
-            self._install(self._opening.pop(connection), connection)
+            self._install(self._opening_connections.pop(connection), connection)
 
     def _install(self, attempt: Attempt, connection: Connection) -> None:
         previous, self._connection = self._connection, connection
@@ -325,19 +325,19 @@ class AsyncTransport(Transport):
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:
         reason = str(error) if error is not None else "the router closed the connection"
-        if connection in self._opening:
+        if connection in self._opening_connections:
             failure = Unavailable(reason) if isinstance(error, HoldfastError) else self._handshake_error(reason)
-            self._fail_attempt(self._opening.pop(connection), failure)
+            self._fail_attempt(self._opening_connections.pop(connection), failure)
         elif connection is self._connection:
             self._connection = None
             self._on_disconnected(connection.peer, reason)
-            settle(self._connection_closed)
+            complete(self._connection_closed)
 
 
 def _keep_until_exit(transport: AsyncTransport) -> None:
     earlier = [*_unclosed]
     for index, other in enumerate(earlier):
-        if index <= len(earlier) - UNCLOSED_MAX or (other.loop.is_closed() and not other.core.keeps_alive):
+        if index <= len(earlier) - UNCLOSED_MAX or (other.loop.is_closed() and not other.core.needs_exit_cleanup):
             _unclosed.pop(other, None)
     _unclosed[transport] = None
 
@@ -357,7 +357,7 @@ def _release_at_exit() -> None:
     unclosed = [
         transport
         for transport in _transports
-        if transport.releases_at_exit and not transport.core.closed and transport.core.keeps_alive
+        if transport.releases_at_exit and not transport.core.closed and transport.core.needs_exit_cleanup
     ]
     running = [transport for transport in unclosed if transport.loop.is_running()]
     stopped = [transport for transport in unclosed if transport not in running]

@@ -19,7 +19,7 @@ from holdfast.core.call import Answer, Call
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
-from holdfast.core.runtime import Waiter, fail, settle
+from holdfast.core.runtime import Waiter, complete, fail
 from holdfast.core.trace import TraceContext
 from holdfast.errors import (
     ClientClosed,
@@ -99,7 +99,7 @@ class Transport(Dialer):
     releases_at_exit = True
     """Whether the client releases its locks at program exit if it was not closed."""
 
-    owner: Callable[[], object] = staticmethod(lambda: None)
+    client_ref: Callable[[], object] = staticmethod(lambda: None)
     """A weak reference to the asyncio client. The objects that the client returns hold strong references to the
     client."""
 
@@ -179,7 +179,7 @@ class Transport(Dialer):
 
     async def pause(self, seconds: float) -> None:
         waiter = self.waiter()
-        self.core.after(seconds * 1000, partial(settle, waiter))
+        self.core.after(seconds * 1000, partial(complete, waiter))
         await waiter
 
     async def ready(self, limit_s: float = inf) -> None:
@@ -191,7 +191,7 @@ class Transport(Dialer):
         if self.core.ready:
             return
         self.core.check_open()
-        if self.core.refusal is not None:
+        if self.core.login_error is not None:
             self._check_keys()
         waiter = self.waiter()
         self.core.ready_waiters[waiter] = None
@@ -229,12 +229,12 @@ class Transport(Dialer):
         try:
             answer: Answer = await awaited
         finally:
-            settle(waiter)  # If the caller was cancelled, this stops further retries.
+            complete(waiter)  # If the caller was cancelled, this stops further retries.
         return answer
 
     async def release_at_exit(self) -> None:
         """Release or hand over all locks at the end of the program, within ``CLOSE_TIMEOUT_S``."""
-        is_reconnecting = self.core.on_work is not None and self.core.holds_locks
+        is_reconnecting = self.core.reconnect_now is not None and self.core.holds_locks
         self.core.release_renewed()
         await self._wait_for_responses(awaits_connection=is_reconnecting)
 

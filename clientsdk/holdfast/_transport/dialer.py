@@ -56,11 +56,11 @@ class Dialer:
         self.core = core
         self._tls = as_trust_store(tls) if address.tls else None
         self._check_confinement = partial(confinement.check, address, api_key)
-        self._plan = DialPlan(address, core.rng)
+        self._dial_plan = DialPlan(address, core.rng)
         self._stalls = core.stalls = Stalls(self._wake_dialer)
         self._logins = Logins(key_source_of(api_key), RETRY_REFUSED_S)
         # This text is reported if the caller's timeout expires during the first connection attempt.
-        core.last_error = "{}:{}: {}".format(*self._plan.hosts[0], explain_dial_error(TimeoutError(), self._tls))
+        core.last_error = "{}:{}: {}".format(*self._dial_plan.hosts[0], explain_dial_error(TimeoutError(), self._tls))
         self._refused_since_s = inf
         """The time since which the client has had no key that the service accepts."""
         self._reported_refusal: HoldfastError | None = None
@@ -92,7 +92,7 @@ class Dialer:
 
     def _dial(self) -> float:
         """Begin and end the attempts that are due. Return the seconds until the next call, which may be infinite."""
-        plan, now_s = self._plan, self.core.clock() / 1000
+        plan, now_s = self._dial_plan, self.core.clock() / 1000
         if self.core.closed:
             self._cancel_attempts()
             return inf
@@ -101,7 +101,7 @@ class Dialer:
         if self._next_attempt_s() <= now_s:
             key = self._logins.next_key(now_s)
             if key is None and not self.core.connected:
-                return self._await_key(now_s)
+                return self._on_no_valid_key(now_s)
             self._launch_with_key(plan.start_attempt(now_s), key)
         due_s = self._next_attempt_s()
         if due_s == inf:
@@ -115,41 +115,41 @@ class Dialer:
     def _next_attempt_s(self) -> float:
         core = self.core
         if not core.connected:
-            return max(self._plan.dial_due_s(), self._reconnect_at_s)
-        stalled = self._stalls.stalled(core.clock())
+            return max(self._dial_plan.dial_due_s(), self._reconnect_at_s)
+        stalled = self._stalls.stalled_groups(core.clock())
         if not stalled:
             return inf
         is_urgent = core.shortest_lease_ms(list(stalled)) < URGENT_MS
-        return self._plan.search_due_s(max(stalled.values()) / 1000, is_urgent=is_urgent)
+        return self._dial_plan.search_due_s(max(stalled.values()) / 1000, is_urgent=is_urgent)
 
     def _cancel_attempts(self) -> None:
-        for attempt in list(self._plan.attempts):
-            self._plan.cancel(attempt)
+        for attempt in list(self._dial_plan.attempts):
+            self._dial_plan.cancel(attempt)
 
     def _fail_attempt(self, attempt: Attempt, error: Exception) -> None:
-        if attempt not in self._plan.attempts:
+        if attempt not in self._dial_plan.attempts:
             return
         if not self.core.connected and attempt.welcome is None:
             self._end_reconnect_delay()
             self.core.last_error = "{}:{}: {}".format(*attempt.host, explain_dial_error(error, self._tls))
         if isinstance(error, HoldfastError) and is_key_error(error):
-            self._plan.cancel(attempt)  # The pause applies to the key, so that another key can be tried at once.
+            self._dial_plan.cancel(attempt)  # The pause applies to the key, so that another key can be tried at once.
             self._on_key_rejected(attempt.key, error)
         else:
             pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S) if isinstance(error, Throttled) else 0.0
-            self._plan.on_failed(attempt, self.core.clock() / 1000, pause_s)
+            self._dial_plan.on_failed(attempt, self.core.clock() / 1000, pause_s)
         self._wake_dialer()
 
     def _schedule_failback(self) -> None:
-        if not self._is_failback_scheduled and self._plan.preferred():
+        if not self._is_failback_scheduled and self._dial_plan.preferred_routers():
             self._is_failback_scheduled = True
             self.core.after(FAILBACK_S * 1000 * self.core.rng.uniform(0.5, 1.5), self._try_failback)
 
     def _try_failback(self) -> None:
         self._is_failback_scheduled = False
-        if self._plan.preferred() and not self.core.closing:
+        if self._dial_plan.preferred_routers() and not self.core.closing:
             now_s = self.core.clock() / 1000
-            self._launch_with_key(self._plan.start_failback(now_s), self._logins.next_key(now_s))
+            self._launch_with_key(self._dial_plan.start_failback(now_s), self._logins.next_key(now_s))
             self._wake_dialer()
             self._schedule_failback()
 
@@ -160,16 +160,16 @@ class Dialer:
             self.log(logging.WARNING, "cannot use the new key in the key file: %s", error)
         self._logins.on_rejected(key, error, self.core.clock() / 1000)
 
-    def _await_key(self, now_s: float) -> float:
+    def _on_no_valid_key(self, now_s: float) -> float:
         """Fail the pending calls, because no key is accepted. Return the seconds until the keys are checked again."""
         core, logins = self.core, self._logins
         self._cancel_attempts()
-        core.on_work = self._check_keys
+        core.reconnect_now = self._check_keys
         error = logins.error
         if isinstance(error, Throttled | Unauthenticated) and isinstance(core.key_error, Unauthenticated):
             error = core.key_error  # It says that the key was revoked, which a later handshake does not.
         if not isinstance(error, Throttled):
-            core.refusal, core.last_error = error, str(error)
+            core.login_error, core.last_error = error, str(error)
             self._refused_since_s = min(self._refused_since_s, now_s)
             waited_s = now_s - self._refused_since_s if core.ready and logins.expects_new_key else inf
             if waited_s >= CALL_GRACE_S:
@@ -204,7 +204,7 @@ class Dialer:
         self, attempt: Attempt, send: Send, kind: int, group: int, request: int, body: bytes
     ) -> bool:
         """Handle a message on an attempt's connection. Return whether the client must now :meth:`_adopt` it."""
-        if attempt not in self._plan.attempts or self.core.closed:
+        if attempt not in self._dial_plan.attempts or self.core.closed:
             return False
         try:
             if kind == Msg.REFUSED and not (attempt.probe and request):
@@ -240,8 +240,8 @@ class Dialer:
 
     def _has_passed_probe(self, attempt: Attempt, probe: Probe) -> bool:
         if attempt.is_failback:
-            return probe.serves_all_groups and (attempt.host, attempt.agent_rank) in self._plan.preferred()
-        return not probe.served.isdisjoint(self._stalls.stalled(self.core.clock()))
+            return probe.serves_all_groups and (attempt.host, attempt.agent_rank) in self._dial_plan.preferred_routers()
+        return not probe.served.isdisjoint(self._stalls.stalled_groups(self.core.clock()))
 
     # The connection.
 
@@ -249,21 +249,21 @@ class Dialer:
         """Start using the attempt's connection, which has replaced any other. Pass its backlog to the core next."""
         assert attempt.welcome is not None
         core = self.core
-        stalled = list(self._stalls.stalled(core.clock()))
+        stalled = list(self._stalls.stalled_groups(core.clock()))
         if core.connected:
             reason = "it is preferred" if attempt.is_failback else f"the last router did not serve the groups {stalled}"
             self.log(logging.INFO if attempt.is_failback else logging.WARNING, "moving to %s: %s", peer, reason)
             core.stop(f"moved to {peer}: {reason}")
             # A request that is still on its way through the last router makes its group send events there.
             core.after(RESULT_TIMEOUT_MS, core.query_tickets)
-        self._plan.on_connected(attempt)
+        self._dial_plan.on_connected(attempt)
         self._last_router = attempt, peer
-        core.on_work, core.last_error = None, f"the router at {peer} has returned no result"
+        core.reconnect_now, core.last_error = None, f"the router at {peer} has returned no result"
         self._on_connected(attempt.welcome, peer)
         if attempt.probe is not None:
             self._stalls.on_router_changed(attempt.probe.served, core.clock())
-        if not self._stalls.stalled(core.clock()):
-            self._plan.end_search()
+        if not self._stalls.stalled_groups(core.clock()):
+            self._dial_plan.end_search()
         self._schedule_failback()
         self._wake_dialer()
 
@@ -288,7 +288,7 @@ class Dialer:
     def _on_connected(self, welcome: Welcome, peer: str) -> None:
         self.core.set_router_time(welcome.wall_ms)
         self.core.finds_deadlocks = welcome.finds_deadlocks
-        self.core.local_refusals.is_accepted = welcome.counts_refusals
+        self.core.local_refusals.router_accepts_reports = welcome.counts_refusals
         self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
         self.core.local_refusals.report(self.core)
         self._refused_since_s = inf
@@ -302,14 +302,14 @@ class Dialer:
         core.stop(f"{peer}: {reason}")
         self.log(logging.WARNING, "lost the connection to %s: %s", peer, reason)
         self._notify_listeners(connected=False)
-        self._plan.on_disconnected(core.clock() / 1000)
+        self._dial_plan.on_disconnected(core.clock() / 1000)
         jitter_ms = 0.0
         if not core.needs_connection:
             jitter_ms = min(core.shortest_lease_ms(list(core.groups)) / JITTER_DIVISOR, JITTER_MS_MAX)
-            core.on_work = self._end_reconnect_delay
+            core.reconnect_now = self._end_reconnect_delay
         self._reconnect_at_s = (core.clock() + jitter_ms * core.rng.random()) / 1000
         self._wake_dialer()
 
     def _end_reconnect_delay(self) -> None:
-        self.core.on_work, self._reconnect_at_s = None, -inf
+        self.core.reconnect_now, self._reconnect_at_s = None, -inf
         self._wake_dialer()

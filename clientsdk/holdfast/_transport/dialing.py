@@ -22,7 +22,7 @@ DIAL_S_MAX: Final = 20.0
 STAGGER_S: Final = 0.5
 STAGGER_S_MAX: Final = 2.5
 """The longest head start of an attempt over the next one. It starts at ``STAGGER_S``, and grows with each attempt."""
-GROWTH: Final = 1.4
+BACKOFF_FACTOR: Final = 1.4
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 1.0
 """The longest pause after an attempt has failed, once every address has been tried."""
@@ -69,7 +69,7 @@ class DialPlan:
 
     def __init__(self, address: Address, rng: Random) -> None:
         self._rng = rng
-        self._ranking = address.endpoints if address.is_ordered else []
+        self._fixed_host_order = address.endpoints if address.is_ordered else []
         self.hosts = address.endpoints
         """The hosts in the order in which they will be tried."""
         if not address.is_ordered:
@@ -92,7 +92,7 @@ class DialPlan:
         pending = [attempt for attempt in self.attempts if attempt.welcome is None]
         if not pending:
             return self._paused_until_s
-        stagger_s = STAGGER_S * GROWTH ** (len(pending) - 1)
+        stagger_s = STAGGER_S * BACKOFF_FACTOR ** (len(pending) - 1)
         if self._free_host() is None:
             stagger_s *= 2  # A second attempt at one address helps only if that is a balancer.
         elif not pending[-1].host[1]:
@@ -103,7 +103,7 @@ class DialPlan:
         """Return when to probe the next router for a group that stalled at ``stalled_s``."""
         if self._last_started_s < stalled_s:
             return self._last_started_s + SEARCH_S
-        interval_s = SEARCH_S + (GROWTH - 1) * (self._last_started_s - stalled_s)
+        interval_s = SEARCH_S + (BACKOFF_FACTOR - 1) * (self._last_started_s - stalled_s)
         if is_urgent:
             return self._last_started_s + min(interval_s, STAGGER_S_MAX)
         return self._last_started_s + min(interval_s * (SLOWDOWN if self._has_tried_all() else 1), SEARCH_S_MAX)
@@ -135,8 +135,8 @@ class DialPlan:
         return self._add(Attempt(host, turn, now_s, self._limit_s, is_failback=False))
 
     def start_failback(self, now_s: float) -> Attempt:
-        """Add an attempt at the next of the :meth:`preferred` routers."""
-        preferred = self.preferred()
+        """Add an attempt at the next of the :meth:`preferred_routers` routers."""
+        preferred = self.preferred_routers()
         host, turn = preferred[self._failback_count % len(preferred)]
         self._failback_count += 1
         return self._add(Attempt(host, turn, now_s, DIAL_S, is_failback=True))
@@ -187,7 +187,7 @@ class DialPlan:
         for attempt in [attempt for attempt in self.attempts if not attempt.is_failback]:
             self.cancel(attempt)
         self._attempt_count, self._limit_s = 0, DIAL_S
-        self.hosts = list(self._ranking or self.hosts)
+        self.hosts = list(self._fixed_host_order or self.hosts)
         if self._current is not None:
             self._move_last(self._current.host)
 
@@ -195,12 +195,12 @@ class DialPlan:
         self._current = None
         self._paused_until_s = now_s + RETRY_S * self._rng.random()
         if not self._attempt_count:
-            self.hosts = list(self._ranking or self.hosts)
+            self.hosts = list(self._fixed_host_order or self.hosts)
 
-    def preferred(self) -> list[tuple[Host, int]]:
+    def preferred_routers(self) -> list[tuple[Host, int]]:
         """Return the host and the turn of each router that comes before the connected one in a fixed order."""
         current = self._current
         if current is None:
             return []
-        hosts = self._ranking[: self._ranking.index(current.host)] if self._ranking else []
+        hosts = self._fixed_host_order[: self._fixed_host_order.index(current.host)] if self._fixed_host_order else []
         return [*((host, 0) for host in hosts), *((current.host, turn) for turn in range(current.agent_rank))]

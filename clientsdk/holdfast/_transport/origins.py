@@ -47,7 +47,7 @@ class Origin:
     ) -> None:
         """Record a call. ``resolve`` returns the connection settings from the call's arguments and the environment."""
         self._process, self._pid = process, os.getpid()
-        self._packed = local_process(process).pack()
+        self._process_info = local_process(process).pack()
         kit = Origin.kit
         self.settings = (
             confine(resolve(), confinement.current()) if kit is None else kit.settings_for(resolve, timeout_s)
@@ -67,8 +67,8 @@ class Origin:
     def process(self) -> bytes:
         """Return the packed description of the calling process, which may be a child of the one that connected."""
         if self._pid != os.getpid():
-            self._packed, self._pid = local_process(self._process).pack(), os.getpid()
-        return self._packed
+            self._process_info, self._pid = local_process(self._process).pack(), os.getpid()
+        return self._process_info
 
     def register(self, *parts: Any) -> None:
         """Record the objects that the kit restarts: an asyncio client and its transport, or the ``ProcessClient``

@@ -43,7 +43,7 @@ _BLOCK, _UNBLOCK, _SET = (int(getattr(signal, name, 0)) for name in ("SIG_BLOCK"
 _sigmask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
 _CAN_BLOCK: Final = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
 
-_TASKS: Final = "/proc/self/task"
+_PROC_TASKS_PATH: Final = "/proc/self/task"
 
 _sdk_threads: Final[set[int]] = set()
 """The native ids of the SDK's threads that block these signals."""
@@ -54,7 +54,7 @@ _exiting_threads: Final[set[int]] = set()
 class _MainThread:
     """The cached state of the main thread and the program's other threads."""
 
-    is_alone = False
+    is_only_user_thread = False
     counted_ms = -inf
     thread_count = 0
     """The number of Python threads at the last count."""
@@ -71,15 +71,17 @@ def signals_can_be_blocked(now_ms: float) -> bool:
         if not blocked.issuperset(_SIGNALS):  # Otherwise this is a signal handler that runs inside block_signals.
             _MainThread.blocked_signals = blocked
         try:
-            _MainThread.is_alone = os.stat(_TASKS).st_nlink - 2 == 1 + len(_sdk_threads) or not _other_threads()
+            _MainThread.is_only_user_thread = (
+                os.stat(_PROC_TASKS_PATH).st_nlink - 2 == 1 + len(_sdk_threads) or not _other_threads()
+            )
         except OSError:
             pass  # Without /proc, the previous result stands.
-    return _MainThread.is_alone
+    return _MainThread.is_only_user_thread
 
 
 def _other_threads() -> set[int]:
     """Return the native ids of all threads except the main thread and the SDK's own."""
-    threads = {int(task) for task in os.listdir(_TASKS)}
+    threads = {int(task) for task in os.listdir(_PROC_TASKS_PATH)}
     _exiting_threads.intersection_update(threads)
     return threads - _sdk_threads - _exiting_threads - {os.getpid()}
 

@@ -9,13 +9,13 @@ from typing import Final
 
 from holdfast.protocol.messages import Refusal
 
-QUIET_MS: Final = 60_000.0
+LOG_INTERVAL_MS: Final = 60_000.0
 """The minimum time between two warnings about one quota."""
 _UNITS: Final = {"rate": "operations per second", "in_flight": "operations in flight to one shard group"}
 
 
 class ThrottleLog:
-    """Logs a warning about each exhausted quota at most once in ``QUIET_MS``. ``clock`` returns milliseconds."""
+    """Logs a warning about each exhausted quota at most once in ``LOG_INTERVAL_MS``. ``clock`` returns milliseconds."""
 
     def __init__(self, clock: Callable[[], float], log: Callable[..., None]) -> None:
         self._clock = clock
@@ -24,7 +24,7 @@ class ThrottleLog:
 
     def note(self, refusal: Refusal) -> None:
         now_ms, quota = self._clock(), refusal.quota
-        if quota in _UNITS and now_ms - self._logged_ms.get(quota, -inf) >= QUIET_MS:
+        if quota in _UNITS and now_ms - self._logged_ms.get(quota, -inf) >= LOG_INTERVAL_MS:
             self._logged_ms[quota] = now_ms
             text = "throttled by the tenant's quota %r (%d %s): calls are delayed, and fail if they time out"
             self._log(logging.WARNING, text, quota, refusal.limit, _UNITS[quota])

@@ -30,11 +30,11 @@ from holdfast._util.introspection import get_frame, starts_with_statement
 
 Exit = TypeVar("Exit", bound=Callable[..., object])
 
-_thread: Final = threading.local()
+_thread_state: Final = threading.local()
 """Thread-local state. Its ``block`` attribute is for the ``with`` statement that is about to call ``__enter__``."""
 
 
-class Block(weakref.ref["partial[object]"]):
+class WithBlock(weakref.ref["partial[object]"]):
     """One execution of a ``with`` statement. It is watched for as long as the context manager keeps this object."""
 
     __slots__ = ("clean_up", "frame_id")
@@ -57,25 +57,25 @@ class _WatchedExit:
         bound = partial(self._exit, manager)
         frame = get_frame(1)
         if starts_with_statement(frame):
-            block = Block(bound, _on_statement_end)
+            block = WithBlock(bound, _on_statement_end)
             block.frame_id = id(frame)
-            _thread.block = block
+            _thread_state.block = block
         return bound
 
 
-def watched(exit_: Exit) -> Exit:
+def detect_skipped_exit(exit_: Exit) -> Exit:
     """Decorate the ``__exit__`` of a context manager that uses :func:`watch_block`."""
     return cast(Exit, _WatchedExit(exit_))
 
 
-def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -> Block | None:
+def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -> WithBlock | None:
     """Call ``clean_up`` if the statement that is entering ``manager`` ends while the returned block is still
     referenced.
 
     Call this first in ``__enter__``; the block's ``clean_up`` can be set later. Return None if ``__enter__`` was not
     called by a ``with`` statement.
     """
-    block: Block | None = _thread.__dict__.pop("block", None)
+    block: WithBlock | None = _thread_state.__dict__.pop("block", None)
     if block is None or (bound := block()) is None or bound.args[0] is not manager:
         return None
     if clean_up is not None:
@@ -83,7 +83,7 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
     return block
 
 
-def _on_statement_end(block: Block) -> None:
+def _on_statement_end(block: WithBlock) -> None:
     # The garbage collector clears weak references before it closes a generator, whose block has not ended yet.
     if hasattr(block, "clean_up") and id(get_frame().f_back) == block.frame_id:
         block.clean_up()

@@ -17,9 +17,9 @@ _POLL_S: Final = 0.001
 log = logging.getLogger("holdfast")
 
 # No mutex guards these two, because a signal handler may fork. Each side writes its entry before it reads the other's.
-_sections: Final[dict[object, tuple[int, str, float]]] = {}
+_no_fork_sections: Final[dict[object, tuple[int, str, float]]] = {}
 """The thread, the subject and the start time of each running :func:`delaying_forks` block."""
-_forking: Final[set[int]] = set()
+_forking_threads: Final[set[int]] = set()
 """The threads that are about to fork."""
 
 
@@ -45,24 +45,26 @@ def delaying_forks(subject: str) -> Iterator[None]:
     thread_id, section = threading.get_ident(), object()
     until_s = time.monotonic() + 2 * FORK_WAIT_S
     # A pending fork is already waiting for this thread's other sections, which could not end while it sleeps here.
-    may_wait = thread_id not in _forking and all(thread != thread_id for thread, _, _ in _sections.copy().values())
+    may_wait = thread_id not in _forking_threads and all(
+        thread != thread_id for thread, _, _ in _no_fork_sections.copy().values()
+    )
     try:
         while True:
-            _sections[section] = thread_id, subject, time.monotonic()
-            if not (_forking and may_wait and time.monotonic() < until_s):
+            _no_fork_sections[section] = thread_id, subject, time.monotonic()
+            if not (_forking_threads and may_wait and time.monotonic() < until_s):
                 break
-            _sections.pop(section, None)
+            _no_fork_sections.pop(section, None)
             time.sleep(_POLL_S)
         yield
     finally:
-        _sections.pop(section, None)
+        _no_fork_sections.pop(section, None)
 
 
 def _wait_for_sections() -> None:
     thread_id, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
-    _forking.add(thread_id)
+    _forking_threads.add(thread_id)
     while sections := [
-        (subject, start_s) for thread, subject, start_s in _sections.copy().values() if thread != thread_id
+        (subject, start_s) for thread, subject, start_s in _no_fork_sections.copy().values() if thread != thread_id
     ]:
         now_s = time.monotonic()
         overdue = {subject for subject, start_s in sections if now_s >= min(start_s + FORK_WAIT_S, until_s)}
@@ -73,14 +75,14 @@ def _wait_for_sections() -> None:
 
 
 def _reset_child() -> None:
-    _sections.clear()
-    _forking.clear()
+    _no_fork_sections.clear()
+    _forking_threads.clear()
 
 
 if hasattr(os, "register_at_fork"):
     # This hook runs after the SDK's others, which may need a connection, and before ``logging`` takes its mutex.
     os.register_at_fork(
         before=_wait_for_sections,
-        after_in_parent=lambda: _forking.discard(threading.get_ident()),
+        after_in_parent=lambda: _forking_threads.discard(threading.get_ident()),
         after_in_child=_reset_child,
     )

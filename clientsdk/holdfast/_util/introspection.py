@@ -27,14 +27,14 @@ Task = asyncio.Task[Any]
 get_frame: Final = sys._getframe
 thread_frames: Final = sys._current_frames
 
-_WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
+_WITH_OPCODES: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
 """The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
-_EXPRESSIONS: Final = frozenset(("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"))
+_COMPREHENSION_NAMES: Final = frozenset(("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"))
 
 
 def starts_with_statement(frame: FrameType) -> bool:
     """Return whether the frame is looking up ``__exit__`` for a ``with`` statement."""
-    return frame.f_code.co_code[frame.f_lasti] in _WITH
+    return frame.f_code.co_code[frame.f_lasti] in _WITH_OPCODES
 
 
 def is_context_manager(frame: FrameType) -> bool:
@@ -82,7 +82,7 @@ def _parameters(frame: FrameType) -> list[str]:
     return [*names, *filter(None, variadic)]
 
 
-def _contains(values: Iterable[object], wanted: Iterable[object]) -> bool:
+def _contains_any(values: Iterable[object], wanted: Iterable[object]) -> bool:
     """Return whether a wanted object is among the values, or directly inside one that is a built-in container."""
     object_ids = set()
     for value in values:
@@ -95,7 +95,7 @@ def _contains(values: Iterable[object], wanted: Iterable[object]) -> bool:
 def caller_refers_to(wanted: object, task: Task) -> bool:
     """Return whether a function of the running task has the object in a variable of its own."""
     return any(
-        _contains(_variables(frame, frame.f_code.co_varnames + frame.f_code.co_cellvars), [wanted])
+        _contains_any(_variables(frame, frame.f_code.co_varnames + frame.f_code.co_cellvars), [wanted])
         for frame in _stack(get_frame(1), task)
         if _package_of(frame) != "holdfast"
     )
@@ -109,7 +109,7 @@ def was_started_with(task: Task, wanted: Iterable[object]) -> bool:
             known = set(map(id, values))
             passed = _variables(frame, [*_parameters(frame), *frame.f_code.co_freevars])
             values += [each for each in passed if id(each) not in known]
-    return _contains(values, wanted)
+    return _contains_any(values, wanted)
 
 
 def calls_release(task: Task) -> bool:
@@ -128,30 +128,30 @@ It refers to a frame only under a tracer, because a frame keeps the program's va
 
 def call_path(frame: Any, task: Task | None = None) -> CallPath:
     """Describe the call that runs in ``frame``."""
-    while frame.f_code.co_name in _EXPRESSIONS:
+    while frame.f_code.co_name in _COMPREHENSION_NAMES:
         frame = frame.f_back
     # Frames have no weak references, and the next call of a function reuses the id. A trace function that does nothing
     # tells the calls apart. A debugger or coverage tracer needs that attribute for itself.
     if sys.gettrace() is None:
-        marker = frame.f_trace = frame.f_trace or (lambda *_: None)
+        frame_marker = frame.f_trace = frame.f_trace or (lambda *_: None)
     else:
-        marker = frame
-    sites, root = [], _root_frame(task)
+        frame_marker = frame
+    call_sites, root = [], _root_frame(task)
     while frame is not None:
-        sites.append((frame.f_code, frame.f_lasti))
+        call_sites.append((frame.f_code, frame.f_lasti))
         frame = None if frame is root else frame.f_back
-    return sites, marker
+    return call_sites, frame_marker
 
 
 def suspended_path(task: Task) -> CallPath:
     """Describe the call in which a suspended task waits."""
-    sites = []
+    call_sites = []
     coroutine: object = task.get_coro()
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        sites.append((frame.f_code, frame.f_lasti))
+        call_sites.append((frame.f_code, frame.f_lasti))
         coroutine = getattr(coroutine, "cr_await", None)
     # The awaited task counts as a function that the innermost one has called.
-    return [(suspended_path.__code__, 0), *reversed(sites)], None
+    return [(suspended_path.__code__, 0), *reversed(call_sites)], None
 
 
 def continues_call(path: CallPath, passed: Iterable[object], task: Task | None = None) -> bool:
@@ -160,28 +160,28 @@ def continues_call(path: CallPath, passed: Iterable[object], task: Task | None =
     It does if that call is still running, if that call has returned to it, or if a function to which that call has
     returned passes it one of the objects in ``passed``. The next job of a worker loop does not.
     """
-    sites, marker = path[0][::-1], path[1]
+    call_sites, frame_marker = path[0][::-1], path[1]
     frames = _stack(get_frame(1), task)
-    if marker is not None and any(marker is frame or marker is frame.f_trace for frame in frames):
+    if frame_marker is not None and any(frame_marker is frame or frame_marker is frame.f_trace for frame in frames):
         return True
-    while frames and _enters_for_caller(frames[-1]):
+    while frames and _is_sdk_or_enter_frame(frames[-1]):
         frames.pop()
-    for depth, (frame, (code, position)) in enumerate(zip(frames, sites, strict=False), 1):
+    for depth, (frame, (code, position)) in enumerate(zip(frames, call_sites, strict=False), 1):
         if frame.f_code is not code:
             return frame.f_code.co_name == code.co_name == "<module>"  # two inputs at an interactive prompt
-        if depth == len(sites):
+        if depth == len(call_sites):
             # A debugger that was attached since the acquire has replaced the marker.
-            return marker is None or (type(marker) is not FrameType and sys.gettrace() is not None)
+            return frame_marker is None or (type(frame_marker) is not FrameType and sys.gettrace() is not None)
         if depth == len(frames):
             return True
         if frame.f_lasti != position:
             arguments = (value for each in frames[depth:] for value in _variables(each, _parameters(each)))
-            is_repeated = frames[depth].f_code is sites[depth][0] and _package_of(frames[depth]) != "asyncio"
-            return frame.f_lasti > position and not is_repeated and _contains(arguments, passed)
+            is_repeated = frames[depth].f_code is call_sites[depth][0] and _package_of(frames[depth]) != "asyncio"
+            return frame.f_lasti > position and not is_repeated and _contains_any(arguments, passed)
     return False
 
 
-def _enters_for_caller(frame: FrameType) -> bool:
+def _is_sdk_or_enter_frame(frame: FrameType) -> bool:
     """Return whether the frame belongs to the SDK or to a context manager, so that the block is in its caller."""
     entry = frame.f_back if generator_id(frame) and frame.f_back else frame
     return _package_of(frame) in ("holdfast", "contextlib") or entry.f_code.co_name in ("__enter__", "__aenter__")
@@ -203,7 +203,7 @@ def mark_as_coroutine_function(function: F) -> F:
 
 # Threads.
 
-_POOL_LOOPS: Final[dict[tuple[str, str], tuple[tuple[str, ...], Callable[..., object]]]] = {
+_POOL_WORKER_FUNCTIONS: Final[dict[tuple[str, str], tuple[tuple[str, ...], Callable[..., object]]]] = {
     ("concurrent.futures.thread", "_worker"): (("work_item",), weakref.ref),
     ("anyio._backends._asyncio", "WorkerThread.run"): (("future",), weakref.ref),
     ("multiprocessing.pool", "worker"): (("job", "i"), lambda *numbers: numbers),
@@ -215,8 +215,8 @@ class _PoolThread(threading.local):
     """The frame of the pool's main function in this thread, which is searched for once per thread."""
 
     def __init__(self) -> None:
-        loops = (frame for frame in _stack(get_frame(1)) if _function_of(frame) in _POOL_LOOPS)
-        self.loop = next(loops, None)
+        loops = (frame for frame in _stack(get_frame(1)) if _function_of(frame) in _POOL_WORKER_FUNCTIONS)
+        self.worker_frame = next(loops, None)
 
 
 def _function_of(frame: FrameType) -> tuple[str, str]:
@@ -226,13 +226,13 @@ def _function_of(frame: FrameType) -> tuple[str, str]:
 _pool_thread: Final = _PoolThread()
 
 
-def current_job() -> object:
+def current_pool_job() -> object:
     """Return a hashable key for the job that the calling pool thread runs, or None outside such a job."""
-    loop = _pool_thread.loop
-    if loop is None:
+    worker_frame = _pool_thread.worker_frame
+    if worker_frame is None:
         return None
-    names, make_key = _POOL_LOOPS[_function_of(loop)]
-    variables = loop.f_locals
+    names, make_key = _POOL_WORKER_FUNCTIONS[_function_of(worker_frame)]
+    variables = worker_frame.f_locals
     values = list(map(variables.get, names))
     if type(variables) is dict and sys.gettrace() is None:
         variables.clear()  # Before Python 3.13 this is a snapshot, which would keep the job's arguments alive.
@@ -267,7 +267,7 @@ Later versions of Python use no helper task.
 """
 
 
-def wait_for_callers(task: Task | None) -> tuple[tuple[Task, Context], ...]:
+def find_wait_for_callers(task: Task | None) -> tuple[tuple[Task, Context], ...]:
     """Find the tasks for which nested calls of Python 3.11's ``wait_for`` run ``task``, innermost first.
 
     Call this before waiting. A caller that is being cancelled cannot be found, but may still receive the result.
@@ -276,7 +276,7 @@ def wait_for_callers(task: Task | None) -> tuple[tuple[Task, Context], ...]:
         if type(callback) is partial and callback.func is _release_waiter:
             for wakeup, context in callback.args[0]._callbacks or ():
                 if isinstance(caller := getattr(wakeup, "__self__", None), asyncio.Task):
-                    return ((caller, context), *wait_for_callers(caller))
+                    return ((caller, context), *find_wait_for_callers(caller))
     return ()
 
 
@@ -292,7 +292,7 @@ def direct_awaiter(future: asyncio.Future[Any] | None) -> Task | None:
 
 def awaiters(future: asyncio.Future[Any]) -> Iterator[Task]:
     """Yield the tasks that await ``future``, also through ``gather``, ``shield``, ``wait`` or a ``TaskGroup``."""
-    yield from filter(None, (direct_awaiter(future), group_parent(future)))
+    yield from filter(None, (direct_awaiter(future), task_group_parent(future)))
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if type(callback) is FunctionType and callback.__module__ == "asyncio.tasks":
             for name, cell in zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True):
@@ -305,7 +305,7 @@ def gathered_by(task: object) -> list[Any]:
     return list(getattr(getattr(task, "_fut_waiter", None), "_children", ()))
 
 
-def group_parent(task: asyncio.Future[Any]) -> Task | None:
+def task_group_parent(task: asyncio.Future[Any]) -> Task | None:
     """Return the task that waits for ``task`` at the end of a ``TaskGroup`` block."""
     for callback, _ in getattr(task, "_callbacks", None) or ():
         group = getattr(callback, "__self__", None)
@@ -324,7 +324,7 @@ def context_of(task: Task) -> Context:
 
 def has_returned(task: Task, wanted: Iterable[object]) -> bool:
     """Return whether the task's result is or contains a wanted object, without marking its exception as retrieved."""
-    return _contains([getattr(task, "_result", None)], wanted)
+    return _contains_any([getattr(task, "_result", None)], wanted)
 
 
 def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:

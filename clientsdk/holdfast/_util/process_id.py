@@ -35,16 +35,19 @@ def _make_page() -> mmap.mmap | None:
     return page
 
 
-_page = _make_page()
+_wipe_on_fork_page = _make_page()
 _generation = 0
-PROCESS: Final[_Page] = _page if _page is not None else _Pid()
-"""The fork marker. ``PROCESS[0]`` equals the result of :func:`this_process` only in the process that called it."""
+FORK_MARKER: Final[_Page] = _wipe_on_fork_page if _wipe_on_fork_page is not None else _Pid()
+"""The fork marker.
+
+``FORK_MARKER[0]`` equals the result of :func:`current_fork_marker` only in the process that called it.
+"""
 
 
-def this_process() -> int:
+def current_fork_marker() -> int:
     """Return a number that distinguishes this process from its ancestors."""
     global _generation  # noqa: PLW0603 - children continue the count
-    if _page is not None and not _page[0]:
+    if _wipe_on_fork_page is not None and not _wipe_on_fork_page[0]:
         _generation = _generation % 255 + 1
-        _page[0] = _generation
-    return PROCESS[0]
+        _wipe_on_fork_page[0] = _generation
+    return FORK_MARKER[0]

@@ -16,7 +16,7 @@ from holdfast.core.lock import Hold
 from holdfast.protocol.limits import TRACE_BURST_S
 
 NEVER: Final = 0
-IF_NOTABLE: Final = 1
+IF_SLOW_OR_FAILED: Final = 1
 """The call gets a span only if it is slow or fails, because its parent span is sampled but the rate limit is
 exceeded."""
 ALWAYS: Final = 2
@@ -28,7 +28,7 @@ _FLAGS: Final = 3
 _IS_VALID: Final = 5
 """Indexes into a ``SpanContext``, which is a tuple. Its properties would each cost a Python call."""
 _SAMPLED: Final = 1
-_get: Final[Callable[[Any, str], Any]] = dict.get
+_dict_get: Final[Callable[[Any, str], Any]] = dict.get
 """A cached ``dict.get``. A context is a ``dict`` subclass, so compiled code would look the method up on every call."""
 _random: Final[Callable[[], float]] = Random().random  # noqa: S311 - not a secret; leaves the program's sequence alone
 
@@ -49,7 +49,7 @@ class Sample:
         self._stride = 1
         """The sampling stride: only one in this many events is considered, and that event stands for all of them."""
 
-    def picks(self) -> bool:
+    def should_sample(self) -> bool:
         self._skipped += 1
         if self._skipped < self._stride:
             return False
@@ -88,8 +88,8 @@ class Total:
 class Reports(Protocol):
     """Performs and reports the calls that were selected."""
 
-    def acquire(self, hold: Any, waiter: Any, listener: Any, traced: int, is_timed: bool) -> Any: ...
-    def release(self, hold: Any, waiter: Any, traced: int, granted_ms: float | None) -> Any: ...
+    def acquire(self, hold: Any, waiter: Any, listener: Any, trace_mode: int, is_timed: bool) -> Any: ...
+    def release(self, hold: Any, waiter: Any, trace_mode: int, granted_ms: float | None) -> Any: ...
     def failed(self, error: Exception) -> None: ...
 
 
@@ -107,22 +107,22 @@ class Sampler:
         children: Budget,
         timed: Sample,
     ) -> None:
-        self._reports = reports
+        self._reporter = reports
         self._context = context
         self._span_key = span_key
-        self._released = released
-        self._roots = roots
-        self._children = children
-        self._timed = timed
+        self._release_total = released
+        self._root_span_sample = roots
+        self._child_span_budget = children
+        self._timing_sample = timed
 
     def acquire(self, hold: Any, waiter: Any, listener: Any) -> Any:
         """Start the acquire, and return the object to await instead of ``waiter``.
 
         The result of that object is the time of the grant if the lock is timed, and None otherwise.
         """
-        traced, is_timed = self.traced(), self._timed.picks()
-        if traced or is_timed:
-            return self._reports.acquire(hold, waiter, listener, traced, is_timed)
+        trace_mode, is_timed = self.choose_trace_mode(), self._timing_sample.should_sample()
+        if trace_mode or is_timed:
+            return self._reporter.acquire(hold, waiter, listener, trace_mode, is_timed)
         if isinstance(hold, Hold):
             hold.acquire(waiter, listener)  # Compiled code calls this directly; the other branch serves agent holds.
         else:
@@ -130,26 +130,26 @@ class Sampler:
         return waiter
 
     def release(self, hold: Any, waiter: Any, granted_ms: float | None) -> Any:
-        traced = self.traced()
-        if traced or granted_ms is not None:
-            waiter = self._reports.release(hold, waiter, traced, granted_ms)
+        trace_mode = self.choose_trace_mode()
+        if trace_mode or granted_ms is not None:
+            waiter = self._reporter.release(hold, waiter, trace_mode, granted_ms)
         elif isinstance(hold, Hold):
             hold.release(waiter)
         else:
             hold.release(waiter)
-        self._released.count += 1
+        self._release_total.count += 1
         return waiter
 
-    def traced(self) -> int:
-        """Return whether this call gets a span: ``NEVER``, ``IF_NOTABLE`` or ``ALWAYS``."""
+    def choose_trace_mode(self) -> int:
+        """Return whether this call gets a span: ``NEVER``, ``IF_SLOW_OR_FAILED`` or ``ALWAYS``."""
         try:
-            outer = _get(self._context(), self._span_key)
-            if outer is not None:
-                parent: tuple[int, ...] = outer.get_span_context()
+            parent_span = _dict_get(self._context(), self._span_key)
+            if parent_span is not None:
+                parent: tuple[int, ...] = parent_span.get_span_context()
                 if parent[_FLAGS] & _SAMPLED:
-                    return ALWAYS if self._children.take() else IF_NOTABLE
+                    return ALWAYS if self._child_span_budget.take() else IF_SLOW_OR_FAILED
                 if parent[_IS_VALID]:
                     return NEVER
         except Exception as error:  # noqa: BLE001 - a faulty tracer provider must not break locking
-            self._reports.failed(error)
-        return ALWAYS if self._roots.picks() else NEVER
+            self._reporter.failed(error)
+        return ALWAYS if self._root_span_sample.should_sample() else NEVER

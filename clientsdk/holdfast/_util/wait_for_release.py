@@ -24,17 +24,17 @@ async def within(seconds: float, work: Coroutine[Any, Any, None]) -> None:
 
 async def wait_until_released(
     is_held: Callable[[], Awaitable[bool]],
-    left_ms: object,
+    lease_remaining_ms: object,
     *,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
     within: Callable[[float, Coroutine[Any, Any, None]], Awaitable[None]] = within,
 ) -> None:
     """Poll ``is_held`` until the lock is free, for at most ``CONFIRM_TIMEOUT_S``.
 
-    ``left_ms`` is the time until the holder's last deadline as reported by the group, or None if the name was freed at
-    once.
+    ``lease_remaining_ms`` is the time until the holder's last deadline as reported by the group, or None if the name
+    was freed at once.
     """
-    if not isinstance(left_ms, int):
+    if not isinstance(lease_remaining_ms, int):
         return
 
     async def poll() -> None:
@@ -45,4 +45,4 @@ async def wait_until_released(
                 await pause(pause_s)
                 pause_s *= 2
 
-    await within(min(CONFIRM_TIMEOUT_S, left_ms / 1000), poll())
+    await within(min(CONFIRM_TIMEOUT_S, lease_remaining_ms / 1000), poll())

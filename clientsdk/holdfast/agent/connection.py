@@ -22,7 +22,7 @@ REQUEST_BYTES_MAX: Final = 1 << 20
 """The size limit for a message from a process. It is large enough for a CLAIM of ``CLAIMS_MAX`` locks."""
 UNSENT_BYTES_MAX: Final = 4 << 20
 """The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
-WRITE_TURNS: Final = 3
+WRITE_LOOP_ITERATIONS: Final = 3
 """The number of event loop turns within which a transport writes its data, unless the socket is full."""
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
 
@@ -78,12 +78,12 @@ class ProcessConnection:
             self.key_transport.flush_delay.on_request(self)
             self.process.message(self, kind, request_id, body)
 
-    async def attend(self, callback: Callable[[], None]) -> None:
+    async def send_attend(self, callback: Callable[[], None]) -> None:
         """Write ATTEND, handle the messages that have arrived, and call ``callback``."""
         try:
             self.stream.send_now(AgentMsg.ATTEND, 0, 0, b"")
             # uvloop writes later in the turn. If the socket is full, its contents warn the process as ATTEND would.
-            for _ in range(WRITE_TURNS):
+            for _ in range(WRITE_LOOP_ITERATIONS):
                 if self.stream.has_unsent:
                     await asyncio.sleep(0)
             if not self.stream.closed:

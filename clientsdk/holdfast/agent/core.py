@@ -64,7 +64,7 @@ from holdfast.protocol.names import check_name
 from .key_client import Outlet, Reply, Upstream
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, OwnLock
 from .pending import PendingByGroup
-from .quiet import Attend, QuietGrants
+from .quiet import AttendSender, QuietGrants
 from .reads import get
 from .saved import SavedProcess
 from .tracing import Tracer, decode_context, with_hop
@@ -150,7 +150,7 @@ class _ReclaimWaiter(_CountdownWaiter):
             return Claimed(0, Reason.RELEASED, "")
         until_ms = lock.until_ms
         if not until_ms:
-            loss = lock.loss()
+            loss = lock.loss_error()
             return Claimed(0, int(loss.reason), loss.text)
         if self._is_partial and lock.in_doubt:
             return Claimed(0)
@@ -167,19 +167,19 @@ class Process(Holder):
         self._agent = agent
         self.key = key
         self._is_exit_detectable = end_is_seen
-        self.hides_exec = False
+        self.is_exec_undetectable = False
         """Whether the process could call exec without the agent noticing. :meth:`on_exec` would then not be called."""
-        self.is_replaced = False
+        self.has_called_exec = False
         self.predecessors: list[Process] = []
         """The earlier clients with the same process id that still held locks when this client connected."""
-        self._revocation: HoldfastError | None = None
+        self._revocation_error: HoldfastError | None = None
         """The reason why the process has no valid API key, if it has none."""
         self._reconnects = False
         self._wants_throttle_notices = False
-        self._throttled_ms = -inf
+        self._throttle_notice_ms = -inf
         self.outlets: dict[Outlet, None] = {}
         self._acquires_by_group = PendingByGroup()
-        self._cancelled: dict[int, None] = {}
+        self._early_cancel_ids: dict[int, None] = {}
         self._last_request_ids: dict[Outlet, int] = {}
         """The number of the last request received on each connection."""
         self._handlers: dict[int, Callable[[Reply, bytes], None]] = {
@@ -198,21 +198,21 @@ class Process(Holder):
 
     def connected(self, outlet: Outlet) -> None:
         self.outlets[outlet] = None
-        self.is_replaced = False  # A program may pass its identity on to the program that it executes.
+        self.has_called_exec = False  # A program may pass its identity on to the program that it executes.
         self._renew_for(inf)
 
     def _renew_for(self, duration_ms: float) -> None:
         """Renew the locks of the process for ``duration_ms`` from now, and then let them expire."""
         now_ms = self.upstream.core.clock()
-        self.renew_until_ms = now_ms + (duration_ms if self._revocation is None else 0.0)
+        self.renew_until_ms = now_ms + (duration_ms if self._revocation_error is None else 0.0)
         for lock in self.held.values():
             lock.update_silence(now_ms)
 
     def set_revocation(self, error: HoldfastError | None) -> None:
         """Stop renewing the locks because the process has no valid API key, or with None resume renewing them."""
-        if error is not self._revocation:
-            self._revocation = error
-            self._renew_for(inf if self.outlets and not self.is_replaced else 0.0)
+        if error is not self._revocation_error:
+            self._revocation_error = error
+            self._renew_for(inf if self.outlets and not self.has_called_exec else 0.0)
 
     def fail_waits(self, error: HoldfastError) -> None:
         """Cancel the pending acquires, and respond to them with ``error``."""
@@ -225,8 +225,8 @@ class Process(Holder):
 
     def _check_key(self) -> None:
         """Raise an error if the process would use another process's key to extend a lease."""
-        if self._revocation is not None:
-            raise copy(self._revocation)
+        if self._revocation_error is not None:
+            raise copy(self._revocation_error)
 
     def disconnected(self, outlet: Outlet, *, unread: bool = False) -> None:
         """Handle a closed connection, and cancel the acquires that were waiting on it. The process may still be alive.
@@ -238,18 +238,20 @@ class Process(Holder):
         if unread:
             for held in self.held.values():
                 if isinstance(held, OwnLock) and held.reply.outlet is outlet and held.reply.request_id == last_id:
-                    held.may_be_unread = True
+                    held.grant_may_be_unread = True
         self.outlets.pop(outlet, None)
-        self.listeners.pop(outlet, None)
-        self.quiet.pop(outlet, None)
+        self.loss_listeners.pop(outlet, None)
+        self.quiet_grants.pop(outlet, None)
         for lock in [lock for lock in self.acquiring.values() if lock.reply.outlet is outlet]:
             del self.acquiring[lock.id]
             lock.cancel()
         if not self.outlets:
             # A closed connection may be the only sign of an exec. A client that reconnects in time loses nothing.
-            may_be_gone = self.is_replaced or not self._is_exit_detectable or (self.hides_exec and self._reconnects)
+            may_be_gone = (
+                self.has_called_exec or not self._is_exit_detectable or (self.is_exec_undetectable and self._reconnects)
+            )
             self._renew_for(0.0 if may_be_gone else DETACHED_MS)
-            self._agent.forget_idle(self)
+            self._agent.forget_if_idle(self)
 
     def on_exec(self) -> None:
         """Let the locks expire, because the process has executed another program.
@@ -257,7 +259,7 @@ class Process(Holder):
         The locks are not released: the new program may rely on them until their leases end, as it could without an
         agent.
         """
-        self.is_replaced = True
+        self.has_called_exec = True
         self._renew_for(0.0)
 
     def _yield_to_successor(self, name: str, tenant: int) -> None:
@@ -265,10 +267,10 @@ class Process(Holder):
         for key, lock in [*self.held.items()]:
             if lock.name != name or lock.upstream.core.tenant != tenant or not lock.renews:
                 continue
-            if self.is_replaced:
+            if self.has_called_exec:
                 del self.held[key]
                 lock.on_process_exit()
-            elif self.hides_exec and not self.outlets:
+            elif self.is_exec_undetectable and not self.outlets:
                 self._renew_for(0.0)
 
     def on_exit(self) -> None:
@@ -284,8 +286,8 @@ class Process(Holder):
 
     def stop_quiet_grants(self) -> list[QuietGrants]:
         """Make no more quiet grants, and return the current ones. End them before a reload or shutdown."""
-        grants = [*self.quiet.values()]
-        self.quiet.clear()
+        grants = [*self.quiet_grants.values()]
+        self.quiet_grants.clear()
         return grants
 
     def on_agent_shutdown(self) -> None:
@@ -298,9 +300,9 @@ class Process(Holder):
         self.held.clear()
 
     @property
-    def is_settled(self) -> bool:
+    def can_save(self) -> bool:
         """Whether the process can be saved, which requires all its pending acquires to be queued in the service."""
-        return all(lock.is_settled for lock in self.acquiring.values())
+        return all(lock.can_save for lock in self.acquiring.values())
 
     def uses(self, upstream: Upstream) -> bool:
         """Return whether the process needs this upstream client, either for new requests or for a lock it holds or
@@ -319,10 +321,10 @@ class Process(Holder):
         return SavedProcess(
             [lock.save(outlets, key_index(lock)) for lock in (*self.acquiring.values(), *own)],
             [lock.save(key_index(lock)) for lock in held if isinstance(lock, AdoptedLock) and lock.until_ms],
-            [*self._cancelled],
+            [*self._early_cancel_ids],
             self.renew_until_ms,
-            [(outlets.index(outlet), request_id) for outlet, request_id in self.listeners.items()],
-            self.hands_over,
+            [(outlets.index(outlet), request_id) for outlet, request_id in self.loss_listeners.items()],
+            self.hands_over_at_exit,
             self._reconnects,
             self._wants_throttle_notices,
             self.process_info,
@@ -331,11 +333,15 @@ class Process(Holder):
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
         """Restore the saved state. ``outlets`` are the connections of the process, in their saved order."""
         self.outlets = dict.fromkeys(outlets)
-        self.listeners = {outlets[index]: request_id for index, request_id in saved.listeners}
-        self._cancelled = dict.fromkeys(saved.cancelled)
-        self.renew_until_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
+        self.loss_listeners = {outlets[index]: request_id for index, request_id in saved.listeners}
+        self._early_cancel_ids = dict.fromkeys(saved.cancelled)
+        self.renew_until_ms, self.hands_over_at_exit, self._reconnects = (
+            saved.deserted_ms,
+            saved.hands_over,
+            saved.reconnects,
+        )
         self._wants_throttle_notices = saved.throttling
-        self.describe(saved.process_info)
+        self.set_process_info(saved.process_info)
         for own in saved.own:
             lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:
@@ -346,19 +352,19 @@ class Process(Holder):
             upstream = self.upstream if adopted.key is None else upstreams[adopted.key]
             claimed = AdoptedLock.resume(self, upstream, adopted)
             self.held[claimed.name, claimed.token] = claimed
-            upstream.adopted.add((claimed.name, claimed.token))
+            upstream.adopted_grants.add((claimed.name, claimed.token))
 
-    def upstream_ready(self) -> None:
+    def on_upstream_ready(self) -> None:
         """Restart the renewal of adopted locks when the service is reachable again after :meth:`resume`."""
         for lock in self.held.values():
             if isinstance(lock, AdoptedLock):
-                lock.renewal_changed()
+                lock.reschedule_renewal()
 
     def sweep(self, now_ms: float) -> None:
         for key in [key for key, lock in self.held.items() if lock.sweep(now_ms)]:
             del self.held[key]
         if not self.outlets:
-            self._agent.forget_idle(self)
+            self._agent.forget_if_idle(self)
 
     # Messages.
 
@@ -396,8 +402,8 @@ class Process(Holder):
         check_acquire(request)
         if request.traced:
             self._trace("acquire", request.name, request.traced, reply)
-        if request.id in self._cancelled:
-            del self._cancelled[request.id]
+        if request.id in self._early_cancel_ids:
+            del self._early_cancel_ids[request.id]
             raise _cancelled_error()
         if request.id in self.acquiring:
             raise InvalidArgument(f"id {request.id} is in use: each ACQUIRE of a process needs a unique id")
@@ -447,9 +453,9 @@ class Process(Holder):
             held.cancel()
         else:
             # The ACQUIRE may still arrive over another connection.
-            self._cancelled[request_id] = None
-            if len(self._cancelled) > CANCELLED_MAX:
-                del self._cancelled[next(iter(self._cancelled))]
+            self._early_cancel_ids[request_id] = None
+            if len(self._early_cancel_ids) > CANCELLED_MAX:
+                del self._early_cancel_ids[next(iter(self._early_cancel_ids))]
         reply.outlet.send(_DONE, 0, reply.request_id, b"")
 
     def _query_lease(self, reply: Reply, body: bytes) -> None:
@@ -484,27 +490,32 @@ class Process(Holder):
     def _listen(self, reply: Reply, body: bytes) -> None:
         if body:
             request = decode_listen(body)
-            self.hands_over, self._reconnects = request.hands_over, request.reconnects
+            self.hands_over_at_exit, self._reconnects = request.hands_over, request.reconnects
             self._wants_throttle_notices = request.throttling
-            if request.quiet and reply.outlet not in self.quiet and (attend := self._agent.attend_of(reply.outlet)):
-                self.quiet[reply.outlet] = QuietGrants(attend)
+            if (
+                request.quiet
+                and reply.outlet not in self.quiet_grants
+                and (attend := self._agent.attend_sender_for(reply.outlet))
+            ):
+                self.quiet_grants[reply.outlet] = QuietGrants(attend)
         reply.outlet.send(_DONE, 0, reply.request_id, b"")
-        self.listeners[reply.outlet] = reply.request_id
+        self.loss_listeners[reply.outlet] = reply.request_id
         for lock in self.held.values():
             if not lock.until_ms:
-                loss = lock.loss()
+                loss = lock.loss_error()
                 lost = Lost(lock.name, lock.token, int(loss.reason), loss.text)
                 reply.outlet.send(AgentMsg.LOST, 0, reply.request_id, encode(lost))
 
-    def note_throttled(self, refusal: Refusal, readers: set[Outlet], now_ms: float) -> None:
-        """Send THROTTLED if the process waits for an acquire, or for a read on one of the connections ``readers``."""
-        if not self._wants_throttle_notices or now_ms < self._throttled_ms + THROTTLED_AGAIN_MS:
+    def note_throttled(self, refusal: Refusal, reading_outlets: set[Outlet], now_ms: float) -> None:
+        """Send THROTTLED if the process waits for an acquire, or for a read on one of the connections
+        ``reading_outlets``."""
+        if not self._wants_throttle_notices or now_ms < self._throttle_notice_ms + THROTTLED_AGAIN_MS:
             return
         waiting = [lock.reply.outlet for lock in self.acquiring.values()] or [
-            outlet for outlet in self.outlets if outlet in readers
+            outlet for outlet in self.outlets if outlet in reading_outlets
         ]
         if waiting:
-            self._throttled_ms = now_ms
+            self._throttle_notice_ms = now_ms
             waiting[-1].send(AgentMsg.THROTTLED, 0, 0, encode(refusal))
 
     def _reclaim(self, reply: Reply, body: bytes) -> None:
@@ -521,7 +532,7 @@ class Process(Holder):
         waiter = _ReclaimWaiter(reply, locks, is_partial=claim.partial)
         for lock in locks:
             if lock is not None:
-                lock.may_be_unread = False
+                lock.grant_may_be_unread = False
                 if not claim.passive:
                     lock.last_heartbeat_ms = reply.arrived_ms
                 if lock.until_ms and lock.in_doubt and not lock.is_released:
@@ -537,12 +548,12 @@ class Process(Holder):
             existing is not None
             or claim.passive
             or claim.instance == self._agent.instance
-            or key in self.upstream.adopted
+            or key in self.upstream.adopted_grants
         ):
             return existing
         self._check_key()
         lock = self.held[key] = AdoptedLock(self, self.upstream, claimed)
-        self.upstream.adopted.add(key)
+        self.upstream.adopted_grants.add(key)
         return lock
 
 
@@ -555,7 +566,7 @@ class Agent:
         self.tracer: Tracer | None = None
         self.on_forgotten: Callable[[Process], None] = lambda process: None
         self.on_new_key: Callable[[Process, str, Reply], None] = _refuse_key
-        self.attend_of: Callable[[Outlet], Attend | None] = lambda outlet: None
+        self.attend_sender_for: Callable[[Outlet], AttendSender | None] = lambda outlet: None
         """Returns the function that ends the quiet grants of a connection, or None if it must not get any now."""
 
     def process(self, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> Process:
@@ -563,8 +574,8 @@ class Agent:
 
         ``end_is_seen`` says whether the server can detect the exit of the process and call :meth:`Process.on_exit`.
         """
-        if not upstream.is_observed:
-            upstream.is_observed = True
+        if not upstream.has_throttle_listener:
+            upstream.has_throttle_listener = True
             upstream.core.on_throttled.append(partial(self._note_throttled, upstream))
         process = self.processes.get(key)
         if process is None:
@@ -573,9 +584,9 @@ class Agent:
 
     def _note_throttled(self, upstream: Upstream, refusal: Refusal) -> None:
         now_ms = upstream.core.clock()
-        if now_ms >= upstream.scanned_ms + THROTTLED_SCAN_MS:
-            upstream.scanned_ms = now_ms
-            readers = {reply.outlet for reply in upstream.reads}
+        if now_ms >= upstream.throttle_scan_ms + THROTTLED_SCAN_MS:
+            upstream.throttle_scan_ms = now_ms
+            readers = {reply.outlet for reply in upstream.pending_reads}
             for process in [*self.processes.values()]:
                 if process.upstream is upstream:
                     process.note_throttled(refusal, readers, now_ms)
@@ -586,7 +597,7 @@ class Agent:
             process.predecessors.clear()
             self.on_forgotten(process)
 
-    def forget_idle(self, process: Process) -> None:
+    def forget_if_idle(self, process: Process) -> None:
         if not process.held:
             self.forget(process)
 

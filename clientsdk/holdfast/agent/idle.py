@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from holdfast.core.call import NullWaiter
 from holdfast.core.client import ClientCore
-from holdfast.core.confirmations import CONFIRMED_MS, Confirmations
+from holdfast.core.confirmations import CONFIRMATION_TTL_MS, Confirmations
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.grant import HELD
 from holdfast.core.lease import GroupClient
@@ -46,7 +46,7 @@ The rest stays free for other acquires. If another group needs quota, the servic
 TOKENS_ON_REUSE: Final = 64
 """The number of fencing tokens that the agent requests when a lock is acquired for the second time."""
 TOKENS_GROWTH: Final = 4
-RECALLED_MS: Final = 30_000.0
+RECALL_COOLDOWN_MS: Final = 30_000.0
 """How long the agent refrains from requesting delegation of a lock after a recall for another machine."""
 NAMES_MAX: Final = 20_000
 """The maximum number of lock names that the agent remembers as recently used, and likewise as recalled."""
@@ -115,7 +115,7 @@ class IdleGroup:
     def _check_quota(self, held: int, share: int) -> None:
         excess = held - int(share * QUOTA_SHARE)
         if excess > 0:
-            self._locks.release_in(self, excess)
+            self._locks.release_in_group(self, excess)
 
 
 class IdleLocks:
@@ -125,20 +125,20 @@ class IdleLocks:
         """Keep at most ``limit`` idle locks. A limit of 0 disables delegation."""
         self._core = core
         self.limit = limit
-        self.is_open = True
+        self.is_key_accepted = True
         """Whether the service accepts the API key."""
         self._holds: dict[str, IdleHold] = {}
         """The idle locks by name, longest idle first."""
         self._groups: dict[GroupClient, IdleGroup] = {}
         self._pending_acquires: dict[str, int] = {}
         """The number of acquires pending in the service, by name."""
-        self._tokens: OrderedDict[str, int] = OrderedDict()
+        self._token_counts: OrderedDict[str, int] = OrderedDict()
         """The number of fencing tokens that the agent last requested, by lock name."""
-        self._recalled: OrderedDict[str, float] = OrderedDict()
+        self._recalled_until_ms: OrderedDict[str, float] = OrderedDict()
         """For each recalled lock, the time until which the agent does not request its delegation again."""
         self.recalls = 0
         self._is_sweep_scheduled = False
-        self._delayed: set[DelegatedHold] = set()
+        self._lock_delay_holds: set[DelegatedHold] = set()
         """The locks of exited processes that are waiting for their lock delay to pass."""
 
     def __len__(self) -> int:
@@ -150,11 +150,11 @@ class IdleLocks:
         """Record that an acquire of this lock is being sent to the service, and return how many fencing tokens to
         request."""
         self._pending_acquires[name] = self._pending_acquires.get(name, 0) + 1
-        if not self.limit or self._recalled.get(name, 0.0) > self._core.clock():
+        if not self.limit or self._recalled_until_ms.get(name, 0.0) > self._core.clock():
             return 0
-        previous = self._tokens.pop(name, 0)
+        previous = self._token_counts.pop(name, 0)
         tokens = min(max(previous * TOKENS_GROWTH, TOKENS_ON_REUSE), DELEGATED_TOKENS_MAX) if previous else 1
-        _remember(self._tokens, name, tokens)
+        _remember(self._token_counts, name, tokens)
         return tokens
 
     def finish_acquire(self, name: str) -> None:
@@ -165,14 +165,14 @@ class IdleLocks:
 
     def note_recall(self, name: str) -> None:
         self.recalls += 1
-        self._tokens.pop(name, None)
+        self._token_counts.pop(name, None)
         if name in self._pending_acquires:
             # A local process is waiting, so the lock is still used here. It waits in the service's queue like any other
             # client, and the service delegates the lock again only once that queue is empty.
-            _remember(self._tokens, name, 1)
+            _remember(self._token_counts, name, 1)
             return
-        self._recalled.pop(name, None)
-        _remember(self._recalled, name, self._core.clock() + RECALLED_MS)
+        self._recalled_until_ms.pop(name, None)
+        _remember(self._recalled_until_ms, name, self._core.clock() + RECALL_COOLDOWN_MS)
 
     def confirm_with_group(self, hold: DelegatedHold) -> None:
         """Let the confirmations from its group count for a hold that can be granted again."""
@@ -190,7 +190,7 @@ class IdleLocks:
     def add(self, hold: DelegatedHold) -> None:
         """Keep a lock for reuse after a process has released it. If it cannot be reused, release it in the service."""
         now_ms = self._core.clock()
-        if hold.name in self._pending_acquires or not self.is_open:
+        if hold.name in self._pending_acquires or not self.is_key_accepted:
             hold.release(None)
         elif not hold.can_grant_at(now_ms):
             hold.release_lazily(RELEASE_WITHIN_MS)
@@ -203,7 +203,7 @@ class IdleLocks:
         group = self._group_of(hold)
         group.used_ms = now_ms
         idle = self._holds[hold.name] = IdleHold(self, group, hold)
-        hold.listen(idle)
+        hold.set_listener(idle)
         if not self._is_sweep_scheduled:
             self._schedule_sweep()
 
@@ -223,12 +223,12 @@ class IdleLocks:
     def release_later(self, hold: DelegatedHold, delay_ms: int) -> None:
         """Release an exited process's lock after the lock delay, because the process's last writes may still be in
         flight."""
-        self._delayed.add(hold)
+        self._lock_delay_holds.add(hold)
         self._core.after(delay_ms, partial(self._end_delay, hold))
 
     def _end_delay(self, hold: DelegatedHold) -> None:
-        if hold in self._delayed:
-            self._delayed.discard(hold)
+        if hold in self._lock_delay_holds:
+            self._lock_delay_holds.discard(hold)
             hold.cancel_or_release()
 
     def forget(self, idle: IdleHold) -> None:
@@ -245,16 +245,16 @@ class IdleLocks:
         for name in [*self._holds][:count]:
             self.release(name)
 
-    def release_in(self, group: IdleGroup, count: int) -> None:
+    def release_in_group(self, group: IdleGroup, count: int) -> None:
         """Release the locks that have been idle longest in one shard group."""
         for name in [name for name, idle in self._holds.items() if idle.group is group][:count]:
             self.release(name)
 
     def close(self) -> None:
         """Release all idle locks, because the service has rejected the API key or the agent is shutting down."""
-        self.is_open = False
+        self.is_key_accepted = False
         self._release_oldest(len(self._holds))
-        delayed, self._delayed = self._delayed, set()
+        delayed, self._lock_delay_holds = self._lock_delay_holds, set()
         for hold in delayed:
             if hold.state is HELD:
                 hold.disown()  # The service lets the lease expire and then applies the lock delay.
@@ -272,12 +272,14 @@ class IdleLocks:
         for idle in [*self._holds.values()]:
             group = idle.group
             # The first test is cheap. A lock that passes it wrongly is still checked before a grant, and recalled.
-            is_confirmed = now_ms < idle.until_ms and now_ms < group.confirmations.sent_ms + CONFIRMED_MS
+            is_confirmed = now_ms < idle.until_ms and now_ms < group.confirmations.sent_ms + CONFIRMATION_TTL_MS
             if is_confirmed or idle.is_usable(now_ms):
                 group.count += 1
             else:
                 self.release(idle.hold.name)
-        to_confirm = [group for group in self._groups.values() if self.is_open and group.is_worth_confirming(now_ms)]
+        to_confirm = [
+            group for group in self._groups.values() if self.is_key_accepted and group.is_worth_confirming(now_ms)
+        ]
         for group in to_confirm:
             group.confirmations.request()
         if self._holds or to_confirm:
@@ -286,7 +288,7 @@ class IdleLocks:
     # Saving and resuming across a reload.
 
     def save(self) -> list[SavedHold]:
-        delayed = [hold for hold in self._delayed if hold.state is HELD]
+        delayed = [hold for hold in self._lock_delay_holds if hold.state is HELD]
         return [hold.save() for hold in (*(idle.hold for idle in self._holds.values()), *delayed)]
 
     def resume(self, saved: list[SavedHold]) -> None:

@@ -52,39 +52,39 @@ class Upstream:
     def __init__(self, core: ClientCore, settings: Settings = DEFAULTS) -> None:
         self.core = core
         self.settings = settings
-        self.idle = IdleLocks(core, settings.idle_locks)
+        self.idle_locks = IdleLocks(core, settings.idle_locks)
         self.cache = NegativeCache(core)
         self.refusal: HoldfastError | None = None
         """The error with which the service rejects the API key, if it does."""
-        self.reads: dict[Reply, str] = {}
+        self.pending_reads: dict[Reply, str] = {}
         """The reads that are waiting for the service, each with its lock name."""
         self.reads_by_group = PendingByGroup()
-        self.adopted: set[tuple[str, int]] = set()
+        self.adopted_grants: set[tuple[str, int]] = set()
         """The name and token of each lock that a process has reclaimed from a previous agent."""
         self._releases: dict[SavedRelease, None] = {}
-        self.granted = 0
-        self.granted_here = 0
+        self.grant_count = 0
+        self.local_grant_count = 0
         """The number of locks granted locally, without a request to the service."""
         self.operations = 0
-        self.merged = 0
+        self.batched_operations = 0
         """The number of operations whose response arrived in the same message as another one."""
-        self.events: Counter[str] = Counter()
+        self.event_counts: Counter[str] = Counter()
         """Event counts for metrics. A key is the metric name, optionally followed by a dot and a label value."""
         self._last_response_ms = 0.0
-        self._was_unmerged = False
-        self.scanned_ms = -inf
+        self._last_was_unbatched = False
+        self.throttle_scan_ms = -inf
         """The last time at which the agent looked for processes whose requests are throttled."""
-        self.is_observed = False
+        self.has_throttle_listener = False
         """Whether the agent receives this client's rejections by rate limits."""
 
     def counts(self) -> dict[str, int]:
         """Return the operation counts since the agent started."""
         return {
             "operations": self.operations,
-            "merged": self.merged,
-            "granted": self.granted,
-            "granted_here": self.granted_here,
-            "recalls": self.idle.recalls,
+            "merged": self.batched_operations,
+            "granted": self.grant_count,
+            "granted_here": self.local_grant_count,
+            "recalls": self.idle_locks.recalls,
         }
 
     def check_acquire(self, name: str, options: Options | None) -> None:
@@ -95,7 +95,7 @@ class Upstream:
 
     def is_cached_free(self, name: str) -> bool:
         """Return whether the negative cache shows the lock as free. Return False if the API key has been rejected."""
-        return self.idle.is_open and self.cache.is_cached_free(name)
+        return self.idle_locks.is_key_accepted and self.cache.is_cached_free(name)
 
     def release_when_due(self, release: SavedRelease) -> None:
         self._releases[release] = None
@@ -106,14 +106,18 @@ class Upstream:
         Call(self.core, NullWaiter(), int(Kind.RELEASE), release.name, release.token)
 
     @property
-    def is_settled(self) -> bool:
+    def can_save(self) -> bool:
         """Whether the client's state can be saved. Retries with a rejected API key are ignored, as they never
         finish."""
-        return self.core.is_settled and not self.reads and not (self.core.pending_retries and self.idle.is_open)
+        return (
+            self.core.can_save
+            and not self.pending_reads
+            and not (self.core.pending_retries and self.idle_locks.is_key_accepted)
+        )
 
     def save(self, key: str, welcome: Welcome | None) -> SavedKey:
-        counts = {**self.counts(), **self.events}
-        return SavedKey(key, welcome, self.core.save(), self.idle.save(), counts, tuple(self._releases))
+        counts = {**self.counts(), **self.event_counts}
+        return SavedKey(key, welcome, self.core.save(), self.idle_locks.save(), counts, tuple(self._releases))
 
     def resume(self, saved: SavedKey) -> None:
         """Restore the state of the previous run. Call this before resuming the processes."""
@@ -121,23 +125,23 @@ class Upstream:
         if saved.welcome is not None:
             # Requests may arrive before a router is connected, and one forbidden name would fail their whole batch.
             self.core.set_permissions(saved.welcome.role, saved.welcome.prefix)
-        self.idle.resume(saved.idle)
+        self.idle_locks.resume(saved.idle)
         for release in saved.releases:
             self.release_when_due(release)
         counts = saved.counts
-        self.operations, self.merged = counts["operations"], counts["merged"]
-        self.granted, self.granted_here = counts["granted"], counts["granted_here"]
-        self.idle.recalls = counts.get("recalls", 0)
-        self.events.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
+        self.operations, self.batched_operations = counts["operations"], counts["merged"]
+        self.grant_count, self.local_grant_count = counts["granted"], counts["granted_here"]
+        self.idle_locks.recalls = counts.get("recalls", 0)
+        self.event_counts.update({name: counts[name] for name in counts.keys() - self.counts().keys()})
 
     def count_operation(self) -> None:
         """Count a completed operation. Operations that complete at the same ``now_ms`` arrived in the same message."""
         self.operations += 1
         if self.core.now_ms != self._last_response_ms:
-            self._last_response_ms, self._was_unmerged = self.core.now_ms, True
+            self._last_response_ms, self._last_was_unbatched = self.core.now_ms, True
         else:
-            self.merged += 2 if self._was_unmerged else 1
-            self._was_unmerged = False
+            self.batched_operations += 2 if self._last_was_unbatched else 1
+            self._last_was_unbatched = False
 
 
 class Reply:

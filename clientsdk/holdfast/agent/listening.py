@@ -50,13 +50,13 @@ class ListeningSockets:
 
     def __init__(self, path: Path, mode: int, lock: int) -> None:
         self.path = path
-        self.lock = lock
+        self.lock_fd = lock
         self._mode = mode
-        self.own: socket.socket | None = None
+        self.own_socket: socket.socket | None = None
         """The socket that the agent created."""
-        self.activated: socket.socket | None = None
+        self.systemd_socket: socket.socket | None = None
         """The socket that systemd created."""
-        self._file: os.stat_result | None = None
+        self._socket_stat: os.stat_result | None = None
         """The ``stat`` result of the socket file through which processes reach the agent."""
         self._failures = 0
 
@@ -85,7 +85,7 @@ class ListeningSockets:
         return listening_sockets
 
     @classmethod
-    def resumed(cls, lock: int, listening: int, mode: int, *, is_own: bool) -> Self:
+    def from_descriptors(cls, lock: int, listening: int, mode: int, *, is_own: bool) -> Self:
         """Continue with the descriptors that the previous run passed on during a reload."""
         stream = socket.socket(fileno=listening)
         listening_sockets = cls(Path(stream.getsockname()), mode, lock)
@@ -97,11 +97,11 @@ class ListeningSockets:
         """Use a socket that is already listening, and check whether the file at the path still leads to it."""
         stream.setblocking(False)
         stream.set_inheritable(False)
-        self.own, self.activated = (stream, None) if is_own else (None, stream)
+        self.own_socket, self.systemd_socket = (stream, None) if is_own else (None, stream)
         with contextlib.suppress(OSError):
             file, pid = self.path.stat(), _listener_pid(self.path)
             if pid == os.getpid() or (pid is not None and not (is_own and pid) and self._has_lock_file):
-                self._file, self._mode = file, stat.S_IMODE(file.st_mode)
+                self._socket_stat, self._mode = file, stat.S_IMODE(file.st_mode)
 
     @property
     def sockets(self) -> list[socket.socket]:
@@ -109,15 +109,15 @@ class ListeningSockets:
 
         The systemd socket always stays in use, because its file may be in another mount namespace.
         """
-        return [each for each in (self.activated, self.own) if each is not None]
+        return [each for each in (self.systemd_socket, self.own_socket) if each is not None]
 
     @property
     def _has_lock_file(self) -> bool:
-        return _is_same_file(_lock_path(self.path), os.fstat(self.lock))
+        return _is_same_file(_lock_path(self.path), os.fstat(self.lock_fd))
 
     @property
     def _has_socket_file(self) -> bool:
-        return self._file is not None and _is_same_file(self.path, self._file)
+        return self._socket_stat is not None and _is_same_file(self.path, self._socket_stat)
 
     def restore(self, accept_from: Callable[[list[socket.socket]], None]) -> None:
         """Recreate the directory, the lock file and the socket if they were removed or replaced.
@@ -127,14 +127,14 @@ class ListeningSockets:
         """
         try:
             if not self._has_lock_file:
-                removed, self.lock = self.lock, _acquire_lock_file(self.path)
-                os.close(removed)
+                old_lock_fd, self.lock_fd = self.lock_fd, _acquire_lock_file(self.path)
+                os.close(old_lock_fd)
             if not self._has_socket_file:
-                unreachable = self.own
+                old_socket = self.own_socket
                 self._bind()
                 accept_from(self.sockets)
-                if unreachable is not None:
-                    unreachable.close()
+                if old_socket is not None:
+                    old_socket.close()
                 log.warning("the socket was removed, and the agent has made it again", extra={"path": str(self.path)})
         except Unavailable:
             if not self._has_socket_file:  # Otherwise the other agent is starting, and will find this one listening.
@@ -159,7 +159,7 @@ class ListeningSockets:
                 stream.bind(str(self.path))
             stream.listen(BACKLOG)
             stream.setblocking(False)
-            self.own, self._file = stream, self.path.stat()
+            self.own_socket, self._socket_stat = stream, self.path.stat()
         except BaseException:
             stream.close()
             raise
@@ -167,7 +167,11 @@ class ListeningSockets:
     def remove(self) -> None:
         """Remove the agent's own socket file. A systemd socket stays, and queues connections for the next agent."""
         with contextlib.suppress(OSError):
-            if self.own is not None and self._file is not None and os.path.samestat(self.path.stat(), self._file):
+            if (
+                self.own_socket is not None
+                and self._socket_stat is not None
+                and os.path.samestat(self.path.stat(), self._socket_stat)
+            ):
                 self.path.unlink()
 
 

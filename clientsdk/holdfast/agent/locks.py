@@ -11,7 +11,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, NullWaiter
-from holdfast.core.confirmations import CONFIRMED_MS
+from holdfast.core.confirmations import CONFIRMATION_TTL_MS
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.grant import HELD, LOST
 from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
@@ -21,8 +21,8 @@ from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Lost
 from holdfast.protocol.batches import process_options
-from holdfast.protocol.frames import LEFT_TO_USER, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
-from holdfast.protocol.levels import DELEGATING, HARDENED
+from holdfast.protocol.frames import HAND_OVER_FLAG, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
+from holdfast.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 from holdfast.protocol.process_info import unpack_process
 
@@ -36,7 +36,7 @@ DETACHED_MS: Final = 600_000.0
 
 A daemon does this when it closes its inherited descriptors.
 """
-DESCRIBED_MS: Final = 10_000.0
+PROCESS_INFO_TTL_MS: Final = 10_000.0
 """How long the agent relies on a group to remember the description of a process. A group keeps only the latest ones."""
 
 
@@ -54,9 +54,9 @@ class Holder:
     def __init__(self, upstream: Upstream) -> None:
         self.upstream = upstream
         """The client for new requests. It changes when the key in the process's key file is replaced."""
-        self.listeners: dict[Outlet, int] = {}
+        self.loss_listeners: dict[Outlet, int] = {}
         """The connections that get loss notifications, each with the request number of its LISTEN."""
-        self.quiet: dict[Outlet, QuietGrants] = {}
+        self.quiet_grants: dict[Outlet, QuietGrants] = {}
         """The connections that have asked for quiet grants."""
         self.acquiring: dict[int, OwnLock] = {}
         """The pending acquires, by id."""
@@ -64,16 +64,16 @@ class Holder:
         """The held locks, by name and token. The token alone is not unique across shard groups."""
         self.renew_until_ms = inf
         """The time at which renewals stop because the process has no connection left."""
-        self.hands_over = False
+        self.hands_over_at_exit = False
         """Whether the process has promised to send HAND_OVER before it exits. An exit without that message is then a
         crash."""
         self.process_info = b""
         """The packed description that the process has sent."""
         self._process_number = 0
-        self._described: dict[GroupClient, tuple[int, float]] = {}
+        self._process_info_sent: dict[GroupClient, tuple[int, float]] = {}
         """For each group that knows the description, the agent's client number there and when to send it again."""
 
-    def describe(self, packed: bytes) -> None:
+    def set_process_info(self, packed: bytes) -> None:
         info = unpack_process(packed)
         self.process_info = b"" if info is None else info.pack()
         self._process_number = (crc32(self.process_info) >> 1 or 1) << PROCESS_SHIFT
@@ -82,26 +82,26 @@ class Holder:
         """Make an acquire name this process. It carries only a number if the group already knows the description."""
         group = hold.core.group_of(hold.name)
         hold.process = self.process_info
-        if group.level >= HARDENED:
+        if group.level >= HARDENED_LEVEL:
             hold.process_number = self._process_number
-            described = self._described.get(group)
+            described = self._process_info_sent.get(group)
             if described is None or described[0] != group.writes.client or described[1] < hold.core.now_ms:
                 hold.options = process_options(self.process_info, hold.options)
 
     def note_grant(self, hold: DelegatedHold) -> None:
         if hold.options is not None and hold.options.change:
-            self._described[hold.group] = (hold.group.writes.client, hold.core.now_ms + DESCRIBED_MS)
+            self._process_info_sent[hold.group] = (hold.group.writes.client, hold.core.now_ms + PROCESS_INFO_TTL_MS)
 
 
 class HeldLock:
     """A lock that a process holds, or has lost but not yet released."""
 
     __slots__ = (
-        "is_silent",
+        "grant_may_be_unread",
+        "is_process_silent",
         "last_heartbeat_ms",
-        "lost_ms",
+        "lost_at_ms",
         "max_hold_ms",
-        "may_be_unread",
         "name",
         "process",
         "renews",
@@ -125,10 +125,10 @@ class HeldLock:
         """The time at which the process last sent a sign of life for this lock."""
         self.reported_until_ms = 0.0
         """The latest deadline that was reported to the process."""
-        self.lost_ms = inf
-        self.is_silent = False
+        self.lost_at_ms = inf
+        self.is_process_silent = False
         """Whether renewal has stopped because the process was silent for too long."""
-        self.may_be_unread = False
+        self.grant_may_be_unread = False
         """Whether the process may not have read the response that granted the lock."""
 
     @property
@@ -138,9 +138,9 @@ class HeldLock:
 
     @property
     def is_lost(self) -> bool:
-        return self.lost_ms != inf
+        return self.lost_at_ms != inf
 
-    def loss(self) -> LockLost:
+    def loss_error(self) -> LockLost:
         raise NotImplementedError
 
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
@@ -173,13 +173,13 @@ class HeldLock:
             waiter.set_result(None)
             return
         core, options = self.upstream.core, Options(metadata=self.disown())
-        if core.group_of(self.name).level < DELEGATING:
+        if core.group_of(self.name).level < DELEGATING_LEVEL:
             waiter.set_result(None)
         else:  # disown() may also send a SETTLE, but that one does not report its result.
             Call(core, _HandOverWaiter(self, waiter), int(Kind.SETTLE), self.name, self.token, options)
 
-    def renewal_changed(self) -> None:
-        """Handle a change of ``is_silent``."""
+    def reschedule_renewal(self) -> None:
+        """Handle a change of ``is_process_silent``."""
 
     def release_if_lost(self) -> None:
         """If the lock is lost, release it in the service. Call this once the process no longer relies on the lock."""
@@ -197,7 +197,7 @@ class HeldLock:
     def query_lease(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
         if self.until_ms:
             self.last_heartbeat_ms = self.upstream.core.clock()
-            self.may_be_unread = False
+            self.grant_may_be_unread = False
             self.update_silence(self.last_heartbeat_ms)
             if renew or ttl_ms or self.in_doubt:
                 self.renew(_RenewalWaiter(self, reply), ttl_ms, reply.trace)
@@ -210,14 +210,14 @@ class HeldLock:
         if until_ms:
             self.reported_until_ms = max(self.reported_until_ms, reply.send_held(self.token, until_ms))
         else:
-            reply.set_exception(self.loss())
+            reply.set_exception(self.loss_error())
 
     def update_silence(self, now_ms: float) -> None:
-        max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.may_be_unread else self.max_hold_ms
+        max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.grant_may_be_unread else self.max_hold_ms
         silent = now_ms - self.last_heartbeat_ms > max_hold_ms or now_ms >= self.process.renew_until_ms
-        if silent is not self.is_silent and self.until_ms:
-            self.is_silent = silent
-            self.renewal_changed()
+        if silent is not self.is_process_silent and self.until_ms:
+            self.is_process_silent = silent
+            self.reschedule_renewal()
 
     def sweep(self, now_ms: float) -> bool:
         """Do the periodic checks for this lock, and return whether it was lost long enough ago to be forgotten."""
@@ -226,14 +226,14 @@ class HeldLock:
             return False
         if now_ms >= self.reported_until_ms:
             self.release_if_lost()
-        return now_ms > self.lost_ms + ENDED_REASON_MS
+        return now_ms > self.lost_at_ms + ENDED_REASON_MS
 
     def note_loss(self) -> None:
-        self.lost_ms = self.upstream.core.clock()
-        loss = self.loss()
-        self.upstream.events[f"losses.{loss.reason.name.lower()}"] += 1
+        self.lost_at_ms = self.upstream.core.clock()
+        loss = self.loss_error()
+        self.upstream.event_counts[f"losses.{loss.reason.name.lower()}"] += 1
         body = encode(Lost(self.name, self.token, int(loss.reason), loss.text))
-        for outlet, request_id in self.process.listeners.items():
+        for outlet, request_id in self.process.loss_listeners.items():
             outlet.send(AgentMsg.LOST, 0, request_id, body)
 
 
@@ -286,28 +286,28 @@ class OwnLock(HeldLock):
     This object receives the result of the acquire and, after the grant, the notifications about the hold.
     """
 
-    __slots__ = ("hold", "id", "quiet", "reply")
+    __slots__ = ("hold", "id", "quiet_grants", "reply")
 
     def __init__(self, process: Holder, request: Acquire, reply: Reply, hold: DelegatedHold) -> None:
         super().__init__(process, reply.upstream, request.name, request.max_hold_ms, request.renews)
         self.id = request.id
         self.reply = reply
         self.hold = hold
-        self.quiet: QuietGrants | None = None
+        self.quiet_grants: QuietGrants | None = None
         """The quiet grants that this grant belongs to, if the process may release it without a response."""
 
     @staticmethod
     def acquire(process: Holder, request: Acquire, reply: Reply) -> None:
         """Grant an idle lock if a suitable one exists, and otherwise request the lock from the service."""
         upstream = process.upstream
-        hold = upstream.idle.take(request)
+        hold = upstream.idle_locks.take(request)
         if hold is not None:
             OwnLock(process, request, reply, hold)._grant_locally(request)
             return
         upstream.cache.release(request.name)  # Otherwise the service would have to recall the cache entry first.
         hold = DelegatedHold(
             upstream.core, request.name, request.ttl_ms, request.wait_ms, request.options, request.renews,
-            upstream.idle.start_acquire(request.name),
+            upstream.idle_locks.start_acquire(request.name),
         )  # fmt: skip
         lock = process.acquiring[request.id] = OwnLock(process, request, reply, hold)
         hold.trace = reply.trace
@@ -320,12 +320,12 @@ class OwnLock(HeldLock):
         hold, process = self.hold, self.process
         hold.end_idle(self.renews)
         self.token = hold.grant_next()
-        hold.listen(self)
+        hold.set_listener(self)
         hold.options, hold.metadata = request.options, request.options.metadata if request.options is not None else b""
         hold.process = process.process_info
         process.held[self.name, self.token] = self
-        self.upstream.granted += 1
-        self.upstream.granted_here += 1
+        self.upstream.grant_count += 1
+        self.upstream.local_grant_count += 1
         self.last_heartbeat_ms = self.reply.arrived_ms
         if self.reply.span is not None:
             self.reply.span.end(token=self.token, local=True)
@@ -334,14 +334,14 @@ class OwnLock(HeldLock):
     def _send_grant(self) -> None:
         hold, reply = self.hold, self.reply
         quiet_until_ms: float | None = None
-        grants = self.process.quiet.get(reply.outlet)
+        grants = self.process.quiet_grants.get(reply.outlet)
         if grants is not None:
             quiet_until_ms = 0.0
             if self.renews and hold.is_delegated and not hold.is_recalled:
                 if grants.is_ending:
-                    grants = self.process.quiet[reply.outlet] = QuietGrants(grants.attend)
+                    grants = self.process.quiet_grants[reply.outlet] = QuietGrants(grants.send_attend)
                 # After this time the lock may be taken, which only the response to a release would show.
-                self.quiet, quiet_until_ms = grants, hold.confirmed_ms + CONFIRMED_MS
+                self.quiet_grants, quiet_until_ms = grants, hold.confirmed_ms + CONFIRMATION_TTL_MS
         self.reported_until_ms = reply.send_held(self.token, hold.until_ms, quiet_until_ms)
 
     # The hold's waiter.
@@ -353,8 +353,8 @@ class OwnLock(HeldLock):
         process, self.token = self.process, self.hold.token
         self._finish_acquire()
         process.note_grant(self.hold)
-        self.upstream.idle.confirm_with_group(self.hold)
-        self.upstream.granted += 1
+        self.upstream.idle_locks.confirm_with_group(self.hold)
+        self.upstream.grant_count += 1
         process.held[self.name, self.token] = self
         self.upstream.count_operation()
         if self.hold.in_doubt:
@@ -371,17 +371,17 @@ class OwnLock(HeldLock):
     def _finish_acquire(self) -> None:
         self.hold.trace = None
         del self.process.acquiring[self.id]
-        self.upstream.idle.finish_acquire(self.name)
+        self.upstream.idle_locks.finish_acquire(self.name)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         self.note_loss()
 
     def hold_recalled(self) -> None:
-        self.upstream.idle.note_recall(self.name)
-        if self.quiet is None:
+        self.upstream.idle_locks.note_recall(self.name)
+        if self.quiet_grants is None:
             self.hold.settle()
         else:
-            self.quiet.end(self._settle_if_held)
+            self.quiet_grants.end(self._settle_if_held)
 
     def _settle_if_held(self) -> None:
         if self.hold.state is HELD:
@@ -391,7 +391,7 @@ class OwnLock(HeldLock):
 
     @property
     def until_ms(self) -> float:
-        self.hold.check_clock()
+        self.hold.check_expiry()
         return self.hold.until_ms
 
     @property
@@ -402,18 +402,18 @@ class OwnLock(HeldLock):
     def is_lease_short(self) -> bool:
         return 0 < self.until_ms < self.upstream.core.clock() + self.hold.ttl_ms * FULL_TTL_FRACTION
 
-    def loss(self) -> LockLost:
-        text = self.hold.text
-        if self.is_silent and self.hold.reason == Reason.EXPIRED:
+    def loss_error(self) -> LockLost:
+        text = self.hold.reason_text
+        if self.is_process_silent and self.hold.reason == Reason.EXPIRED:
             text = "the agent stopped renewing it because the process was silent for too long"
         return LockLost(self.name, self.token, self.hold.reason or Reason.RELEASED, text)
 
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         lease = self.hold.lease
         assert lease is not None, "cannot renew a lock that is not held"
-        if self.hold.is_recalled and self.quiet is not None and not self.quiet.is_over:
+        if self.hold.is_recalled and self.quiet_grants is not None and not self.quiet_grants.is_over:
             # The service does not extend a recalled hold, so the SETTLE that follows ATTEND must be sent first.
-            self.quiet.end(partial(self._renew_if_held, waiter, ttl_ms, trace))
+            self.quiet_grants.end(partial(self._renew_if_held, waiter, ttl_ms, trace))
             return
         if ttl_ms:
             self.hold.ttl_ms = lease.ttl_ms = ttl_ms
@@ -427,15 +427,15 @@ class OwnLock(HeldLock):
         else:
             waiter.set_result(None)
 
-    def renewal_changed(self) -> None:
-        self.hold.renews = self.renews and not self.is_silent
+    def reschedule_renewal(self) -> None:
+        self.hold.renews = self.renews and not self.is_process_silent
         if self.hold.lease is not None:
             self.hold.lease.schedule()
 
     def release(self, reply: Reply) -> None:
         if not self.until_ms:
             self.release_if_lost()
-            reply.set_exception(self.loss())
+            reply.set_exception(self.loss_error())
         elif not self._release_locally(reply):
             self.hold.trace = reply.trace
             self.hold.release(reply)
@@ -444,7 +444,7 @@ class OwnLock(HeldLock):
         """Handle a QUIET_RELEASE. A lost lock is remembered, so that a RELEASE that follows still reports the loss."""
         if not self.until_ms:
             self.release_if_lost()
-        elif self.quiet is not None and not self.quiet.is_over:  # Otherwise the process has seen ATTEND.
+        elif self.quiet_grants is not None and not self.quiet_grants.is_over:  # Otherwise the process has seen ATTEND.
             del self.process.held[self.name, self.token]
             if not self._release_locally():
                 self.hold.release(None)
@@ -461,7 +461,7 @@ class OwnLock(HeldLock):
             if hold.may_be_stolen:
                 return False  # Only the response to a release shows whether the process has lost the lock.
             reply.send_local_done()
-        self.upstream.idle.add(hold)
+        self.upstream.idle_locks.add(hold)
         return True
 
     def release_if_lost(self) -> None:
@@ -473,7 +473,7 @@ class OwnLock(HeldLock):
         if self.reply.span is not None:
             self.reply.span.abandon("cancelled")
         if not self.token:
-            self.upstream.idle.finish_acquire(self.name)
+            self.upstream.idle_locks.finish_acquire(self.name)
         if not self._release_locally():
             self.hold.cancel_or_release()
 
@@ -482,12 +482,12 @@ class OwnLock(HeldLock):
         # The process may have settled the lock through another agent, which only a renewal of this lease reveals.
         self.hold.confirmations = None
         if not self.renews and self.hold.state is HELD:
-            if self.process.hands_over:
+            if self.process.hands_over_at_exit:
                 self.hold.disown_for_reclaim()
             else:
                 self.hand_over(NullWaiter())
         elif options is not None and options.lock_delay_ms and self.hold.state is HELD:
-            self.upstream.idle.release_later(self.hold, options.lock_delay_ms)
+            self.upstream.idle_locks.release_later(self.hold, options.lock_delay_ms)
         elif not self._release_locally():
             self.hold.cancel_or_release()
 
@@ -500,7 +500,7 @@ class OwnLock(HeldLock):
             self.hold.disown_for_reclaim()
 
     @property
-    def is_settled(self) -> bool:
+    def can_save(self) -> bool:
         """Whether the lock can be saved, which requires it to be held or queued."""
         return self.hold.lease is not None
 
@@ -536,14 +536,14 @@ class OwnLock(HeldLock):
             DelegatedHold(core, hold.name, hold.ttl_ms, hold.wait_ms, hold.options, hold.renews, tokens=0),
         )  # fmt: skip
         if saved_reply is not None:
-            upstream.idle.start_acquire(hold.name)
+            upstream.idle_locks.start_acquire(hold.name)
         lock.token, lock.last_heartbeat_ms, lock.reported_until_ms = hold.token, saved.alive_ms, saved.told_ms
-        lock.is_silent = saved.renews and not hold.renews
+        lock.is_process_silent = saved.renews and not hold.renews
         lock.hold.process = process.process_info
         lock.hold.resume(hold, lock, lock)
-        upstream.idle.confirm_with_group(lock.hold)
+        upstream.idle_locks.confirm_with_group(lock.hold)
         if hold.reason:
-            lock.lost_ms = upstream.core.clock()
+            lock.lost_at_ms = upstream.core.clock()
         return lock
 
 
@@ -569,7 +569,7 @@ class AdoptedLock(HeldLock):
         self._is_renewal_scheduled = False
         """Whether the next renewal is scheduled."""
         self._waiters: list[Waiter] = []
-        self._reason, self._text = Reason.NONE, ""
+        self._reason, self._reason_text = Reason.NONE, ""
         self._has_ended = False
         """Whether the lock has been released or lost."""
 
@@ -586,19 +586,19 @@ class AdoptedLock(HeldLock):
     @property
     def in_doubt(self) -> bool:
         core = self.upstream.core
-        return not self.is_confirmed or core.has_jumped or self._sent_ms < core.jumped_ms
+        return not self.is_confirmed or core.has_clock_jumped or self._sent_ms < core.clock_jumped_at_ms
 
-    def loss(self) -> LockLost:
-        return LockLost(self.name, self.token, self._reason, self._text)
+    def loss_error(self) -> LockLost:
+        return LockLost(self.name, self.token, self._reason, self._reason_text)
 
     def _lose(self, reason: Reason, text: str) -> None:
         self._end()
-        self._reason, self._text = reason, text
+        self._reason, self._reason_text = reason, text
         self.note_loss()
 
     def _end(self) -> None:
         self._has_ended = True
-        self.upstream.adopted.discard((self.name, self.token))
+        self.upstream.adopted_grants.discard((self.name, self.token))
 
     # Renewing.
 
@@ -609,7 +609,7 @@ class AdoptedLock(HeldLock):
 
     def _send_renewal(self, trace: TraceContext | None = None) -> None:
         core = self.upstream.core
-        if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
+        if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING_LEVEL:
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
             # previous agent left it to the process, no other client relies on it, and a release frees it at once.
             options = process_options(self.process.process_info, Options(metadata=self._metadata))
@@ -624,10 +624,10 @@ class AdoptedLock(HeldLock):
 
     def _on_renewal_timer(self) -> None:
         self._is_renewal_scheduled = False
-        if self.renews and not self.is_silent and not self._has_ended:
+        if self.renews and not self.is_process_silent and not self._has_ended:
             self._send_renewal()
 
-    def renewal_changed(self) -> None:
+    def reschedule_renewal(self) -> None:
         self._renew_after(0.0)
 
     def on_renewal_response(self, answer: LeaseAnswer, sent_ms: float) -> None:
@@ -673,8 +673,8 @@ class AdoptedLock(HeldLock):
 
     def disown_for_reclaim(self) -> None:
         core = self.upstream.core
-        if self.is_confirmed and not self._has_ended and core.group_of(self.name).level >= DELEGATING:
-            Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, lease=LEFT_TO_USER)
+        if self.is_confirmed and not self._has_ended and core.group_of(self.name).level >= DELEGATING_LEVEL:
+            Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, lease=HAND_OVER_FLAG)
 
     def disown(self) -> bytes:
         self._end()
@@ -686,7 +686,7 @@ class AdoptedLock(HeldLock):
             core = self.upstream.core
             Call(core, _AdoptedReleaseWaiter(self, reply), int(Kind.RELEASE), self.name, self.token, trace=reply.trace)
         else:
-            reply.set_exception(self.loss())
+            reply.set_exception(self.loss_error())
 
     def on_process_exit(self) -> None:
         if self._has_ended:

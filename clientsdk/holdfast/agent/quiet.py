@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-Attend = Callable[[Callable[[], None]], None]
+AttendSender = Callable[[Callable[[], None]], None]
 """A function that writes ATTEND to one connection, handles the messages that have arrived there, and then calls its
 argument. It does all this after it has returned, because its caller may be in the middle of another operation."""
 
@@ -17,10 +17,10 @@ argument. It does all this after it has returned, because its caller may be in t
 class QuietGrants:
     """The quiet grants that were made on one connection since its last ATTEND."""
 
-    __slots__ = ("_callbacks", "attend", "is_ending", "is_over")
+    __slots__ = ("_callbacks", "is_ending", "is_over", "send_attend")
 
-    def __init__(self, attend: Attend) -> None:
-        self.attend = attend
+    def __init__(self, attend: AttendSender) -> None:
+        self.send_attend = attend
         self.is_ending = False
         """Whether ATTEND has been requested. Later grants then need a new object."""
         self.is_over = False
@@ -36,7 +36,7 @@ class QuietGrants:
         self._callbacks.append(callback)
         if not self.is_ending:
             self.is_ending = True
-            self.attend(self._on_ended)
+            self.send_attend(self._on_ended)
 
     def _on_ended(self) -> None:
         self.is_over = True

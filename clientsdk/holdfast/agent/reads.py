@@ -26,23 +26,23 @@ def get(name: str, reply: Reply) -> None:
     upstream = reply.upstream
     upstream.check_acquire(name, None)  # A cache entry delays other clients, so it needs the same permission as a lock.
     if upstream.is_cached_free(name):
-        upstream.events["cache_reads.hit"] += 1
+        upstream.event_counts["cache_reads.hit"] += 1
         _send_view(reply, LockView(name, 0, 0, []))
         return
-    reads = upstream.reads
+    reads = upstream.pending_reads
     if len(reads) >= READS_MAX and not upstream.reads_by_group.admit(upstream.core, name, reads.values(), READS_MAX):
         upstream.core.local_refusals.add(upstream.core, "overloaded")
         raise Overloaded(f"too many pending reads for this API key in one group (limit: {READS_MAX})", 1000)
-    upstream.events["cache_reads.miss"] += 1
+    upstream.event_counts["cache_reads.miss"] += 1
     reads[reply] = name
     # An idle lock does not prove that the name is free, because it can be broken while this agent is disconnected. It
     # would also prevent the service from granting a cache entry.
-    upstream.idle.release(name)
+    upstream.idle_locks.release(name)
     upstream.cache.request_entry(name, _CacheFillWaiter(name, reply))
 
 
 def _send_view(reply: Reply, view: object) -> None:
-    reply.upstream.reads.pop(reply, None)
+    reply.upstream.pending_reads.pop(reply, None)
     reply.outlet.send(AgentMsg.SEEN, 0, reply.request_id, encode(view))
 
 
@@ -52,10 +52,10 @@ class _ReadWaiter(NullWaiter):
         self._reply = reply
 
     def done(self) -> bool:
-        return self._reply not in self._reply.upstream.reads
+        return self._reply not in self._reply.upstream.pending_reads
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._reply.upstream.reads.pop(self._reply, None)
+        self._reply.upstream.pending_reads.pop(self._reply, None)
         self._reply.set_exception(exception)
 
 

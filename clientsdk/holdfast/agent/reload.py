@@ -59,7 +59,7 @@ async def reload(
         await flush()
     # Block signals until the next run has installed its handlers and unblocks them.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    if not await server.settle(SETTLE_S):
+    if not await server.quiesce(SETTLE_S):
         log.error("not reloaded: the service does not answer", extra={"seconds": SETTLE_S})
     else:
         if is_wanted():
@@ -90,7 +90,7 @@ def _exec_agent(agent: SavedAgent, listening: ListeningSockets) -> None:
     process_fds = [each.descriptor for caller in agent.callers for each in caller.connections]
     process_fds += [each for caller in agent.callers for each in (caller.pidfd, caller.memory) if each is not None]
     passed = Passed(
-        listening.lock, listening.sockets[0].fileno(), listening.activated is None, process_fds, encode(agent)
+        listening.lock_fd, listening.sockets[0].fileno(), listening.systemd_socket is None, process_fds, encode(agent)
     )
     descriptors = (passed.lock, passed.listening, *process_fds)
     try:
@@ -127,7 +127,7 @@ def load_inherited_state(mode: int) -> tuple[ListeningSockets, SavedAgent | None
         return None
     with os.fdopen(int(file), "rb") as stream:
         passed = msgspec.msgpack.decode(stream.read(), type=Passed)
-    listening = ListeningSockets.resumed(passed.lock, passed.listening, mode, is_own=passed.is_own)
+    listening = ListeningSockets.from_descriptors(passed.lock, passed.listening, mode, is_own=passed.is_own)
     try:
         agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
     except DECODE_ERRORS as error:

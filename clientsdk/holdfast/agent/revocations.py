@@ -20,17 +20,17 @@ def apply_revocations(
 ) -> None:
     """Give each revoked transport a successor, and bar the processes that have only revoked keys."""
     keys = {transport.upstream: transport.keys for transport in transports}
-    is_any_revoked = any(each.revocation is not None for each in keys.values())
+    is_any_revoked = any(each.revocation_error is not None for each in keys.values())
     for process in processes:
         if not is_any_revoked:
             process.set_revocation(None)
             continue
         current_keys = keys[process.upstream]
         lock_keys = {keys[lock.upstream] for lock in (*process.held.values(), *process.acquiring.values())}
-        if current_keys.revocation is None:
+        if current_keys.revocation_error is None:
             for old_keys in lock_keys - {current_keys}:
-                old_keys.successor = current_keys.key
-        revocation = None if any(each.revocation is None for each in lock_keys) else current_keys.revocation
+                old_keys.replacement_key = current_keys.key
+        revocation = None if any(each.revocation_error is None for each in lock_keys) else current_keys.revocation_error
         process.set_revocation(revocation)
         grace_ms = WAIT_GRACE_S * 1000 if has_key_file(process) else 0.0
         if revocation is not None and process.upstream.core.clock() >= current_keys.revoked_ms + grace_ms:

@@ -53,7 +53,7 @@ from .connection import REQUEST_BYTES_MAX, ProcessConnection
 from .core import SWEEP_MS, Agent, Process
 from .key_client import DEFAULTS, Outlet, Reply, Settings
 from .login_limit import LoginLimit
-from .quiet import Attend
+from .quiet import AttendSender
 from .revocations import apply_revocations
 from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import Routers, TunnelEnd
@@ -67,7 +67,7 @@ KEY_IDLE_S: Final = 120.0
 
 This is longer than any lock delay, because the agent keeps the locks of an exited process during the delay.
 """
-SETTLE_POLL_S: Final = 0.002
+QUIESCE_POLL_S: Final = 0.002
 PROCESSES_SHOWN_MAX: Final = 1_000
 
 log = logging.getLogger("holdfast.agent")
@@ -103,18 +103,18 @@ class AgentServer:
     ) -> None:
         self._address = address
         self._settings = settings
-        self.trust = as_trust_store(tls) if address.tls else None
+        self.trust_store = as_trust_store(tls) if address.tls else None
         """The CAs by which routers are verified, or None without TLS."""
         self._key_files = key_files
         self._tunnel_keys: dict[int, str] = {}
         """The last key from each user's key file that a router accepted for a tunnel."""
-        self._key_changes = 0
+        self._pending_key_changes = 0
         """The number of KEY requests that wait for the service."""
         self._loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(partial(Handshake, self), tls=None, on_failed=lambda address, reason: None)
-        self._limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._connection_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._logins = LoginLimit(self._loop.time, KEYS_MAX)
-        self.routers = Routers(address, self.trust)
+        self.routers = Routers(address, self.trust_store)
         self._links: dict[str, KeyTransport] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         """The timers that close unused router connections, by API key."""
@@ -131,7 +131,7 @@ class AgentServer:
         self.agent = Agent(secrets.token_hex(8))
         self.agent.on_forgotten = self._on_process_forgotten
         self.agent.on_new_key = lambda process, key, reply: self._spawn(self._replace_key(process, key, reply))
-        self.agent.attend_of = self._attend_sender
+        self.agent.attend_sender_for = self._attend_sender
 
     def serve(self, listening: list[socket.socket]) -> None:
         self.accept_from(listening)
@@ -152,10 +152,10 @@ class AgentServer:
 
     # Quiet grants.
 
-    def _attend_sender(self, outlet: Outlet) -> Attend | None:
+    def _attend_sender(self, outlet: Outlet) -> AttendSender | None:
         if self.is_paused or self.is_closing:
             return None
-        return lambda callback: self._spawn(cast(ProcessConnection, outlet).attend(callback))
+        return lambda callback: self._spawn(cast(ProcessConnection, outlet).send_attend(callback))
 
     async def _end_quiet_grants(self) -> None:
         """Wait until no process can release a lock without the agent noticing. Processes must then ask again."""
@@ -169,7 +169,7 @@ class AgentServer:
 
     # Reloading. The next run takes over everything except tunnels, whose SDKs reconnect.
 
-    async def settle(self, seconds: float) -> bool:
+    async def quiesce(self, seconds: float) -> bool:
         """Stop reading requests, and wait until the state can be saved. On timeout, resume serving and return False."""
         self.is_paused = True
         self._acceptor.pause()
@@ -180,8 +180,8 @@ class AgentServer:
         while True:
             for transport in self._links.values():
                 transport.core.send_deferred()
-            await asyncio.sleep(SETTLE_POLL_S)
-            if self._is_settled:
+            await asyncio.sleep(QUIESCE_POLL_S)
+            if self._can_save:
                 return True
             if self._loop.time() > started_s + seconds:
                 self.unpause()
@@ -192,11 +192,11 @@ class AgentServer:
                     connection.stream.abort()  # The process is not reading, or is sending an oversized message.
 
     @property
-    def _is_settled(self) -> bool:
+    def _can_save(self) -> bool:
         return (
-            all(transport.upstream.is_settled for transport in self._links.values())
-            and not self._key_changes
-            and all(process.is_settled for process in self.agent.processes.values())
+            all(transport.upstream.can_save for transport in self._links.values())
+            and not self._pending_key_changes
+            and all(process.can_save for process in self.agent.processes.values())
             and not any(connection.stream.has_unsent for connection in self._connections)
         )
 
@@ -207,7 +207,7 @@ class AgentServer:
             connection.update_flow_control()
 
     def save(self) -> SavedAgent:
-        """Return the state for the next run. Call :meth:`settle` first. This server keeps using the saved
+        """Return the state for the next run. Call :meth:`quiesce` first. This server keeps using the saved
         descriptors."""
         keys = [*self._links]
         saved = [transport.upstream.save(key, transport.welcome) for key, transport in self._links.items()]
@@ -281,7 +281,7 @@ class AgentServer:
             await asyncio.sleep(0 if transport.core.ready else RETRY_S_MAX)
         for process in self.agent.processes.values():
             if process.uses(transport.upstream):
-                process.upstream_ready()
+                process.on_upstream_ready()
         for connection in [*self._connections]:
             if connection.key_transport is transport:
                 connection.replay_buffered()
@@ -295,7 +295,7 @@ class AgentServer:
         for process in [*self.agent.processes.values()]:
             process.on_agent_shutdown()
         for transport in self._links.values():
-            transport.upstream.idle.close()
+            transport.upstream.idle_locks.close()
         await asyncio.gather(*(transport.close() for transport in self._links.values()), *self._closing_tasks)
         for connection in [*self._connections]:
             connection.stream.close()
@@ -309,10 +309,10 @@ class AgentServer:
     def admit_connection(self, caller: PeerCredentials) -> bool:
         """Count a new connection, or return False if a limit is reached. Call :meth:`release_connection` for each
         counted connection."""
-        return self._limit.enter(f"uid {caller.uid}")
+        return self._connection_limit.enter(f"uid {caller.uid}")
 
     def release_connection(self, caller: PeerCredentials) -> None:
-        self._limit.leave(f"uid {caller.uid}")
+        self._connection_limit.leave(f"uid {caller.uid}")
 
     def on_first_message(self, handshake: Handshake, kind: int, request_id: int, body: bytes | None) -> None:
         """Handle the first message of a connection. Raise an error if the connection is rejected."""
@@ -407,7 +407,7 @@ class AgentServer:
         record, is_new = self._records.get(process), key not in self._links
         if record is None:
             return
-        self._key_changes += 1
+        self._pending_key_changes += 1
         try:
             if not record.sends_new_keys or split_key(key) is None:
                 raise InvalidArgument("KEY must contain an API key, and follow a HELLO with key_file_tenant")
@@ -423,7 +423,7 @@ class AgentServer:
             reply.set_exception(error)
             return
         finally:
-            self._key_changes -= 1
+            self._pending_key_changes -= 1
         self._logins.succeeded(key)
         if process in self._records:
             self._change_key(process, key)
@@ -432,9 +432,9 @@ class AgentServer:
     def _follow_key_files(self) -> None:
         """Switch connected processes to the API key that is now in their key file, once the service has accepted that
         key."""
-        followers = {process: record for process, record in self._records.items() if record.uses_key_file}
-        keys = self._keys_in_files({record.caller.uid for record in followers.values()})
-        for process, record in followers.items():
+        key_file_users = {process: record for process, record in self._records.items() if record.uses_key_file}
+        keys = self._keys_in_files({record.caller.uid for record in key_file_users.values()})
+        for process, record in key_file_users.items():
             key = keys.get(record.caller.uid, record.key)
             if key == record.key or (key not in self._links and len(self._links) >= KEYS_MAX):
                 continue
@@ -443,7 +443,7 @@ class AgentServer:
             self._restart_idle_timer(key)
             if (
                 transport.core.ready
-                and transport.keys.revocation is None
+                and transport.keys.revocation_error is None
                 and transport.tenant == self._links[record.key].tenant
             ):
                 self._change_key(process, key)
@@ -454,9 +454,9 @@ class AgentServer:
         if key == record.key:
             return
         self._records[process] = replace(record, key=key)
-        self._links[record.key].keys.successor, transport.keys.has_file = key, True
+        self._links[record.key].keys.replacement_key, transport.keys.has_file = key, True
         process.upstream = transport.upstream
-        process.set_revocation(transport.keys.revocation)
+        process.set_revocation(transport.keys.revocation_error)
         for connection in cast(list[ProcessConnection], [*process.outlets]):
             connection.key_transport = transport
             connection.replay_buffered()
@@ -479,7 +479,7 @@ class AgentServer:
                 self._restart_idle_timer(hello.key)
                 return
             process = self._get_or_create_process(handshake, hello, transport)
-            process.describe(hello.process)
+            process.set_process_info(hello.process)
         except HoldfastError as error:
             self._restart_idle_timer(hello.key)
             handshake.refuse(request_id, error)
@@ -512,7 +512,7 @@ class AgentServer:
         return transport
 
     def _new_transport(self, key: str) -> KeyTransport:
-        transport = KeyTransport(self._address, key, self.trust, self._settings)
+        transport = KeyTransport(self._address, key, self.trust_store, self._settings)
         transport.on_revoked = self._check_keys
         return transport
 
@@ -536,7 +536,7 @@ class AgentServer:
         else:
             del self._links[key]
             # Otherwise closing the transport would release locks during their lock delay.
-            transport.upstream.idle.close()
+            transport.upstream.idle_locks.close()
             closing = self._loop.create_task(transport.close())
             self._closing_tasks.add(closing)
             closing.add_done_callback(self._closing_tasks.discard)
@@ -553,7 +553,7 @@ class AgentServer:
                 if record.pagemap_fd is not None and is_memory_gone(record.pagemap_fd):
                     # Either the new program has the same identity, or the old one connected just before its exec.
                     os.close(record.pagemap_fd)
-                    record, process.hides_exec = replace(record, pagemap_fd=None), True
+                    record, process.is_exec_undetectable = replace(record, pagemap_fd=None), True
                 self._records[process] = replace(record, caller=caller)  # Its user id may have changed.
                 # A HELLO with the previous key may have been overtaken by KEY, and must not undo that change.
                 if not process.uses(transport.upstream) and (
@@ -573,7 +573,7 @@ class AgentServer:
         process = self.agent.process(
             (record.caller.pid, identity, scope), transport.upstream, end_is_seen=record.pidfd is not None
         )
-        process.hides_exec = record.pagemap_fd is None
+        process.is_exec_undetectable = record.pagemap_fd is None
         if pid := record.caller.pid:
             process.predecessors = [
                 each for each, other in self._records.items() if each.held and other.caller.pid == pid
@@ -591,7 +591,7 @@ class AgentServer:
         if (
             record is not None
             and record.pagemap_fd is not None
-            and not process.is_replaced
+            and not process.has_called_exec
             and is_memory_gone(record.pagemap_fd)
         ):
             process.on_exec()
@@ -647,7 +647,7 @@ class AgentServer:
             return
         fields = msgspec.msgpack.decode(body)
         fields[2:3] = [hello.key]  # The client may have omitted the key.
-        router_end.write(pack(Msg.HELLO, 0, handshake.first_request, encode(fields)) + handshake.extra_data)
+        router_end.write(pack(Msg.HELLO, 0, handshake.first_request_id, encode(fields)) + handshake.extra_data)
         client_end.transport.resume_reading()
 
     def _note_tunnel_login(self, handshake: Handshake, key: str, first: bytes) -> None:
@@ -692,7 +692,7 @@ class AgentServer:
                     "processes": sum(process.upstream is transport.upstream for process in processes),
                     "held": held[transport.upstream],
                     "awaited": awaited[transport.upstream],
-                    "idle": len(transport.upstream.idle),
+                    "idle": len(transport.upstream.idle_locks),
                     **transport.upstream.counts(),
                 }
                 for key, transport in self._links.items()
@@ -732,7 +732,7 @@ class Handshake(asyncio.Protocol):
         self.caller = PeerCredentials(0, -1)
         self.transport: asyncio.Transport
         self.socket: socket.socket
-        self.first_request = 0
+        self.first_request_id = 0
         self.uses_key_file = False
         self.extra_data = b""
         """The bytes that were received after the first message."""
@@ -761,7 +761,7 @@ class Handshake(asyncio.Protocol):
             for kind, _, request_id, body in Splitter(HELLO_BYTES_MAX).feed(self._data):
                 self._has_first_message = True
                 self._timer.cancel()
-                self.first_request = request_id
+                self.first_request_id = request_id
                 self.extra_data = self._data[HEADER_BYTES + len(body or b"") :]
                 self._server.on_first_message(self, kind, request_id, body)
                 return

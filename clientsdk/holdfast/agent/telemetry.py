@@ -51,7 +51,7 @@ _COUNTERS: Final = {
     "upstream_operations": "Acquires and releases that went to the service",
     "upstream_disconnects": "Connections to routers that were lost",
 }
-_LABELLED: Final = (
+_LABELLED_COUNTERS: Final = (
     ("grants", "source", ("local", "upstream"), "Locks granted to processes, by `source`: `local` or `upstream`"),
     ("cache_reads", "result", ("hit", "miss"), "Lookups in the cache of free locks, by `result`: `hit` or `miss`"),
     ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost, by `reason`"),
@@ -80,7 +80,7 @@ class AgentMetrics:
             self.instruments.gauge(f"agent.{name}", partial(self._by_key, name), description)
         for name, description in _COUNTERS.items():
             self.instruments.counter(f"agent.{name}", partial(self._by_key, name), description)
-        for name, label, values, description in _LABELLED:
+        for name, label, values, description in _LABELLED_COUNTERS:
             self.instruments.counter(f"agent.{name}", partial(self._by_label, name, label, values), description)
 
     def _collect(self) -> None:
@@ -93,12 +93,13 @@ class AgentMetrics:
             parts = split_key(key) if transport.welcome is not None else None
             upstream = transport.upstream
             counts = by_upstream[upstream] = keys[parts[0] if parts else "unverified"]
-            counts.update(upstream.events)
-            counts["grants.local"] += upstream.granted_here
-            counts["grants.upstream"] += upstream.granted - upstream.granted_here
+            counts.update(upstream.event_counts)
+            counts["grants.local"] += upstream.local_grant_count
+            counts["grants.upstream"] += upstream.grant_count - upstream.local_grant_count
             counts.update(
                 upstream_operations=upstream.operations, upstream_connected=int(transport.core.connected),
-                recalls=upstream.idle.recalls, locks_idle=len(upstream.idle), locks_delegated=len(upstream.idle),
+                recalls=upstream.idle_locks.recalls, locks_idle=len(upstream.idle_locks),
+                locks_delegated=len(upstream.idle_locks),
             )  # fmt: skip
         for process in self._server.agent.processes.values():
             by_upstream[process.upstream]["processes"] += 1
@@ -185,7 +186,7 @@ class AgentTelemetry:
     def __init__(self, server: AgentServer, values: Mapping[str, Any], otlp: Otlp | None) -> None:
         self._address = values["metrics"]
         self._tls = _metrics_certificates(values) if self._address else None
-        self._certificates = [each for each in (self._tls, server.trust) if each is not None]
+        self._certificates = [each for each in (self._tls, server.trust_store) if each is not None]
         self._instruments = AgentMetrics(server, self._certificates).instruments
         self._metrics_server = MetricsServer(self._instruments, self._tls, server.routers.reachability_error)
         self._tasks: list[asyncio.Task[None]] = []

@@ -26,7 +26,7 @@ class TunnelEnd(asyncio.Protocol):
 
     def __init__(self, on_closed: Callable[[], None], on_first: Callable[[bytes], None] | None = None) -> None:
         self._on_closed = on_closed
-        self._on_first = on_first
+        self._on_first_data = on_first
         """A callback for the first data that this end receives."""
         self.transport: asyncio.Transport
         self.other: TunnelEnd
@@ -38,8 +38,8 @@ class TunnelEnd(asyncio.Protocol):
         self.is_closed = False
 
     def data_received(self, data: bytes) -> None:
-        if self._on_first is not None:
-            on_first, self._on_first = self._on_first, None
+        if self._on_first_data is not None:
+            on_first, self._on_first_data = self._on_first_data, None
             on_first(data)
         self.other.write(data)
 
@@ -122,15 +122,15 @@ class Routers:
     def __init__(self, address: Address, tls: TrustStore | None) -> None:
         self._address = address
         self._tls = tls
-        self._tunnels = count()
+        self._tunnel_counter = count()
         self._was_reached = False
 
     async def reachability_error(self) -> str:
         """Return why the URL and the CAs lead to no router, or an empty string from the first success on."""
         if not self._was_reached:
-            ranks = list(range(len(self._address.hosts)))
+            host_indexes = list(range(len(self._address.hosts)))
             try:
-                _, attempt = await race(ranks, partial(self._connect, 0), lambda late: late[1].close())
+                _, attempt = await race(host_indexes, partial(self._connect, 0), lambda late: late[1].close())
             except Unavailable as error:
                 return str(error)
             attempt.close()
@@ -144,26 +144,28 @@ class Routers:
         """
         hosts, is_ordered = self._address.hosts, self._address.is_ordered
         if not turn and not is_ordered:
-            turn = next(self._tunnels)
-        ranks = _rotated(list(range(len(hosts))), turn)
-        rank, attempt = await race(ranks, partial(self._connect, turn // len(hosts)), lambda late: late[1].close())
-        if rank and is_ordered:
-            end.other.write(pack(Msg.FALLBACK, rank, 0, b""))
+            turn = next(self._tunnel_counter)
+        host_indexes = _rotated(list(range(len(hosts))), turn)
+        host_index, attempt = await race(
+            host_indexes, partial(self._connect, turn // len(hosts)), lambda late: late[1].close()
+        )
+        if host_index and is_ordered:
+            end.other.write(pack(Msg.FALLBACK, host_index, 0, b""))
         attempt.attach(end)
 
-    async def _connect(self, turn: int, rank: int) -> tuple[int, _Attempt]:
-        host, port = self._address.hosts[rank]
+    async def _connect(self, rotation: int, host_index: int) -> tuple[int, _Attempt]:
+        host, port = self._address.hosts[host_index]
         try:
             async with asyncio.timeout(DIAL_S_MAX):
                 context = self._tls.current() if self._tls is not None else None
-                addresses = _rotated(await addresses_of(host, port), turn)
-                return rank, await race(
+                addresses = _rotated(await addresses_of(host, port), rotation)
+                return host_index, await race(
                     addresses, lambda address: open_connection(_Attempt, address, port, context, host), _Attempt.close
                 )
         except OSError as error:
             raise Unavailable(f"the agent cannot reach a router: {host}:{port}: {str(error) or 'timed out'}") from None
 
 
-def _rotated(items: list[T], turn: int) -> list[T]:
-    index = turn % len(items)
+def _rotated(items: list[T], rotation: int) -> list[T]:
+    index = rotation % len(items)
     return items[index:] + items[:index]

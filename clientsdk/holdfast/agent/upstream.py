@@ -25,17 +25,17 @@ class TransportKeys(KeySource):
 
     def __init__(self, key: str) -> None:
         super().__init__(key)
-        self.successor = ""
+        self.replacement_key = ""
         """A key of the same tenant to which a process of the transport has changed."""
-        self.revocation: HoldfastError | None = None
+        self.revocation_error: HoldfastError | None = None
         self.revoked_ms = inf
 
     def candidates(self) -> list[str]:
-        return [self.successor if self.revocation is not None and self.successor else self.key]
+        return [self.replacement_key if self.revocation_error is not None and self.replacement_key else self.key]
 
     def accept(self, key: str, tenant: int) -> None:
         if key == self.key:
-            self.revocation = None
+            self.revocation_error = None
 
 
 class KeyTransport(AsyncTransport):
@@ -79,21 +79,28 @@ class KeyTransport(AsyncTransport):
 
     def _on_connected(self, welcome: Welcome, peer: str) -> None:
         self.welcome = welcome
-        self.upstream.idle.is_open, self.upstream.refusal = self.keys.revocation is None, self.keys.revocation
-        if self.keys.revocation is not None:
+        self.upstream.idle_locks.is_key_accepted, self.upstream.refusal = (
+            self.keys.revocation_error is None,
+            self.keys.revocation_error,
+        )
+        if self.keys.revocation_error is not None:
             self.on_revoked()
         super()._on_connected(welcome, peer)
 
     def _on_disconnected(self, peer: str, reason: str) -> None:
-        self.upstream.events["upstream_disconnects"] += self.core.connected
+        self.upstream.event_counts["upstream_disconnects"] += self.core.connected
         super()._on_disconnected(peer, reason)
 
     def _on_key_rejected(self, key: str, error: HoldfastError) -> None:
         super()._on_key_rejected(key, error)
-        self.upstream.idle.close()
+        self.upstream.idle_locks.close()
         # Routers throttle only the logins with an invalid key.
-        if self.welcome is not None and self.keys.revocation is None and isinstance(error, Unauthenticated | Throttled):
-            self.keys.revocation = Unauthenticated(str(self.core.key_error or error))
+        if (
+            self.welcome is not None
+            and self.keys.revocation_error is None
+            and isinstance(error, Unauthenticated | Throttled)
+        ):
+            self.keys.revocation_error = Unauthenticated(str(self.core.key_error or error))
             self.keys.revoked_ms = self.core.clock()
             self.on_revoked()
 

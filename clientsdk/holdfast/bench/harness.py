@@ -114,10 +114,10 @@ def _start_load_processes(shares: Sequence[LoadShare]) -> Iterator[list[subproce
                 preexec_fn=guardian.enlist,  # noqa: PLW1509 - one system call, no lock is taken
             )
             processes.append(process)
-            _pipe(process.stdin).write(msgspec.json.encode(share) + b"\n")
-            _pipe(process.stdin).flush()
+            _require_pipe(process.stdin).write(msgspec.json.encode(share) + b"\n")
+            _require_pipe(process.stdin).flush()
         for process in processes:
-            if _pipe(process.stdout).readline() != b"ready\n":
+            if _require_pipe(process.stdout).readline() != b"ready\n":
                 raise BenchFailed(f"a load process exited with code {process.wait(EXIT_TIMEOUT_S)}")
         yield processes
     finally:
@@ -138,11 +138,11 @@ def _measure_cpu(seconds: float, pids: _ComponentPids) -> tuple[Window, list[flo
 
 def _collect_measurements(processes: Sequence[subprocess.Popen[bytes]], window: Window) -> Measurements:
     for process in processes:
-        _pipe(process.stdin).write(msgspec.json.encode(window) + b"\n")
-        _pipe(process.stdin).flush()
+        _require_pipe(process.stdin).write(msgspec.json.encode(window) + b"\n")
+        _require_pipe(process.stdin).flush()
     results = []
     for process in processes:
-        output = _pipe(process.stdout).read()
+        output = _require_pipe(process.stdout).read()
         if process.wait(EXIT_TIMEOUT_S) != 0:
             raise BenchFailed(f"a load process exited with code {process.returncode}")
         results.append(msgspec.msgpack.decode(output, type=Measurements))
@@ -190,6 +190,6 @@ def _round_cost(cost_us: float | None) -> float | None:
     return None if cost_us is None else round(cost_us, 1)
 
 
-def _pipe(stream: IO[bytes] | None) -> IO[bytes]:
+def _require_pipe(stream: IO[bytes] | None) -> IO[bytes]:
     assert stream is not None, "started with pipes"
     return stream

@@ -35,18 +35,18 @@ class Load:
 
     def __init__(self, client: holdfast.Client, share: LoadShare, last_release: mmap.mmap) -> None:
         self._client = client
-        self._share = share
+        self._load_share = share
         self._last_release = last_release
         self._stopping = False
         self._end_times = array("d")
-        self._acquires = array("d")
-        self._cycles = array("d")
-        self._handoff_at = array("d")
-        self._handoffs = array("d")
+        self._acquire_durations_s = array("d")
+        self._cycle_durations_s = array("d")
+        self._handoff_times = array("d")
+        self._handoff_durations_s = array("d")
         self._errors: Counter[str] = Counter()
 
     async def run(self, window_future: asyncio.Future[Window]) -> Measurements:
-        share = self._share
+        share = self._load_share
         workload = self._cycle_own_locks if share.mode == Mode.CYCLE else self._cycle_shared_lock
         worker_ids = range(share.first_worker, share.first_worker + share.workers)
         workers = [asyncio.create_task(self._run_worker(workload, worker_id)) for worker_id in worker_ids]
@@ -67,8 +67,12 @@ class Load:
 
     async def _cycle_own_locks(self, worker_id: int) -> None:
         new_lock, clock = self._client.lock, time.monotonic
-        record_end, record_acquire, record_cycle = self._end_times.append, self._acquires.append, self._cycles.append
-        prefix = f"bench/{self._share.run}/{worker_id}/{len(self._end_times)}"
+        record_end, record_acquire, record_cycle = (
+            self._end_times.append,
+            self._acquire_durations_s.append,
+            self._cycle_durations_s.append,
+        )
+        prefix = f"bench/{self._load_share.run}/{worker_id}/{len(self._end_times)}"
         for count in itertools.count():
             lock = new_lock(f"{prefix}/{count}", ttl=BENCH_TTL_S)
             started_at = clock()
@@ -82,7 +86,7 @@ class Load:
 
     async def _cycle_shared_lock(self, worker_id: int) -> None:
         clock, last_release = time.monotonic, self._last_release
-        name = f"bench/{self._share.run}"
+        name = f"bench/{self._load_share.run}"
         while True:
             lock = self._client.lock(name, ttl=BENCH_TTL_S)
             started_at = clock()
@@ -91,20 +95,20 @@ class Load:
             (released_at,) = _TIMESTAMP.unpack_from(last_release)
             if released_at > started_at:
                 # The lock was released while this worker waited. The time since that release is the hand-off.
-                self._handoff_at.append(acquired_at)
-                self._handoffs.append(acquired_at - released_at)
+                self._handoff_times.append(acquired_at)
+                self._handoff_durations_s.append(acquired_at - released_at)
             _TIMESTAMP.pack_into(last_release, 0, clock())
             await lock.release()
             now = clock()
             self._end_times.append(now)
-            self._acquires.append(acquired_at - started_at)
-            self._cycles.append(now - started_at)
+            self._acquire_durations_s.append(acquired_at - started_at)
+            self._cycle_durations_s.append(now - started_at)
 
     def _measurements_in(self, window: Window) -> Measurements:
         return Measurements(
-            _sorted_in_window(window, self._end_times, self._acquires),
-            _sorted_in_window(window, self._end_times, self._cycles),
-            _sorted_in_window(window, self._handoff_at, self._handoffs),
+            _sorted_in_window(window, self._end_times, self._acquire_durations_s),
+            _sorted_in_window(window, self._end_times, self._cycle_durations_s),
+            _sorted_in_window(window, self._handoff_times, self._handoff_durations_s),
             dict(self._errors),
         )
 

@@ -11,7 +11,7 @@ from holdfast.protocol.installation import install_command
 
 from ._startup import restore_locale_variable, restore_sigchld
 from .dumps import forbid_core_dumps
-from .exits import Signalled
+from .exits import SignalExitCode
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -24,7 +24,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     restore_locale_variable()
     restore_sigchld()
     code = _run(sys.argv[1:])
-    if isinstance(code, Signalled):
+    if isinstance(code, SignalExitCode):
         code.end_process()
     # The process is about to exit. Freezing skips the final garbage collection of all imported modules, which delays
     # the exit by tenths of a second on a slow core.
@@ -42,5 +42,5 @@ def _run(arguments: list[str]) -> int:
         print(f"holdfast: the command line needs more packages: {install_command('cli')}", file=sys.stderr)
         return 78
     except KeyboardInterrupt:
-        return Signalled(signal.SIGINT)  # Exit without a traceback, as a running command does.
+        return SignalExitCode(signal.SIGINT)  # Exit without a traceback, as a running command does.
     return run_program(arguments)

@@ -12,7 +12,7 @@ from typing import Final
 
 import typer
 
-from .exits import Exit, Stop, raising_on_sigterm
+from .exits import CommandError, Exit, raising_on_sigterm
 
 STDIN: Final = ("-", "/dev/stdin")
 STDOUT: Final = ("-", "/dev/stdout")
@@ -31,7 +31,7 @@ def input_file(argument: str) -> Iterator[Path]:
             with path.open("wb") as file:
                 shutil.copyfileobj(sys.stdin.buffer, file)
         except OSError as error:
-            raise Stop(Exit.CONFIG, f"cannot copy standard input to {path.parent}: {error.strerror}") from None
+            raise CommandError(Exit.CONFIG, f"cannot copy standard input to {path.parent}: {error.strerror}") from None
         yield path
 
 
@@ -49,7 +49,7 @@ def output_file(argument: str) -> Iterator[Path]:
             with path.open("rb") as file, open(sys.stdout.fileno(), "wb", closefd=False) as output:
                 shutil.copyfileobj(file, output)
         except OSError as error:
-            raise Stop(Exit.CONFIG, f"cannot write to standard output: {error.strerror}") from None
+            raise CommandError(Exit.CONFIG, f"cannot write to standard output: {error.strerror}") from None
 
 
 @contextlib.contextmanager
@@ -58,5 +58,7 @@ def _temporary_file(stream: str) -> Iterator[Path]:
         try:
             directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-"))
         except OSError as error:
-            raise Stop(Exit.CONFIG, f"{stream} needs a temporary file, so set TMPDIR: {error.strerror}") from None
+            raise CommandError(
+                Exit.CONFIG, f"{stream} needs a temporary file, so set TMPDIR: {error.strerror}"
+            ) from None
         yield Path(directory, stream)  # Error messages show this name.

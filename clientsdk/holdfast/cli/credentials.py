@@ -15,20 +15,20 @@ from holdfast.protocol.security.api_keys import parse_api_key
 from holdfast.protocol.security.tls import CA_VARIABLE
 from holdfast.protocol.text.values import read_env
 
-from .exits import Exit, Stop
+from .exits import CommandError, Exit
 
 
 def find(*, allow_operator: bool = False) -> Credentials:
     """Return the credentials from HOLDFAST_URL, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY, or of the local cluster.
 
     With ``allow_operator``, the operator key alone is enough, because an operator need not be a tenant of the cluster.
-    Raises :class:`Stop` (CONFIG) if no credentials are found.
+    Raises :class:`CommandError` (CONFIG) if no credentials are found.
     """
     url = read_env("HOLDFAST_URL")
     try:
         key = key_of_environment()
     except InvalidArgument as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
     operator_key = _operator_key(needed=allow_operator)
     if url and (key or (allow_operator and operator_key)):
         credentials = Credentials(url, key, operator_key=operator_key)
@@ -43,23 +43,24 @@ def find(*, allow_operator: bool = False) -> Credentials:
 def _find_local_cluster(url: str, key: str, key_variables: str) -> Credentials:
     """Return the credentials of the cluster that ``holdfast up`` runs on this machine, at ``url`` if one is given.
 
-    Raises :class:`Stop` (CONFIG) unless there is exactly one. ``key_variables`` names the key variables for that error.
+    Raises :class:`CommandError` (CONFIG) unless there is exactly one. ``key_variables`` names the key variables for
+    that error.
     """
     address = address_of(Credentials(url, key)) if url else None
-    running = [local for local in clusters_here() if address in (None, address_of(local))]
-    if len(running) == 1 and not key:
-        if running[0].authority and not read_env(CA_VARIABLE):
+    local_clusters = [local for local in clusters_here() if address in (None, address_of(local))]
+    if len(local_clusters) == 1 and not key:
+        if local_clusters[0].authority and not read_env(CA_VARIABLE):
             # Both this process and its children need the CA.
-            os.environ[CA_VARIABLE] = running[0].authority
-        return running[0]
+            os.environ[CA_VARIABLE] = local_clusters[0].authority
+        return local_clusters[0]
     if url:
-        raise Stop(Exit.CONFIG, f"set {key_variables} to a key of the cluster at {url}")
+        raise CommandError(Exit.CONFIG, f"set {key_variables} to a key of the cluster at {url}")
     if key:
-        raise Stop(Exit.CONFIG, "HOLDFAST_API_KEY is set but HOLDFAST_URL is not: set both or neither")
-    if running:
-        urls = ", ".join(local.url for local in running)
-        raise Stop(Exit.CONFIG, f"several clusters run on this machine: set HOLDFAST_URL to one of {urls}")
-    raise Stop(
+        raise CommandError(Exit.CONFIG, "HOLDFAST_API_KEY is set but HOLDFAST_URL is not: set both or neither")
+    if local_clusters:
+        urls = ", ".join(local.url for local in local_clusters)
+        raise CommandError(Exit.CONFIG, f"several clusters run on this machine: set HOLDFAST_URL to one of {urls}")
+    raise CommandError(
         Exit.CONFIG,
         "no cluster: set HOLDFAST_URL and HOLDFAST_API_KEY, or start one on this machine with 'holdfast up'",
     )
@@ -71,7 +72,7 @@ def _operator_key(*, needed: bool) -> str:
         return parse_api_key(read_env("HOLDFAST_OPERATOR_KEY"), "HOLDFAST_OPERATOR_KEY")
     except InvalidArgument as error:
         if needed:
-            raise Stop(Exit.CONFIG, str(error)) from None
+            raise CommandError(Exit.CONFIG, str(error)) from None
         return ""
 
 
@@ -83,12 +84,12 @@ def explain_key_errors(credentials: Credentials, key: str) -> Iterator[None]:
     except Unauthenticated as error:
         if key != credentials.operator_key:
             raise
-        raise Stop(Exit.DENIED, str(error).replace("HOLDFAST_API_KEY", "HOLDFAST_OPERATOR_KEY")) from None
+        raise CommandError(Exit.DENIED, str(error).replace("HOLDFAST_API_KEY", "HOLDFAST_OPERATOR_KEY")) from None
 
 
 def address_of(credentials: Credentials) -> Address:
-    """Parse the URL of the credentials. Raises :class:`Stop` (CONFIG) if it is invalid."""
+    """Parse the URL of the credentials. Raises :class:`CommandError` (CONFIG) if it is invalid."""
     try:
         return parse_url(credentials.url)
     except InvalidArgument as error:
-        raise Stop(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None
+        raise CommandError(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None

@@ -39,7 +39,7 @@ class Exit(enum.IntEnum):
     NOT_FOUND = 127
 
 
-class Signalled(int):
+class SignalExitCode(int):
     """The exit code 128 + N of a command that was stopped by signal N and should now die from that same signal.
 
     A shell reports the same code either way, but after Ctrl-C it aborts its script only if the signal killed the
@@ -59,7 +59,7 @@ class Signalled(int):
         os.kill(os.getpid(), self - 128)
 
 
-class Stop(Exception):
+class CommandError(Exception):
     """Aborts the command with an exit code and a message on standard error."""
 
     def __init__(self, code: int, message: str) -> None:

@@ -27,7 +27,7 @@ from .commands.status import status
 from .commands.up import up
 from .commands.upgrade import upgrade
 from .commands.usage import usage
-from .exits import Exit, Signalled, Stop, Terminated, exit_code_for_error
+from .exits import CommandError, Exit, SignalExitCode, Terminated, exit_code_for_error
 from .output import note, prepare_output
 from .separator import CommandRunner
 
@@ -122,16 +122,16 @@ def run_program(arguments: list[str]) -> int:
     except typer.TyperException as error:
         _show_usage_error(error)
         return Exit.USAGE
-    except Stop as error:
+    except CommandError as error:
         note(str(error))
         return error.code
     except HoldfastError as error:
         note(str(error))
         return exit_code_for_error(error)
     except (KeyboardInterrupt, typer.Abort):
-        return Signalled(signal.SIGINT)
+        return SignalExitCode(signal.SIGINT)
     except Terminated:
-        return Signalled(signal.SIGTERM)
+        return SignalExitCode(signal.SIGTERM)
     except BrokenPipeError:
         # The reader has closed the pipe ('| head'). Write nothing more, not even when flushing at exit.
         sys.stdout = None

@@ -8,7 +8,7 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-from .exits import Signalled
+from .exits import SignalExitCode
 
 
 class CommandRunner(TyperCommand):
@@ -27,7 +27,7 @@ class CommandRunner(TyperCommand):
             return super().invoke(ctx)
         except KeyboardInterrupt:
             # Typer would exit with 130, and a calling script would then continue.
-            return Signalled(signal.SIGINT)
+            return SignalExitCode(signal.SIGINT)
 
     def _command_start(self, words: list[str]) -> int:
         """Return the index of the first word that is not an option, option value or argument of ``holdfast``."""

@@ -23,10 +23,10 @@ from holdfast.protocol.security._pem import parse_certificates, parse_private_ke
 from holdfast.protocol.security.tls import TlsUnusable, any_node_name, node_name, router_name
 from holdfast.protocol.text.addresses import parse_host
 
-AUTHORITY: Final = "authority"
-TENANT_AUTHORITY: Final = "tenant-authority"
+CA_FILE_STEM: Final = "authority"
+TENANT_CA_FILE_STEM: Final = "tenant-authority"
 """The CA of tenants' clients. It is separate, because metrics ports admit every certificate of the cluster's CA."""
-AUTHORITY_DAYS: Final = 3650
+CA_VALIDITY_DAYS: Final = 3650
 ANY_NODE: Final = "node.holdfast"
 """An additional name in every node's certificate, because Prometheus expects one name for all targets of a job."""
 CLOCK_SKEW: Final = datetime.timedelta(minutes=5)
@@ -73,20 +73,24 @@ def make_certificates(
     """
     hosts = [certificate_host(host) for host in hosts]
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    signer = _load_or_create_ca(directory, AUTHORITY, cluster)
-    tenant_signer = _load_or_create_ca(directory, TENANT_AUTHORITY, cluster)
+    signer = _load_or_create_ca(directory, CA_FILE_STEM, cluster)
+    tenant_signer = _load_or_create_ca(directory, TENANT_CA_FILE_STEM, cluster)
     server_usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     local_hosts = ["localhost", "127.0.0.1", "::1"]
-    paths = [directory / f"{AUTHORITY}.pem"]
+    paths = [directory / f"{CA_FILE_STEM}.pem"]
     node_names = [any_node_name(cluster), ANY_NODE]
     for node in nodes:
-        paths += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), *node_names], server_usage, days)
-    paths += _issue(directory, "node", signer, node_names, server_usage, days)
-    paths += _issue(directory, "router", signer, [router_name(cluster), *local_hosts, *hosts], server_usage, days)
+        paths += _issue_certificate(
+            directory, f"node-{node}", signer, [node_name(node, cluster), *node_names], server_usage, days
+        )
+    paths += _issue_certificate(directory, "node", signer, node_names, server_usage, days)
+    paths += _issue_certificate(
+        directory, "router", signer, [router_name(cluster), *local_hosts, *hosts], server_usage, days
+    )
     client_usage = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    paths += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client_usage, days)
-    paths.append(directory / f"{TENANT_AUTHORITY}.pem")
-    paths += _issue(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client_usage, days)
+    paths += _issue_certificate(directory, "client", signer, [f"client.{cluster}.holdfast"], client_usage, days)
+    paths.append(directory / f"{TENANT_CA_FILE_STEM}.pem")
+    paths += _issue_certificate(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client_usage, days)
     return paths
 
 
@@ -100,8 +104,8 @@ def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:
         digital_signature=True, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
     )  # fmt: skip
-    signed = (
-        _with_serial_and_validity(x509.CertificateBuilder(), AUTHORITY_DAYS)
+    certificate = (
+        _with_serial_and_validity(x509.CertificateBuilder(), CA_VALIDITY_DAYS)
         .subject_name(name)
         .issuer_name(name)
         .public_key(private_key.public_key())
@@ -111,8 +115,8 @@ def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:
         .sign(private_key, hashes.SHA256())
     )
     _write_atomically(key_path, _key_to_pem(private_key), 0o600)
-    _write_atomically(cert_path, signed.public_bytes(serialization.Encoding.PEM), 0o644)
-    return _Signer(signed, private_key)
+    _write_atomically(cert_path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+    return _Signer(certificate, private_key)
 
 
 def _read_ca(certificate: Path, key: Path) -> _Signer:
@@ -150,11 +154,11 @@ def certificate_host(text: str) -> str:
     return parse_host(text, wildcard=True).removesuffix(".").partition("%")[0]
 
 
-def _issue(
+def _issue_certificate(
     directory: Path, name: str, signer: _Signer, hosts: Sequence[str], usage: list[x509.ObjectIdentifier], days: int
 ) -> list[Path]:
     key = ec.generate_private_key(ec.SECP256R1())
-    signed = (
+    certificate = (
         _with_serial_and_validity(x509.CertificateBuilder(), days)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
         .issuer_name(signer.certificate.subject)
@@ -167,7 +171,7 @@ def _issue(
     )
     cert_path, key_path = directory / f"{name}.pem", directory / f"{name}-key.pem"
     _write_atomically(key_path, _key_to_pem(key), 0o600)
-    _write_atomically(cert_path, signed.public_bytes(serialization.Encoding.PEM), 0o644)
+    _write_atomically(cert_path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     return [cert_path, key_path]
 
 

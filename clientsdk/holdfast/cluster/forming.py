@@ -168,7 +168,7 @@ def free_ports(count: int, *, reserve: bool = False) -> list[int]:
             try:
                 probe.bind(("127.0.0.1", port))
                 if reserve:
-                    _reserve(probe)
+                    _reserve_port(probe)
             except OSError:
                 continue
         ports.append(port)
@@ -177,10 +177,10 @@ def free_ports(count: int, *, reserve: bool = False) -> list[int]:
     raise ClusterError(f"fewer than {count} of the ports {PORTS.start} to {PORTS.stop} are free")
 
 
-def _reserve(bound: socket.socket) -> None:
+def _reserve_port(bound_socket: socket.socket) -> None:
     """Leave a connection in the state TIME_WAIT on the socket's port, which makes a plain ``bind()`` fail."""
-    bound.settimeout(RESERVE_TIMEOUT_S)
-    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux needs this to let the server in later.
-    bound.listen()
-    with socket.create_connection(bound.getsockname(), RESERVE_TIMEOUT_S):
-        bound.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+    bound_socket.settimeout(RESERVE_TIMEOUT_S)
+    bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux needs this to let the server in later.
+    bound_socket.listen()
+    with socket.create_connection(bound_socket.getsockname(), RESERVE_TIMEOUT_S):
+        bound_socket.accept()[0].close()  # The side that closes first enters TIME_WAIT.

@@ -20,7 +20,7 @@ from collections.abc import Callable
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _CLOCK_CHECK_S = 1.0
 """The longest wait between clock checks while a deadline is set, because select() does not count system suspend."""
-_LISTINGS_MAX = 10
+_PROC_SCANS_MAX = 10
 _KILL_ROUNDS_MAX = 100
 """The most rounds of killing, in case some processes cannot be killed and keep forking."""
 
@@ -53,7 +53,7 @@ def _read_proc() -> list[Process]:
     processes: list[Process] = []
     seen: set[str] = set()
     # A process may fork and exit between the listing and the reading. Its child is in the next listing.
-    for _ in range(_LISTINGS_MAX):
+    for _ in range(_PROC_SCANS_MAX):
         new = {name for name in os.listdir("/proc") if name.isdigit()} - seen
         if not new:
             break

@@ -17,14 +17,14 @@ import msgspec
 from holdfast.protocol.batches import build_batch
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, encode
-from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal, Request, decode_unserved
+from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal, Request, decode_unserved_groups
 from holdfast.protocol.tenants import KeyRole
 
 RESULT_TIMEOUT_MS: Final = 1000.0
 """The time without a result after which the client pings its router. A result takes three or four round trips."""
-PONG_MS: Final = 500.0
+PONG_TIMEOUT_MS: Final = 500.0
 """The time after that ping at which the group counts as stalled."""
-REPORT_MS: Final = 4000.0
+PING_INTERVAL_MS: Final = 4000.0
 """The ping interval while the client expects events. Only a PONG shows that the router cannot receive them."""
 SUSPECT_TTL_MS: Final = 6000.0
 """The time for which a group stays suspect after the client has last needed it."""
@@ -32,12 +32,12 @@ BACKOFF_FACTOR_MAX: Final = 8
 
 
 @dataclass(slots=True)
-class Suspect:
+class SuspectGroup:
     """A group from which a result is overdue, or will be."""
 
-    ping_ms: float
+    next_ping_ms: float
     """The time of the next ping."""
-    needed_ms: float
+    last_needed_ms: float
     stalled_ms: float = inf
     """The time from which the group counts as stalled. The first ping sets it, so a paused client blames no router."""
     backoff_factor: int = 1
@@ -52,22 +52,22 @@ class Stalls:
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
-        self.suspects: dict[int, Suspect] = {}
+        self.suspects: dict[int, SuspectGroup] = {}
         self._pinged_ms = 0.0
-        self._has_roles = False
+        self._has_seen_leaders = False
 
-    def stalled(self, now_ms: float) -> dict[int, float]:
+    def stalled_groups(self, now_ms: float) -> dict[int, float]:
         """Return the stalled groups, each with the time at which it stalled."""
         return {
             group: suspect.stalled_ms
             for group, suspect in self.suspects.items()
-            if suspect.stalled_ms <= now_ms < suspect.needed_ms + SUSPECT_TTL_MS
+            if suspect.stalled_ms <= now_ms < suspect.last_needed_ms + SUSPECT_TTL_MS
         }
 
     def suspect(self, groups: Iterable[int], now_ms: float) -> None:
         """Record that the client is waiting for these groups."""
         for group in groups:
-            self.suspects.setdefault(group, Suspect(now_ms + RESULT_TIMEOUT_MS, now_ms)).needed_ms = now_ms
+            self.suspects.setdefault(group, SuspectGroup(now_ms + RESULT_TIMEOUT_MS, now_ms)).last_needed_ms = now_ms
 
     def clear(self, group: int) -> None:
         """Record that the router serves the group."""
@@ -77,12 +77,12 @@ class Stalls:
 
     # Input from the connection.
 
-    def connected(self, now_ms: float) -> None:
+    def on_connected(self, now_ms: float) -> None:
         """Start on a new connection. Stalled groups stay so, because this router may be no better than the last."""
-        self._pinged_ms, self._has_roles = now_ms, False
-        self.suspects = {group: self.suspects[group] for group in self.stalled(now_ms)}
+        self._pinged_ms, self._has_seen_leaders = now_ms, False
+        self.suspects = {group: self.suspects[group] for group in self.stalled_groups(now_ms)}
         for suspect in self.suspects.values():
-            suspect.ping_ms = now_ms + RESULT_TIMEOUT_MS
+            suspect.next_ping_ms = now_ms + RESULT_TIMEOUT_MS
 
     def on_router_changed(self, served: Collection[int], now_ms: float) -> None:
         """Give the new router time to respond, because its probe has reached these groups."""
@@ -90,7 +90,7 @@ class Stalls:
         for group in previous:
             if group in served:
                 factor = min(2 * previous[group].backoff_factor, BACKOFF_FACTOR_MAX)
-                self.suspects[group] = Suspect(now_ms + factor * RESULT_TIMEOUT_MS, -inf, backoff_factor=factor)
+                self.suspects[group] = SuspectGroup(now_ms + factor * RESULT_TIMEOUT_MS, -inf, backoff_factor=factor)
 
     def on_refusal(self, group: int, refusal: Refusal, now_ms: float, *, is_busy: bool) -> None:
         """Handle a rejected request. ``is_busy`` is whether other requests to the group are still in flight."""
@@ -104,17 +104,17 @@ class Stalls:
 
     def on_leaders(self, groups: Iterable[int]) -> None:
         """Handle an announcement of leaders. The first on a connection may name leaders that the router has lost."""
-        if self._has_roles:
+        if self._has_seen_leaders:
             for group in groups:
                 self.clear(group)
-        self._has_roles = True
+        self._has_seen_leaders = True
 
-    def on_pong(self, body: bytes, listening: Collection[int], now_ms: float) -> None:
-        """Handle a PONG. ``listening`` has the groups from which the client expects events."""
+    def on_pong(self, body: bytes, listening_groups: Collection[int], now_ms: float) -> None:
+        """Handle a PONG. ``listening_groups`` has the groups from which the client expects events."""
         if not body:
             return  # Routers before level 6 report nothing.
-        unserved = decode_unserved(body)
-        self.suspect([group for group in unserved if group in listening], now_ms)
+        unserved = decode_unserved_groups(body)
+        self.suspect([group for group in unserved if group in listening_groups], now_ms)
         for group, suspect in list(self.suspects.items()):
             # The router cannot have noticed yet that a recent request gets no response.
             if suspect.stalled_ms != inf and group not in unserved:
@@ -124,22 +124,22 @@ class Stalls:
 
     def advance(self, now_ms: float, *, is_listening: bool) -> bool:
         """Run the timers, and return whether the client must ping its router now."""
-        must_ping = is_listening and now_ms >= self._pinged_ms + REPORT_MS
+        must_ping = is_listening and now_ms >= self._pinged_ms + PING_INTERVAL_MS
         for group, suspect in list(self.suspects.items()):
-            if now_ms >= suspect.needed_ms + SUSPECT_TTL_MS:
+            if now_ms >= suspect.last_needed_ms + SUSPECT_TTL_MS:
                 self.clear(group)
-            elif now_ms >= suspect.ping_ms:
+            elif now_ms >= suspect.next_ping_ms:
                 must_ping = True
-                suspect.ping_ms = now_ms + REPORT_MS
-                suspect.stalled_ms = min(suspect.stalled_ms, now_ms + PONG_MS)
+                suspect.next_ping_ms = now_ms + PING_INTERVAL_MS
+                suspect.stalled_ms = min(suspect.stalled_ms, now_ms + PONG_TIMEOUT_MS)
         if must_ping:
             self._pinged_ms = now_ms
-        if self.stalled(now_ms):
+        if self.stalled_groups(now_ms):
             self._on_change()
         return must_ping
 
     def next_due_ms(self, now_ms: float) -> float:
-        times = (due_ms for each in self.suspects.values() for due_ms in (each.ping_ms, each.stalled_ms))
+        times = (due_ms for each in self.suspects.values() for due_ms in (each.next_ping_ms, each.stalled_ms))
         return min((due_ms for due_ms in times if due_ms > now_ms), default=inf)
 
 
@@ -168,7 +168,7 @@ class Probe:
         if kind == Msg.ANSWERS:
             self.served.add(group)
             return
-        self.unserved = decode_unserved(body) if body else []
+        self.unserved = decode_unserved_groups(body) if body else []
         if body and META_GROUP not in self.unserved:
             self.served.add(META_GROUP)
 

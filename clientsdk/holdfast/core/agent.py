@@ -39,7 +39,7 @@ from .agent_pool import (
     AgentPool,
     Connection,
     Dialer,
-    GrantPath,
+    GrantConnection,
     NotHeard,
     ReleasingHold,
     Step,
@@ -66,7 +66,7 @@ KEY_REJECTED_PAUSE_MS: Final = 30_000.0
 EXIT_TIMEOUT_MS: Final = 1_000.0
 """The longest time that an exiting program waits for its agent."""
 
-_NOT_RECEIVED: Final = (OutcomeUnknown, Unavailable, Overloaded, Throttled)
+_UNDELIVERED_ERRORS: Final = (OutcomeUnknown, Unavailable, Overloaded, Throttled)
 _CLOSED_MESSAGE: Final = "the client was closed, or belongs to the parent process"
 
 
@@ -118,21 +118,21 @@ class AgentCore:
         self.timeout_ms = timeout_ms
         self.clock = clock
         self._wall = wall
-        self._fork_marker, self.owner = process, process[0]
+        self._fork_marker, self.creator_marker = process, process[0]
         """The fork marker, and its value in the process that created the client."""
         self.pool = AgentPool(transport, clock, hello, self._note_loss, self._reclaim)
         self.new_id = count(1).__next__
         self.acquiring: set[AgentHold] = set()
         self.held: dict[tuple[str, int], AgentHold] = {}
         """The holds by name and token, including those that are being released."""
-        self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
+        self.lost_holds: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
         """The lost holds, kept so that they can still be released by LockID."""
-        self.breaking: set[tuple[str, int]] = set()
+        self.pending_breaks: set[tuple[str, int]] = set()
         """The names and tokens of the lost holds that this client is about to break."""
         self._early_losses: dict[tuple[str, int], Lost] = {}
         self.on_retry: Callable[[str, int], None] = lambda reason, operations: None
         self.on_connection: Callable[[bool], None] = lambda connected: None
-        self.is_watched = False
+        self.watches_losses = False
         """Whether the program has asked to be notified of lost locks."""
         self.is_timer_passive = True
         """Whether the timer runs even if the program hangs, so that its requests are no sign of life."""
@@ -143,8 +143,8 @@ class AgentCore:
         self._refresh_ms = 0.0
         """The earliest time of the next deadline refresh, or infinity while a refresh is in progress."""
         self._clocks = Clocks(clock, wall)
-        self._checked_ms = clock()
-        self.jumped_ms = 0.0
+        self._clocks_checked_ms = clock()
+        self.clock_jumped_at_ms = 0.0
         """The time at which a forward jump of the wall clock was last detected."""
         self.closing = False
         self._close_deadline_ms = inf
@@ -152,11 +152,11 @@ class AgentCore:
     @property
     def is_forked(self) -> bool:
         """Whether this process is a fork of the one that created the client. Forks made by C code are detected too."""
-        return self.owner != self._fork_marker[0]
+        return self.creator_marker != self._fork_marker[0]
 
     @property
     def closed(self) -> bool:
-        return self.pool.is_closed or self.owner != self._fork_marker[0]
+        return self.pool.is_closed or self.creator_marker != self._fork_marker[0]
 
     @property
     def tenant(self) -> int:
@@ -176,37 +176,37 @@ class AgentCore:
     # Clocks.
 
     @property
-    def has_jumped(self) -> bool:
+    def has_clock_jumped(self) -> bool:
         return self._clocks.has_jumped
 
     def check_clocks(self) -> None:
         """Detect a jump of the wall clock. After a jump, the agent has to confirm every deadline again."""
-        jump_ms, self._checked_ms = self._clocks.measure_jump(), self.clock()
+        jump_ms, self._clocks_checked_ms = self._clocks.measure_jump(), self.clock()
         if jump_ms:
-            self.jumped_ms = self._checked_ms
-            self._wake(self.jumped_ms)
+            self.clock_jumped_at_ms = self._clocks_checked_ms
+            self._wake(self.clock_jumped_at_ms)
 
-    def is_current(self, sent_ms: float, until_ms: float) -> bool:
+    def is_response_fresh(self, sent_ms: float, until_ms: float) -> bool:
         """Return whether the response to a request sent at ``sent_ms`` is still valid, using only cheap checks."""
         wall_ms, now_ms = self._wall(), self.clock()
         return (
             now_ms < until_ms
             and now_ms < self.pool.losses_read_ms + LOSS_POLL_MS
-            and wall_ms - now_ms <= self._clocks.ahead_ms + JUMP_MS
-            and sent_ms >= self.jumped_ms
-            and self.owner == self._fork_marker[0]
+            and wall_ms - now_ms <= self._clocks.wall_offset_ms + JUMP_MS
+            and sent_ms >= self.clock_jumped_at_ms
+            and self.creator_marker == self._fork_marker[0]
             and not self.closing
         )
 
     # Requests.
 
     def request(
-        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantPath | None = None
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantConnection | None = None
     ) -> Awaitable[bytes | HoldfastError]:
         """Send a request, unless the client is closing. See :meth:`AgentPool.request`."""
-        if self.closing or self.owner != self._fork_marker[0]:
+        if self.closing or self.creator_marker != self._fork_marker[0]:
             return _closed_error()
-        if now_ms > self._checked_ms + LOOK_MS:
+        if now_ms > self._clocks_checked_ms + LOOK_MS:
             self.check_clocks()
         return self.pool.request(kind, body, now_ms, limit_ms, None, way)
 
@@ -217,7 +217,7 @@ class AgentCore:
 
         Without the retry, the agent would renew the lock for as long as this process lives.
         """
-        if self.owner != self._fork_marker[0]:
+        if self.creator_marker != self._fork_marker[0]:
             return ClientClosed("the client belongs to the parent process")
         now_ms = self.clock()
         if self.closing:
@@ -227,7 +227,7 @@ class AgentCore:
             response = await self.pool.request(kind, body, self.clock(), limit_ms, hold)
         if isinstance(response, bytes):
             return None
-        if isinstance(response, _NOT_RECEIVED):
+        if isinstance(response, _UNDELIVERED_ERRORS):
             self.transport.enqueue(lambda: self._retry_until_received(kind, body))
         return response
 
@@ -248,7 +248,7 @@ class AgentCore:
         """Retry a request until the agent has received it, or has exited and therefore renews nothing."""
         while self.transport.is_there():
             response = await self.pool.request(kind, body, self.clock(), self.timeout_ms)
-            if not isinstance(response, _NOT_RECEIVED):
+            if not isinstance(response, _UNDELIVERED_ERRORS):
                 return
             await self.pause(RETRY_MS if isinstance(response, NotHeard) else BACKGROUND_RETRY_MS)
 
@@ -262,7 +262,7 @@ class AgentCore:
         if self.closing:  # Check after registering the hold, so that either this method or close() sees it.
             hold.lose(Reason.RELEASED, "the client was closed")
             self.release_later(hold.name, hold.token)
-        elif hold.refresh_ms < self.wake_ms or hold.deadline_ms < self.wake_ms:
+        elif hold.refresh_due_ms < self.wake_ms or hold.deadline_ms < self.wake_ms:
             self.schedule(hold)
 
     def holds_of(self, name: str, token: int) -> list[AgentHold]:
@@ -278,12 +278,12 @@ class AgentCore:
         """
         keys = [(hold.name, hold.token) for hold in holds]
         try:
-            self.breaking.update(keys)
+            self.pending_breaks.update(keys)
             for hold in holds:
                 hold.lose(Reason.FORCED, text)
             yield
         finally:
-            self.breaking.difference_update(keys)
+            self.pending_breaks.difference_update(keys)
             for key in keys:
                 self.release_later(*key)
 
@@ -298,12 +298,12 @@ class AgentCore:
         if hold is not None:
             hold.lose(Reason(lost.reason), lost.text)
 
-    def watch(self) -> None:
+    def watch_losses(self) -> None:
         """Start reporting each lost lock immediately, instead of only when the program checks the lock."""
         if self.closed:
             return
-        if not self.is_watched:
-            self.is_watched = True
+        if not self.watches_losses:
+            self.watches_losses = True
             now_ms = self.clock()
             for hold in [*self.held.values()]:
                 if hold.expiry_ms <= now_ms:
@@ -321,7 +321,7 @@ class AgentCore:
                 try:
                     connection = self._loss_connection = await self.pool.connect(self.clock() + self.timeout_ms)
                 except (Unauthenticated, Forbidden) as error:
-                    if self.pool.key_file is not None and self.pool.instance:
+                    if self.pool.key_file is not None and self.pool.agent_instance:
                         await self.pause(BACKGROUND_RETRY_MS)  # The file may get a new key.
                         continue
                     # Do not retry: after several wrong keys the agent also delays this user's other programs.
@@ -351,9 +351,9 @@ class AgentCore:
 
     def schedule(self, hold: AgentHold) -> None:
         """Wake the timer in time for the hold's next refresh, its expiry or its duration limit."""
-        if (duration := hold.duration) is not None:
+        if (duration := hold.duration_limit) is not None:
             self._wake(duration.until_ms)
-        self._wake(min(hold.refresh_ms, hold.expiry_ms) if self.is_watched else hold.refresh_ms)
+        self._wake(min(hold.refresh_due_ms, hold.expiry_ms) if self.watches_losses else hold.refresh_due_ms)
 
     def _wake(self, due_ms: float) -> None:
         if due_ms < self.wake_ms:
@@ -378,20 +378,20 @@ class AgentCore:
             hold.check_duration()
             if hold.state is not HELD:
                 continue
-            if (duration := hold.duration) is not None:
+            if (duration := hold.duration_limit) is not None:
                 due_ms = min(due_ms, duration.until_ms)
-            if hold.refreshing_ms != inf:
-                hold.refreshing_ms = now_ms if has_stalled else hold.refreshing_ms
-            elif hold.refresh_ms <= now_ms or (hold.renews and hold.in_doubt):
-                hold.refreshing_ms = now_ms
+            if hold.refresh_started_ms != inf:
+                hold.refresh_started_ms = now_ms if has_stalled else hold.refresh_started_ms
+            elif hold.refresh_due_ms <= now_ms or (hold.renews and hold.in_doubt):
+                hold.refresh_started_ms = now_ms
             else:
-                due_ms = min(due_ms, hold.refresh_ms)
-            if self.is_watched:
+                due_ms = min(due_ms, hold.refresh_due_ms)
+            if self.watches_losses:
                 if hold.expiry_ms <= now_ms + EXPIRY_SLACK_MS:
                     hold.expire()
                     continue
                 due_ms = min(due_ms, hold.expiry_ms)
-            needs_refresh |= hold.refreshing_ms != inf
+            needs_refresh |= hold.refresh_started_ms != inf
         if needs_refresh and self._refresh_ms <= now_ms:
             self._refresh_ms = inf
             self.transport.spawn(self._refresh)
@@ -411,7 +411,7 @@ class AgentCore:
                 claim = _Reclaim(holds[start : start + CLAIMS_PER_MESSAGE], self.clock)
                 response = await self.pool.request(
                     AgentMsg.CLAIM,
-                    lambda: claim.encode(self.pool.instance, passive=self.is_timer_passive),  # noqa: B023 - used at once
+                    lambda: claim.encode(self.pool.agent_instance, passive=self.is_timer_passive),  # noqa: B023 - used at once
                     self.clock(), self.timeout_ms,
                 )  # fmt: skip
                 if isinstance(response, HoldfastError):
@@ -448,7 +448,7 @@ class AgentCore:
         return bool(self.held)
 
     @property
-    def keeps_alive(self) -> bool:
+    def needs_exit_cleanup(self) -> bool:
         """Whether there is a lock with ``renew=False``, which :meth:`hand_over_at_exit` must hand over.
 
         The agent releases all other locks by itself when the process ends.
@@ -486,16 +486,16 @@ class AgentCore:
         for key, hold in self._unreleased_holds():
             await self.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
             self.held.pop(key, None)
-            self.lost.pop(key, None)
+            self.lost_holds.pop(key, None)
         self.end()
 
     def _lose_all(self) -> None:
-        self.closing, self.pool.retries = True, False
+        self.closing, self.pool.waits_for_agent = True, False
         for hold in [*self.held.values()]:
             hold.lose(Reason.RELEASED, "the client was closed")
 
     def _unreleased_holds(self) -> list[tuple[tuple[str, int], AgentHold]]:
-        holds = [reference() for reference in self.lost.valuerefs()]
+        holds = [reference() for reference in self.lost_holds.valuerefs()]
         return [((hold.name, hold.token), hold) for hold in holds if hold is not None and hold.state is LOST]
 
     def end(self) -> None:

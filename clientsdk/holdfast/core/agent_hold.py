@@ -32,21 +32,21 @@ from holdfast.protocol.agent import (
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, GrantPath, NotHeard, ReleasingHold, Step
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, GrantConnection, NotHeard, ReleasingHold, Step
 from .backend import Backend
 from .call import NullWaiter
 from .duration import DurationLimit
 from .grant import ACQUIRING, HELD, IDLE, LOST, RELEASING, Listener, State
 from .lease import NO_REASON
 from .lock import SessionOfLocks
-from .runtime import Waiter, fail, settle
+from .runtime import Waiter, complete, fail
 from .trace import TraceContext
 
-REFRESH_AFTER: Final = 1 / 3
+REFRESH_AFTER_FRACTION: Final = 1 / 3
 """The fraction of the remaining lease time after which the client's timer requests a new deadline."""
 REFRESH_MS_MIN: Final = 30.0
 """The timer does not request a new deadline if less than this much lease time is left."""
-QUERY_AFTER: Final = 2 / 3
+QUERY_AFTER_FRACTION: Final = 2 / 3
 """The fraction of the remaining lease time after which checking the lock also sends the agent a sign of life."""
 QUERY_TIMEOUT_MS: Final = 250.0
 """The timeout for lease queries to the agent. It is short because callers expect ``held`` to return immediately."""
@@ -65,20 +65,20 @@ class HoldOwner(Backend, Protocol):
     pool: AgentPool
     acquiring: set[AgentHold]
     held: dict[tuple[str, int], AgentHold]
-    lost: WeakValueDictionary[tuple[str, int], AgentHold]
-    breaking: set[tuple[str, int]]
+    lost_holds: WeakValueDictionary[tuple[str, int], AgentHold]
+    pending_breaks: set[tuple[str, int]]
     timeout_ms: float
-    jumped_ms: float
-    is_watched: bool
+    clock_jumped_at_ms: float
+    watches_losses: bool
 
     def start(self, step: Step, /) -> None: ...
     def pause(self, delay_ms: float, /) -> Awaitable[None]: ...
     def new_id(self) -> int: ...
     def on_retry(self, reason: str, operations: int, /) -> None: ...
     def check_clocks(self) -> None: ...
-    def is_current(self, sent_ms: float, until_ms: float) -> bool: ...
+    def is_response_fresh(self, sent_ms: float, until_ms: float) -> bool: ...
     def request(
-        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantPath | None = None
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: GrantConnection | None = None
     ) -> Awaitable[bytes | HoldfastError]: ...
     async def send_reliably(
         self, kind: int, body: bytes, limit_ms: float, hold: ReleasingHold
@@ -99,31 +99,31 @@ class AgentHold:
 
     __slots__ = (
         "__weakref__",
-        "_grant_path",
+        "_grant_connection",
         "_last_heartbeat_ms",
         "_listener",
         "_max_hold_ms",
+        "_min_remaining_ms",
         "_next_query_ms",
-        "_quiet_until_ms",
+        "_quiet_release_until_ms",
         "_releases_later",
         "_request_id",
-        "_reserve_ms",
         "_sent_ms",
         "_silence_limit_ms",
         "_waiter",
         "core",
         "deadline_ms",
-        "duration",
+        "duration_limit",
         "is_released",
         "name",
         "options",
         "reason",
-        "refresh_ms",
-        "refreshing_ms",
+        "reason_text",
+        "refresh_due_ms",
+        "refresh_started_ms",
         "renews",
         "session",
         "state",
-        "text",
         "token",
         "trace",
         "ttl_ms",
@@ -150,28 +150,28 @@ class AgentHold:
         self.state: State = IDLE
         self.token = 0
         self.reason: Reason = NO_REASON
-        self.text = ""
+        self.reason_text = ""
         self.trace: TraceContext | None = None
-        self.duration: DurationLimit | None = None
+        self.duration_limit: DurationLimit | None = None
         self.deadline_ms = 0.0
         """The time until which the process may rely on the lock, as last reported by the agent."""
-        self.refresh_ms = inf
+        self.refresh_due_ms = inf
         """The time at which the timer will request a new deadline."""
-        self.refreshing_ms = inf
+        self.refresh_started_ms = inf
         """The time at which the timer started the pending refresh, or infinity if there is none."""
         self.is_released = False
         """Whether the agent may have received the release. If so, it may already have granted the lock to another
         process."""
-        self._grant_path: GrantPath
+        self._grant_connection: GrantConnection
         """The connection that brought the grant."""
-        self._quiet_until_ms = 0.0
+        self._quiet_release_until_ms = 0.0
         """The time until which the grant may be released without waiting for the agent."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
         self._silence_limit_ms = MAX_HOLD_MS_MAX
         """The shorter of the lock's ``max_hold`` and ``max_duration``."""
-        self._reserve_ms = 0.0
+        self._min_remaining_ms = 0.0
         """The lease time that the hold tries to have left at any moment."""
         self._request_id = 0
         """The id of the latest ACQUIRE."""
@@ -189,10 +189,10 @@ class AgentHold:
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         core = self.core
         if self.reason:
-            core.lost.pop((self.name, self.token), None)
-            self.reason, self.text, self._releases_later = NO_REASON, "", False
+            core.lost_holds.pop((self.name, self.token), None)
+            self.reason, self.reason_text, self._releases_later = NO_REASON, "", False
         self._listener, self.token, self.is_released = listener, 0, False
-        self.duration = None
+        self.duration_limit = None
         self._request_id = core.new_id()
         self.state = ACQUIRING
         core.acquiring.add(self)
@@ -207,13 +207,16 @@ class AgentHold:
         while self._request_id == request_id:
             request = Acquire(request_id, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
             body = encode(request) if trace is None else self._encode_traced(request, trace)
-            grant_path = GrantPath()
-            response = await core.request(_ACQUIRE, body, sent_ms, left_ms + core.timeout_ms, grant_path)
+            grant_connection = GrantConnection()
+            response = await core.request(_ACQUIRE, body, sent_ms, left_ms + core.timeout_ms, grant_connection)
             if isinstance(response, bytes):
-                self._on_granted(request_id, sent_ms, response, grant_path)
-                if self.deadline_ms <= core.pool.losses_read_ms + self._reserve_ms and self._request_id == request_id:
+                self._on_granted(request_id, sent_ms, response, grant_connection)
+                if (
+                    self.deadline_ms <= core.pool.losses_read_ms + self._min_remaining_ms
+                    and self._request_id == request_id
+                ):
                     await self._lengthen_grant(self.token)
-                settle(waiter)
+                complete(waiter)
                 return
             if isinstance(response, OutcomeUnknown) and not core.closing:
                 may_have_effect |= self._outlasts_cancel(response)
@@ -239,7 +242,7 @@ class AgentHold:
         if self.deadline_ms <= core.pool.losses_read_ms:
             # The request waited in the socket for longer than the TTL, for example during a reload.
             await self._verify_lease(token)
-        if self.state is HELD and self.token == token and 0 < self.deadline_ms - core.clock() <= self._reserve_ms:
+        if self.state is HELD and self.token == token and 0 < self.deadline_ms - core.clock() <= self._min_remaining_ms:
             await self._query_lease(
                 NullWaiter(), token, QUERY_TIMEOUT_MS
             )  # The agent has kept the lock idle, without renewing it.
@@ -266,18 +269,22 @@ class AgentHold:
             return Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}")
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
-    def _on_granted(self, request_id: int, sent_ms: float, response: bytes, grant_path: GrantPath) -> None:
+    def _on_granted(self, request_id: int, sent_ms: float, response: bytes, grant_connection: GrantConnection) -> None:
         core, held = self.core, decode_granted(response)
         if self._request_id != request_id:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
             core.release_later(self.name, held.token)
             return
-        self.token, self._grant_path, self._quiet_until_ms = held.token, grant_path, sent_ms + (held.quiet_ms or 0)
+        self.token, self._grant_connection, self._quiet_release_until_ms = (
+            held.token,
+            grant_connection,
+            sent_ms + (held.quiet_ms or 0),
+        )
         if held.quiet_ms is None:
-            core.pool.request_quiet_grants(grant_path)
+            core.pool.request_quiet_grants(grant_connection)
         # Like the agent, count the silence from the grant: the wait for it may have been longer than max_hold.
         self._last_heartbeat_ms, self._next_query_ms = (
             core.pool.losses_read_ms,
-            sent_ms + held.remaining_ms * QUERY_AFTER,
+            sent_ms + held.remaining_ms * QUERY_AFTER_FRACTION,
         )
         self.set_deadline(sent_ms, held.remaining_ms)
         core.acquiring.discard(self)
@@ -304,7 +311,7 @@ class AgentHold:
     def listener(self) -> Listener | None:
         return self._listener
 
-    def listen(self, listener: Listener) -> None:
+    def set_listener(self, listener: Listener) -> None:
         self._listener = listener
 
     def cancel_or_release(self) -> None:
@@ -324,18 +331,18 @@ class AgentHold:
         """Record the agent's response to a request that was sent at ``sent_ms``."""
         self._sent_ms = sent_ms
         self.deadline_ms = sent_ms + remaining_ms
-        self.refreshing_ms = inf
+        self.refresh_started_ms = inf
         # Agents before 0.5 treat the timer's requests as signs of life, so the timer must stop at max_hold.
         is_renewed = self.renews and not 0 < self._max_hold_ms < sent_ms - self._last_heartbeat_ms
         needs_refresh = is_renewed and remaining_ms >= REFRESH_MS_MIN
-        self.refresh_ms = sent_ms + remaining_ms * REFRESH_AFTER if needs_refresh else inf
+        self.refresh_due_ms = sent_ms + remaining_ms * REFRESH_AFTER_FRACTION if needs_refresh else inf
 
     def confirm_deadline(self, token: int, sent_ms: float, remaining_ms: int) -> None:
         """Record a new deadline for the grant. Responses to different threads may arrive out of order."""
         if self.token != token or self.state is not HELD:
             return
         deadline_ms = sent_ms + remaining_ms
-        if min(sent_ms, self._sent_ms) >= self.core.jumped_ms:  # Both responses are still valid.
+        if min(sent_ms, self._sent_ms) >= self.core.clock_jumped_at_ms:  # Both responses are still valid.
             sent_ms, deadline_ms = max(sent_ms, self._sent_ms), max(deadline_ms, self.deadline_ms)
         elif sent_ms < self._sent_ms:
             return
@@ -344,27 +351,29 @@ class AgentHold:
 
     def wants_refresh(self, now_ms: float) -> bool:
         """Return whether a deadline refresh is pending, or at least half of the time until the next one has passed."""
-        return self.state is HELD and (self.refreshing_ms != inf or 2 * now_ms >= self._sent_ms + self.refresh_ms)
+        return self.state is HELD and (
+            self.refresh_started_ms != inf or 2 * now_ms >= self._sent_ms + self.refresh_due_ms
+        )
 
     @property
     def expiry_ms(self) -> float:
         """The time at which the lock is reported as lost to a program that listens for lost locks."""
-        if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
+        if self.refresh_due_ms == inf or self.refresh_started_ms < self.deadline_ms:
             return self.deadline_ms
         # The refresh did not start before the deadline, which happens if the process was stopped.
-        return self.refreshing_ms + QUERY_TIMEOUT_MS
+        return self.refresh_started_ms + QUERY_TIMEOUT_MS
 
     @property
     def in_doubt(self) -> bool:
-        return self._sent_ms < self.core.jumped_ms or self.core.has_jumped
+        return self._sent_ms < self.core.clock_jumped_at_ms or self.core.has_clock_jumped
 
     @property
     def until_ms(self) -> float:
         core = self.core
         if self.state is not HELD:
             return 0.0
-        if core.is_current(self._sent_ms, self._next_query_ms):
-            return self.deadline_ms if self.duration is None else self._limited_deadline_ms
+        if core.is_response_fresh(self._sent_ms, self._next_query_ms):
+            return self.deadline_ms if self.duration_limit is None else self._limited_deadline_ms
         if core.closed:
             return 0.0
         core.pool.read_losses()
@@ -376,16 +385,16 @@ class AgentHold:
 
     @property
     def _limited_deadline_ms(self) -> float:
-        duration = self.duration
+        duration = self.duration_limit
         return self.deadline_ms if duration is None else min(self.deadline_ms, duration.until_ms)
 
     def limit_duration(self, duration: DurationLimit) -> None:
-        self.duration = duration
+        self.duration_limit = duration
         self.core.schedule(self)
 
     def check_duration(self) -> None:
         """End the grant if it has reached its limit."""
-        duration, core = self.duration, self.core
+        duration, core = self.duration_limit, self.core
         if duration is not None and self.state is HELD and duration.until_ms <= core.clock() and not core.closed:
             duration.end(self)
 
@@ -393,11 +402,11 @@ class AgentHold:
         if self.state is LOST and self.token == token:
             self.core.release_later(self.name, token)
 
-    def check_clock(self) -> None:
-        if self.duration is not None:
+    def check_expiry(self) -> None:
+        if self.duration_limit is not None:
             self.check_duration()
         core = self.core
-        if self.state is not HELD or core.is_current(self._sent_ms, self.deadline_ms) or core.closed:
+        if self.state is not HELD or core.is_response_fresh(self._sent_ms, self.deadline_ms) or core.closed:
             return
         core.pool.read_losses()
         if self.state is HELD and self.deadline_ms <= core.clock():
@@ -411,7 +420,7 @@ class AgentHold:
     async def _verify_lease(self, token: int) -> None:
         """Query the agent about a lock whose deadline has passed, retrying until it responds or the timeout expires."""
         core = self.core
-        until_ms = core.clock() + (core.timeout_ms if self.renews and not core.is_watched else QUERY_TIMEOUT_MS)
+        until_ms = core.clock() + (core.timeout_ms if self.renews and not core.watches_losses else QUERY_TIMEOUT_MS)
         while self.state is HELD and self.token == token and self.deadline_ms <= (now_ms := core.clock()) < until_ms:
             await self._query_lease(None, token, until_ms - now_ms)
             if self.state is HELD and self.deadline_ms <= core.clock():
@@ -435,9 +444,9 @@ class AgentHold:
         if isinstance(response, bytes):
             remaining_ms = decode_held(response).remaining_ms
             if self.token == token:
-                self._last_heartbeat_ms, self._next_query_ms = sent_ms, sent_ms + remaining_ms * QUERY_AFTER
+                self._last_heartbeat_ms, self._next_query_ms = sent_ms, sent_ms + remaining_ms * QUERY_AFTER_FRACTION
             self.confirm_deadline(token, sent_ms, remaining_ms)
-            settle(renewal)
+            complete(renewal)
             return
         response = self._as_loss(response, token)
         if isinstance(response, LockLost) and self.token == token:
@@ -453,7 +462,7 @@ class AgentHold:
         return self if self.state is HELD else None
 
     def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
-        self._quiet_until_ms = 0.0  # A new TTL may end the delegation.
+        self._quiet_release_until_ms = 0.0  # A new TTL may end the delegation.
         self.core.start(self._query_lease(waiter, self.token, self.core.timeout_ms, trace))
 
     def as_claimed(self) -> ClaimedHold:
@@ -475,11 +484,11 @@ class AgentHold:
         if self.state is not HELD:
             return
         self.state = LOST
-        if (duration := self.duration) is not None:
+        if (duration := self.duration_limit) is not None:
             text = duration.explain(reason, text, self.core.clock())
-        self.reason, self.text = reason, text
+        self.reason, self.reason_text = reason, text
         self.core.held.pop((self.name, self.token), None)
-        self.core.lost[self.name, self.token] = self
+        self.core.lost_holds[self.name, self.token] = self
         listener, self._listener = self._listener, None
         if listener is not None:
             # This may run in the timer or inside another request, so a release by the listener must not block.
@@ -508,16 +517,16 @@ class AgentHold:
         if self.state is not HELD:  # Another thread may have detected a loss since the caller checked.
             self._release_lost()
             if waiter is not None:
-                fail(waiter, LockLost(self.name, self.token, self.reason or Reason.RELEASED, self.text))
+                fail(waiter, LockLost(self.name, self.token, self.reason or Reason.RELEASED, self.reason_text))
             return
         self.state, self._waiter, self._listener = RELEASING, waiter, None
         core = self.core
-        if core.clock() < self._quiet_until_ms and self.trace is None and not core.closed:
+        if core.clock() < self._quiet_release_until_ms and self.trace is None and not core.closed:
             key = self.name, self.token
-            if core.pool.post(self._grant_path, _QUIET_RELEASE, encode(key), self):
+            if core.pool.post(self._grant_connection, _QUIET_RELEASE, encode(key), self):
                 core.held.pop(key, None)
                 self.state = IDLE
-                settle(waiter)
+                complete(waiter)
                 return
         core.start(self._release(waiter, self.token, self.trace))
 
@@ -548,18 +557,18 @@ class AgentHold:
         if self.token == token and self.state is RELEASING:
             self.state = IDLE
             if isinstance(error, LockLost):
-                self.reason, self.text = error.reason, error.text
+                self.reason, self.reason_text = error.reason, error.text
         if error is not None:
             fail(waiter, error)
         else:
-            settle(waiter)
+            complete(waiter)
 
     def _release_lost(self) -> None:
         """Release a lost lock, so that the next holder does not have to wait for this process's last deadline."""
         core = self.core
         if self.state is not LOST or core.closing:  # close() releases every lock itself.
             return
-        if (self.name, self.token) in core.breaking:
+        if (self.name, self.token) in core.pending_breaks:
             pass  # AgentCore.losing_before_break releases it.
         elif self._releases_later:
             core.release_later(self.name, self.token)

@@ -34,7 +34,7 @@ class KeyFollower:
         keys = [key for key in (self._key, *self._keys.candidates()) if key]
         return {key: encode(msgspec.structs.replace(fields, key=key, key_file_tenant=tenant)) for key in keys}
 
-    def accepted(self, key: str, tenant: int) -> None:
+    def on_accepted(self, key: str, tenant: int) -> None:
         if key != self._key:
             self._keys.accept(key, tenant)
             if not self._key:
@@ -47,7 +47,7 @@ class KeyFollower:
             response = await core.request(AgentMsg.KEY, encode(key), core.clock(), core.timeout_ms)
             if isinstance(response, HoldfastError):
                 return response
-            self.accepted(key, core.tenant)
+            self.on_accepted(key, core.tenant)
         return None
 
     def _poll(self) -> None:

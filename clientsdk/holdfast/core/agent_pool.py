@@ -118,7 +118,7 @@ class KeyFile(Protocol):
     def hellos(self, hello: bytes) -> dict[str, bytes]:
         """Return a copy of ``hello`` for each key to try, in order."""
 
-    def accepted(self, key: str, tenant: int) -> None:
+    def on_accepted(self, key: str, tenant: int) -> None:
         """Record the key of a successful handshake. Raise :class:`Forbidden` if it would change the tenant."""
 
     async def update(self) -> HoldfastError | None:
@@ -131,7 +131,7 @@ class ReleasingHold(Protocol):
     is_released: bool
 
 
-class GrantPath:
+class GrantConnection:
     """The connection that carried an ACQUIRE, and its ``calm`` just before. :meth:`AgentPool.request` sets both."""
 
     __slots__ = ("calm", "connection")
@@ -160,19 +160,19 @@ class AgentPool:
         self.key_file: KeyFile | None = None
         self._on_lost = on_lost
         self._reclaim = reclaim
-        self.idle: list[Connection] = []
+        self.idle_connections: list[Connection] = []
         """The idle connections, as a stack: the first one has been idle longest."""
-        self.instance = ""
+        self.agent_instance = ""
         """The id of the agent instance that knows this process's locks."""
         self.tenant, self.signing_key = 0, b""
         self.losses_read_ms = 0.0
         """The time up to which all loss notifications have been read."""
         self._listen_again_ms = 0.0
-        self.retries = True
+        self.waits_for_agent = True
         """Whether :meth:`connect` waits for an agent that is starting."""
         self.is_closed = False
 
-    def describe(self, process: bytes) -> None:
+    def set_process_info(self, process: bytes) -> None:
         """Set the packed description of this process. Call this before the first request."""
         self._hello = hello_with_process(self._hello, process)
 
@@ -183,7 +183,7 @@ class AgentPool:
         now_ms: float,
         limit_ms: float,
         hold: ReleasingHold | None = None,
-        way: GrantPath | None = None,
+        way: GrantConnection | None = None,
     ) -> bytes | HoldfastError:
         """Send a request, and return the body of the response or the error.
 
@@ -193,7 +193,7 @@ class AgentPool:
         """
         until_ms = now_ms + limit_ms
         try:
-            connection = self.idle.pop()
+            connection = self.idle_connections.pop()
         except IndexError:
             try:
                 connection = await self.connect(until_ms)
@@ -222,10 +222,10 @@ class AgentPool:
             connection.close()  # The response may still arrive, so the connection cannot be reused.
             raise
         self.losses_read_ms = connection.used_ms = self._clock()
-        self.idle.append(connection)
+        self.idle_connections.append(connection)
         if self.is_closed:  # Check last: another thread may have just closed the pool.
             self.close_idle()
-        elif len(self.idle) > 1:
+        elif len(self.idle_connections) > 1:
             self._close_unused()
         if (
             self.key_file is not None
@@ -238,19 +238,21 @@ class AgentPool:
                 return await self.request(kind, body, self._clock(), until_ms - self._clock(), hold, way)
         return response
 
-    def post(self, grant_path: GrantPath, kind: int, body: bytes, hold: ReleasingHold | None = None) -> bool:
+    def post(
+        self, grant_connection: GrantConnection, kind: int, body: bytes, hold: ReleasingHold | None = None
+    ) -> bool:
         """Send a message on the connection of a grant, without waiting for a response.
 
         Return whether the message was sent and the agent had sent nothing unusual there since the grant was requested.
         """
-        connection = grant_path.connection
+        connection = grant_connection.connection
         try:
-            self.idle.remove(connection)
+            self.idle_connections.remove(connection)
         except ValueError:  # It is closed, or another thread is using it.
             return False
         is_undisturbed = False
         try:
-            if connection.calm == grant_path.calm:
+            if connection.calm == grant_connection.calm:
                 if hold is not None:
                     hold.is_released = True
                 is_undisturbed = connection.post(kind, body)
@@ -261,16 +263,16 @@ class AgentPool:
             if hold is not None:
                 hold.is_released = False
             return False
-        self.idle.append(connection)
+        self.idle_connections.append(connection)
         if self.is_closed:  # Another thread closed the pool and missed this connection.
             self.close_idle()
         return is_undisturbed
 
-    def request_quiet_grants(self, grant_path: GrantPath) -> None:
+    def request_quiet_grants(self, grant_connection: GrantConnection) -> None:
         """Repeat the LISTEN of a connection, because the agent may have been reloaded."""
-        if grant_path.calm is not None and self.losses_read_ms >= self._listen_again_ms:
+        if grant_connection.calm is not None and self.losses_read_ms >= self._listen_again_ms:
             self._listen_again_ms = self.losses_read_ms + LISTEN_AGAIN_MS
-            self.post(grant_path, AgentMsg.LISTEN, _LISTEN_QUIETLY)
+            self.post(grant_connection, AgentMsg.LISTEN, _LISTEN_QUIETLY)
 
     def read_losses(self) -> None:
         """Process the loss notifications that the agent has sent so far."""
@@ -279,7 +281,7 @@ class AgentPool:
             return
         self.losses_read_ms = now_ms
         try:
-            connection = self.idle.pop()
+            connection = self.idle_connections.pop()
         except IndexError:
             return
         try:
@@ -290,20 +292,20 @@ class AgentPool:
                 raise
             self.close_idle()
         else:
-            self.idle.append(connection)
+            self.idle_connections.append(connection)
             if self.is_closed:  # Another thread closed the pool and missed this connection.
                 self.close_idle()
 
     def close_idle(self) -> None:
         with contextlib.suppress(IndexError):  # Another thread may take the last one.
-            while self.idle:
-                self.idle.pop().close()
+            while self.idle_connections:
+                self.idle_connections.pop().close()
 
     def _close_unused(self) -> None:
         """Close connections that have been idle for ``IDLE_MS``, such as those opened by threads that have exited."""
         with contextlib.suppress(IndexError):  # Another thread may take one, or close it.
-            while len(self.idle) > 1 and self.idle[0].used_ms < self.losses_read_ms - IDLE_MS:
-                unused = self.idle.pop(0)
+            while len(self.idle_connections) > 1 and self.idle_connections[0].used_ms < self.losses_read_ms - IDLE_MS:
+                unused = self.idle_connections.pop(0)
                 with contextlib.suppress(OSError):
                     unused.read_losses()  # Otherwise the agent concludes that a response was not read.
                 unused.close()
@@ -326,7 +328,7 @@ class AgentPool:
             except OSError as error:
                 if error.errno is None:
                     raise
-                is_last_attempt = not self.retries or self._clock() + pause_ms >= until_ms
+                is_last_attempt = not self.waits_for_agent or self._clock() + pause_ms >= until_ms
                 if is_last_attempt or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
                     raise Unavailable(f"cannot connect to the agent at {self._dialer.path}: {error}") from None
             await self._dialer.pause(pause_ms)
@@ -348,15 +350,15 @@ class AgentPool:
                 raise response
             welcome = decode_welcome(response)
             if self.key_file is not None:
-                self.key_file.accepted(key, welcome.tenant)
+                self.key_file.on_accepted(key, welcome.tenant)
             await connection.exchange(
                 AgentMsg.LISTEN, _LISTEN if connection.calm is None else _LISTEN_QUIETLY, until_ms
             )
             self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
-            if self.instance and welcome.identity != self.instance:
+            if self.agent_instance and welcome.identity != self.agent_instance:
                 self.close_idle()  # The previous agent may still be running if its socket was removed.
-                await self._reclaim(connection, self.instance, until_ms)
-            self.instance = welcome.identity
+                await self._reclaim(connection, self.agent_instance, until_ms)
+            self.agent_instance = welcome.identity
         except BaseException:
             connection.close()
             raise

@@ -37,7 +37,7 @@ class Backend(Protocol):
         """Whether the client is closed, or belongs to the parent of this forked process."""
 
     @property
-    def has_jumped(self) -> bool:
+    def has_clock_jumped(self) -> bool:
         """Whether the wall clock has jumped ahead since it was last checked: the machine may have been suspended."""
 
     @property
@@ -100,7 +100,7 @@ class BackendHold(Protocol):
         """The reason why the latest grant was lost, or ``NONE``."""
 
     @property
-    def text(self) -> str:
+    def reason_text(self) -> str:
         """The explanation that came with the loss."""
 
     @property
@@ -108,7 +108,7 @@ class BackendHold(Protocol):
         """The time until which the lock is certainly held, or 0 if it is not held."""
 
     @property
-    def duration(self) -> DurationLimit | None:
+    def duration_limit(self) -> DurationLimit | None:
         """The limit of the held lock, if it has one."""
 
     @property
@@ -125,7 +125,7 @@ class BackendHold(Protocol):
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         """Request the lock. The waiter completes when the lock is held, or fails if it cannot be acquired."""
 
-    def listen(self, listener: Listener) -> object:
+    def set_listener(self, listener: Listener) -> object:
         """Replace the listener that was passed to :meth:`acquire`."""
 
     def limit_silence(self, max_hold_ms: int) -> None:
@@ -134,7 +134,7 @@ class BackendHold(Protocol):
     def limit_duration(self, duration: DurationLimit) -> None:
         """Make the current grant end at the limit. Do nothing if the lock is not held."""
 
-    def check_clock(self) -> None:
+    def check_expiry(self) -> None:
         """Detect a loss that no timer or message has reported yet."""
 
     def lose(self, reason: Reason, text: str = "") -> None:

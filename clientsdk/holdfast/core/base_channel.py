@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol._distance import Distance
+from holdfast.protocol._distance import RoundTripEstimator
 from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, OutcomeUnknown, Throttled, Unavailable
 from holdfast.protocol.frames import (
-    REGISTRATION,
+    REGISTRATION_INDEX,
     Kind,
     OperationBatch,
     Options,
@@ -104,7 +104,7 @@ class Channel:
     deadline.
     """
 
-    message: int = Msg.READ
+    message_kind: int = Msg.READ
 
     def __init__(self, runtime: Runtime, group: int) -> None:
         self._runtime = runtime
@@ -118,24 +118,24 @@ class Channel:
         """The unsent batches, oldest first."""
         self._open_batch: Batch | None = None
         """The newest batch in the queue, as long as it accepts more operations."""
-        self.urgent: deque[Batch] = deque()
+        self.urgent_queue: deque[Batch] = deque()
         """The unsent batches of priority operations. They bypass the queue while it is throttled."""
-        self._open_urgent: Batch | None = None
+        self._open_urgent_batch: Batch | None = None
         self.throttled_until_ms = 0.0
         """The time until which only priority operations are sent because a tenant quota is exhausted, or 0."""
         self._throttle_refusal: Refusal | None = None
         """The rejection that caused the throttling."""
         self._in_flight: dict[int, Batch] = {}
-        self._distance = Distance()
+        self._distance = RoundTripEstimator()
         self._last_sent_ms = 0.0
         self._keepalive_batches: list[Batch] = []
         """The latest batches that were sent beyond the window."""
-        self.resend: list[Batch] = []
+        self.resend_batches: list[Batch] = []
         """The batches to send again, each at its ``resend_ms``."""
-        self._retries = RetryPace(runtime.now_ms)
+        self._retry_pace = RetryPace(runtime.now_ms)
         self.order = WriteOrder()
-        self._issuing: str | None = None
-        self._parked: dict[str, Batch] = {}
+        self._issuing_name: str | None = None
+        self._parked_batches: dict[str, Batch] = {}
         """The operations that are held back until an abandoned write to the same lock name has finished, by name."""
         self._keepalives_due_ms = inf
         """The time at which queued keepalives stop waiting for the window and are sent in their own batch."""
@@ -148,9 +148,9 @@ class Channel:
         return bool(self._in_flight)
 
     @property
-    def waiting(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether any operation has not been sent yet."""
-        return bool(self.queue or self.urgent or self._parked)
+        return bool(self.queue or self.urgent_queue or self._parked_batches)
 
     @property
     def round_trip_s(self) -> float:
@@ -160,7 +160,7 @@ class Channel:
     @property
     def is_idle(self) -> bool:
         """Whether the channel has no batch and is not throttled, so that it needs no flush and no timer."""
-        return not (self._in_flight or self.resend or self.throttled_until_ms or self.waiting)
+        return not (self._in_flight or self.resend_batches or self.throttled_until_ms or self.has_unsent)
 
     def call(
         self,
@@ -184,8 +184,10 @@ class Channel:
         batch: Batch | None
         if self.order.queues and self._must_park(kind, name, token):
             batch = self._park(name)
-        elif self.throttled_until_ms and is_priority(kind, options, token=token, vouched=self._runtime.vouched):
-            batch = self._open_urgent
+        elif self.throttled_until_ms and is_priority(
+            kind, options, token=token, vouched=self._runtime.sessions_verified
+        ):
+            batch = self._open_urgent_batch
             if batch is None or batch.full:
                 batch = self._start_urgent_batch()
         else:
@@ -201,19 +203,19 @@ class Channel:
         """End the wait of the lazy releases, if there are any, so that the next flush sends them."""
         if self._is_deferring:
             self._is_deferring = False
-            del self._runtime.deferred[self]
+            del self._runtime.deferred_channels[self]
             self._runtime.flush_soon()
 
     def _new_batch(self, created_ms: float, deadline_ms: float) -> Batch:
         """Return an empty batch, and make the client's flushes and timers visit this channel."""
-        self._runtime.active[self.group] = None
+        self._runtime.active_groups[self.group] = None
         return Batch(created_ms, deadline_ms)
 
     def _start_batch(self) -> Batch:
         now_ms = self._runtime.clock()
         batch = self._open_batch = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         self.queue.append(batch)
-        if self._runtime.deferred:
+        if self._runtime.deferred_channels:
             # A caller that waits for this batch issues no other write meanwhile, so a timer would send these releases.
             self._runtime.send_deferred(now_ms + self._runtime.round_trip_ms)
         self._runtime.wake(now_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
@@ -222,8 +224,8 @@ class Channel:
 
     def _start_urgent_batch(self) -> Batch:
         now_ms = self._runtime.clock()
-        batch = self._open_urgent = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
-        self.urgent.append(batch)
+        batch = self._open_urgent_batch = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
+        self.urgent_queue.append(batch)
         self._runtime.wake(now_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
         self._runtime.flush_soon()
         return batch
@@ -232,53 +234,53 @@ class Channel:
 
     def issue_in_order(self, name: str) -> None:
         """Issue the waiting writes to this lock name that can no longer be reordered with an earlier write."""
-        if name == self._issuing:
+        if name == self._issuing_name:
             return  # A write failed while it was being issued. The outer call continues with the next one.
-        outer_name, self._issuing = self._issuing, name
+        outer_name, self._issuing_name = self._issuing_name, name
         while True:
             batch = self._open_batch
             write = self.order.next_to_issue(name, None if batch is None or batch.full else batch)
             if write is None:
                 break
             write.issue()
-        self._issuing = outer_name
-        if name in self._parked and not self.order.has_abandoned(name):
-            self._unpark(self._parked.pop(name))
+        self._issuing_name = outer_name
+        if name in self._parked_batches and not self.order.has_abandoned(name):
+            self._unpark(self._parked_batches.pop(name))
 
     def _must_park(self, kind: int, name: str, token: int) -> bool:
         if kind == RELEASE:
             # A release must not overtake the withdrawal that needs its token.
-            return name in self._parked and token in self._parked[name].tokens
+            return name in self._parked_batches and token in self._parked_batches[name].tokens
         if kind not in PARKED or (kind == Kind.WITHDRAW and not token):
             return False
-        return name in self._parked or self.order.has_abandoned(name)
+        return name in self._parked_batches or self.order.has_abandoned(name)
 
     def _park(self, name: str) -> Batch:
-        batch = self._parked.get(name)
+        batch = self._parked_batches.get(name)
         if batch is None or batch.full:
             if batch is not None:
                 self._unpark(batch)
             now_ms = self._runtime.clock()
-            batch = self._parked[name] = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
+            batch = self._parked_batches[name] = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
             self._runtime.wake(now_ms)  # The abandoned write may still be dropped.
         return batch
 
     def _unpark(self, batch: Batch) -> None:
         self.stop_deferring()
-        is_urgent = len(batch.priority_indexes(self._runtime.vouched)) == len(batch.callers)
-        (self.urgent if is_urgent else self.queue).append(batch)
-        self._open_batch = self._open_urgent = None  # Later operations must not join a batch that is ahead of it.
+        is_urgent = len(batch.priority_indexes(self._runtime.sessions_verified)) == len(batch.callers)
+        (self.urgent_queue if is_urgent else self.queue).append(batch)
+        self._open_batch = self._open_urgent_batch = None  # Later operations must not join a batch that is ahead of it.
         self._runtime.flush_soon()
 
     def _drop_abandoned(self) -> None:
         """Drop the ordered writes whose callers have stopped waiting, provided that they have certainly not been
         applied."""
         dropped: list[tuple[OperationCaller, int]] = []
-        refused = [batch for batch in self.resend if not batch.may_be_applied and batch.client == self.client]
+        refused = [batch for batch in self.resend_batches if not batch.may_be_applied and batch.client == self.client]
         for batch in [*refused, *self.queue]:
             retained: list[int] = []
             for index, caller in enumerate(batch.callers):
-                write = self.order.issued(batch.names[index], caller)
+                write = self.order.find_issued(batch.names[index], caller)
                 if write is not None and write.is_abandoned:
                     dropped.append((caller, batch.kinds[index]))
                 else:
@@ -295,15 +297,15 @@ class Channel:
             if retained:
                 self._reseal(batch, batch.keep(retained), batch.sent_ms)
             else:
-                self.resend.remove(batch)
+                self.resend_batches.remove(batch)
         elif retained:
             batch.keep(retained)
         else:
-            (self.urgent if batch in self.urgent else self.queue).remove(batch)
+            (self.urgent_queue if batch in self.urgent_queue else self.queue).remove(batch)
             if batch is self._open_batch:
                 self._open_batch = None
-            elif batch is self._open_urgent:
-                self._open_urgent = None
+            elif batch is self._open_urgent_batch:
+                self._open_urgent_batch = None
 
     # Keepalives that are queued behind delayed batches.
 
@@ -321,7 +323,7 @@ class Channel:
             return
         self._keepalives_due_ms = inf
         keepalives = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
-        for batch in [*self.urgent, *self.queue]:
+        for batch in [*self.urgent_queue, *self.queue]:
             retained: list[int] = []
             for index, kind in enumerate(batch.kinds):
                 if kind == _KEEPALIVE and not keepalives.full:
@@ -337,25 +339,27 @@ class Channel:
             self._keepalive_batches.append(keepalives)
             self._send(keepalives, now_ms)
         else:
-            self.urgent.appendleft(keepalives)
+            self.urgent_queue.appendleft(keepalives)
 
     # Sending.
 
     def flush(self, now_ms: float) -> None:
         """Send as many batches as the window allows."""
-        if not (self.queue or self.urgent or self.resend or self.throttled_until_ms):
+        if not (self.queue or self.urgent_queue or self.resend_batches or self.throttled_until_ms):
             return
         if self.order.queues and self._may_send(now_ms):
             self._drop_abandoned()
-        if self.resend:
-            for batch in [batch for batch in self.resend if batch.resend_ms <= now_ms]:
+        if self.resend_batches:
+            for batch in [batch for batch in self.resend_batches if batch.resend_ms <= now_ms]:
                 if len(self._in_flight) >= self._window:
                     break
-                self.resend.remove(batch)
+                self.resend_batches.remove(batch)
                 self._send(batch, now_ms)
         if self.throttled_until_ms <= now_ms:
             self.throttled_until_ms = 0.0
-        for queue in (self.urgent,) if self.throttled_until_ms or self._is_deferring else (self.urgent, self.queue):
+        for queue in (
+            (self.urgent_queue,) if self.throttled_until_ms or self._is_deferring else (self.urgent_queue, self.queue)
+        ):
             while queue and (not self._in_flight or self._may_pipeline(queue[0], now_ms)):
                 batch, encode_error = queue[0], None
                 try:
@@ -367,13 +371,13 @@ class Channel:
                 queue.popleft()
                 if batch is self._open_batch:
                     self._open_batch = None
-                elif batch is self._open_urgent:
-                    self._open_urgent = None
+                elif batch is self._open_urgent_batch:
+                    self._open_urgent_batch = None
                 if encode_error is None:
                     self._send(batch, now_ms)
                 else:
                     self._fail_batch(batch, encode_error)
-        if not (self.queue or self.urgent):
+        if not (self.queue or self.urgent_queue):
             self._keepalives_due_ms = inf
             return
         if now_ms < (pipelined_ms := self._next_pipelined_ms()):
@@ -385,7 +389,7 @@ class Channel:
 
     def _may_send(self, now_ms: float) -> bool:
         """Return whether a batch of ordinary operations is about to be sent."""
-        if any(batch.resend_ms <= now_ms for batch in self.resend):
+        if any(batch.resend_ms <= now_ms for batch in self.resend_batches):
             return True
         if not self.queue or self.throttled_until_ms > now_ms:
             return False
@@ -411,7 +415,7 @@ class Channel:
 
         Nothing is pipelined while batches are being rejected, because many small batches would use up the retry budget.
         """
-        if not self._distance.round_trip_s or self.resend or len(self._in_flight) >= self._window:
+        if not self._distance.round_trip_s or self.resend_batches or len(self._in_flight) >= self._window:
             return inf
         return self._last_sent_ms + 1000 * self._distance.round_trip_s / BATCHES_PER_ROUND_TRIP
 
@@ -423,7 +427,9 @@ class Channel:
     def _encode(self, batch: Batch, now_ms: float, watermark: int, seqs: Sequence[int]) -> None:
         batch.client = self.client
         batch.seqs = seqs
-        options = batch.options if self.registration is None else {**batch.options, REGISTRATION: self.registration}
+        options = (
+            batch.options if self.registration is None else {**batch.options, REGISTRATION_INDEX: self.registration}
+        )
         batch.encoded = encode(
             OperationBatch(
                 self.client, watermark, bytes(batch.kinds), list(seqs), batch.names, batch.leases, batch.tokens,
@@ -437,11 +443,17 @@ class Channel:
         self._last_sent_ms = now_ms
         batch.attempts += 1
         if batch.attempts == 1:
-            self._retries.sent += 1
+            self._retry_pace.batches_sent += 1
         elif runtime.on_retry is not None:
-            reason = "throttled" if batch.throttled is not None else "unanswered" if batch.may_be_applied else "refused"
+            reason = (
+                "throttled"
+                if batch.throttle_refusal is not None
+                else "unanswered"
+                if batch.may_be_applied
+                else "refused"
+            )
             runtime.on_retry(reason, len(batch.callers))
-        if batch.throttled is not None and not batch.may_be_applied:
+        if batch.throttle_refusal is not None and not batch.may_be_applied:
             # All earlier copies were rejected, so none of them was applied.
             batch.sent_ms = now_ms
         left_ms = runtime.timeout_ms if batch.expired else batch.deadline_ms - now_ms
@@ -452,7 +464,7 @@ class Channel:
             body = encode_traced_request(time_left_ms, batch.encoded, traced)
         else:
             body = encode(Request(time_left_ms, msgspec.Raw(batch.encoded)))
-        self._in_flight[runtime.transmit(self, self.message, self.group, body)] = batch
+        self._in_flight[runtime.transmit(self, self.message_kind, self.group, body)] = batch
 
     # Receiving.
 
@@ -477,7 +489,7 @@ class Channel:
                 self._handle_unregistered(batch)
             elif self.registration is not None and batch.client == self.client:
                 self.registration = None
-            if batch.voided:
+            if batch.voided_indexes:
                 self._fail_voided(batch, statuses)
             # Compiled code indexes lists much faster than it iterates over a ``zip``.
             kinds, seqs = batch.kinds, list(batch.seqs)
@@ -493,12 +505,12 @@ class Channel:
         else:
             self._fail_batch(batch, OutcomeUnknown("the response does not match the request"))
         # Flush last, so that operations which the callers have just issued are sent together with the queued ones.
-        if self.queue or self.urgent or self.resend:
+        if self.queue or self.urgent_queue or self.resend_batches:
             self._runtime.flush_soon()
 
     def _fail_voided(self, batch: Batch, statuses: bytes) -> None:
         """Reject the voided operations of which the group had applied no earlier copy."""
-        for index in batch.voided:
+        for index in batch.voided_indexes:
             if statuses[index] == Status.INVALID:
                 caller, batch.callers[index] = batch.callers[index], NO_CALLER
                 caller.on_error(batch.kinds[index], NO_NEW_WORK.error())
@@ -521,11 +533,11 @@ class Channel:
         batch = self._in_flight.pop(request_id, None)
         if batch is None:
             return
-        if self.waiting or self.resend:
+        if self.has_unsent or self.resend_batches:
             self._runtime.flush_soon()
         code = refusal.code
         self._runtime.last_error = refusal.message
-        batch.throttled = None
+        batch.throttle_refusal = None
         if code == Code.THROTTLED:
             self._on_throttled(batch, refusal)
             return
@@ -551,12 +563,12 @@ class Channel:
                 return
             if (
                 refusal == NO_NEW_WORK
-                and not batch.voided
+                and not batch.voided_indexes
                 and (batch.has_no_callers or batch.expired or self._is_low_on_seqs())
             ):
                 # The batch would hold back the watermark, and with it the keepalives, until the meta group returns.
                 if batch.may_be_applied:
-                    batch.void(self._runtime.vouched)
+                    batch.void_non_priority(self._runtime.sessions_verified)
                     self._send_at(batch, self._runtime.clock())
                 else:
                     self._fail_batch(batch, refusal.error())
@@ -564,7 +576,7 @@ class Channel:
         pause_ms = min(RETRY_MS * 2 ** min(batch.attempts, 10), RETRY_MS_MAX)
         pause_ms = refusal.retry_after_ms + pause_ms * self._runtime.rng.random()
         now_ms = self._runtime.clock()
-        self._send_at(batch, now_ms + max(pause_ms, self._retries.spend(now_ms)))
+        self._send_at(batch, now_ms + max(pause_ms, self._retry_pace.spend(now_ms)))
 
     def _is_low_on_seqs(self) -> bool:
         """Return whether so many sequence numbers are in use that the next batch may have to wait."""
@@ -572,8 +584,8 @@ class Channel:
 
     def _send_at(self, batch: Batch, due_ms: float) -> None:
         batch.resend_ms = due_ms
-        self._runtime.active[self.group] = None
-        self.resend.append(batch)
+        self._runtime.active_groups[self.group] = None
+        self.resend_batches.append(batch)
         self._runtime.wake(batch.resend_ms)
 
     # Throttling.
@@ -583,15 +595,15 @@ class Channel:
         self.stop_deferring()
         now_ms = self._runtime.clock()
         self._throttle_refusal = refusal
-        self._runtime.active[self.group] = None
+        self._runtime.active_groups[self.group] = None
         self.throttled_until_ms = max(self.throttled_until_ms, now_ms + refusal.retry_after_ms)
         self._runtime.wake(self.throttled_until_ms)
         for batch in list(self.queue):
-            for index in batch.priority_indexes(self._runtime.vouched):
-                if self._open_urgent is None or self._open_urgent.full:
+            for index in batch.priority_indexes(self._runtime.sessions_verified):
+                if self._open_urgent_batch is None or self._open_urgent_batch.full:
                     self._start_urgent_batch()
-                assert self._open_urgent is not None
-                self._open_urgent.add_from(batch, index)
+                assert self._open_urgent_batch is not None
+                self._open_urgent_batch.add_from(batch, index)
                 batch.detach(index)
             if batch.has_no_callers:
                 self.queue.remove(batch)
@@ -601,7 +613,7 @@ class Channel:
     def _on_throttled(self, batch: Batch, refusal: Refusal) -> None:
         """Resend the batch's priority operations immediately, and the rest after the retry-after delay."""
         self.throttle(refusal)
-        batch.throttled = refusal
+        batch.throttle_refusal = refusal
         self._split_priority(batch)
         now_ms = self._runtime.clock()
         pause_ms = float(refusal.retry_after_ms)
@@ -619,7 +631,7 @@ class Channel:
         If the original batch may have been applied, these operations also stay in it, where they have no further
         effect.
         """
-        indexes = batch.priority_indexes(self._runtime.vouched)
+        indexes = batch.priority_indexes(self._runtime.sessions_verified)
         if not indexes or len(indexes) == len(batch.callers) or batch.client != self.client:
             return
         part = self._new_batch(batch.created_ms, batch.deadline_ms)
@@ -631,7 +643,7 @@ class Channel:
         if not batch.may_be_applied and not batch.has_no_callers:
             self._forget(batch)
             self._reseal(batch, batch.shrink(), batch.sent_ms)
-        self.resend.insert(0, part)
+        self.resend_batches.insert(0, part)
         self._runtime.flush_soon()
 
     def _reseal(self, batch: Batch, seqs: list[int], sent_ms: float) -> None:
@@ -647,7 +659,7 @@ class Channel:
         if self.order.queues and isinstance(error, OutcomeUnknown):
             # After OutcomeUnknown the writes keep their place until a response arrives, but none will.
             for caller, name in zip(batch.callers, batch.names, strict=True):
-                write = self.order.issued(name, caller)
+                write = self.order.find_issued(name, caller)
                 if write is not None:
                     self.order.leave(name, write)
                     self.issue_in_order(name)
@@ -658,29 +670,29 @@ class Channel:
         """Fail the operations whose deadline has passed, and queue overdue batches for a retry."""
         if self.is_idle:
             return
-        if self._parked:
+        if self._parked_batches:
             self._drop_abandoned()
-            for name in [name for name, batch in self._parked.items() if batch.deadline_ms <= now_ms]:
-                if name in self._parked:
-                    self._fail_batch(self._parked.pop(name), pending_write_error(name))
+            for name in [name for name, batch in self._parked_batches.items() if batch.deadline_ms <= now_ms]:
+                if name in self._parked_batches:
+                    self._fail_batch(self._parked_batches.pop(name), pending_write_error(name))
         cutoff_ms = now_ms - self._runtime.timeout_ms / BATCH_OPEN_DIVISOR
         if self._open_batch is not None and self._open_batch.created_ms <= cutoff_ms:
             self._open_batch = None
-        if self._open_urgent is not None and self._open_urgent.created_ms <= cutoff_ms:
-            self._open_urgent = None
+        if self._open_urgent_batch is not None and self._open_urgent_batch.created_ms <= cutoff_ms:
+            self._open_urgent_batch = None
         # A batch that is held back until just before its deadline would have no time left for a response.
         earliest_response_ms = self.throttled_until_ms + TIME_LEFT_MS_MIN if self.throttled_until_ms else 0.0
-        for queue, until_ms in ((self.queue, max(now_ms, earliest_response_ms)), (self.urgent, now_ms)):
+        for queue, until_ms in ((self.queue, max(now_ms, earliest_response_ms)), (self.urgent_queue, now_ms)):
             for batch in [batch for batch in queue if batch.deadline_ms <= until_ms]:
                 queue.remove(batch)
                 if batch is self._open_batch:
                     self._open_batch = None
-                if batch is self._open_urgent:
-                    self._open_urgent = None
+                if batch is self._open_urgent_batch:
+                    self._open_urgent_batch = None
                 self._fail_batch(batch, self.deadline_error(batch))
-        for batch in [batch for batch in self.resend if not batch.expired and batch.deadline_ms <= now_ms]:
+        for batch in [batch for batch in self.resend_batches if not batch.expired and batch.deadline_ms <= now_ms]:
             if not batch.may_be_applied:
-                self.resend.remove(batch)
+                self.resend_batches.remove(batch)
                 self._fail_batch(batch, self.deadline_error(batch))
             else:
                 self._time_out(batch)
@@ -692,22 +704,22 @@ class Channel:
     def expire_all(self, now_ms: float) -> None:
         """Fail all operations of a disconnected client as if their deadlines had passed."""
         self.stop_deferring()
-        for batch in (*self.resend, *self.urgent, *self.queue, *self._parked.values()):
+        for batch in (*self.resend_batches, *self.urgent_queue, *self.queue, *self._parked_batches.values()):
             batch.deadline_ms = min(batch.deadline_ms, now_ms)
         self.expire(now_ms)
 
     def _time_out(self, batch: Batch) -> None:
         """Fail a batch whose deadline has passed while it may still be in flight. Reads have no effect, so it is
         dropped."""
-        self.resend = [other for other in self.resend if other is not batch]
+        self.resend_batches = [other for other in self.resend_batches if other is not batch]
         self._in_flight = {request_id: other for request_id, other in self._in_flight.items() if other is not batch}
         self._fail_batch(batch, self.deadline_error(batch))
 
     def deadline_error(self, batch: Batch) -> HoldfastError:
         """Return the error for a batch that reached its deadline and was certainly not applied."""
-        if self._runtime.refusal is not None:
-            return copy(self._runtime.refusal)
-        throttle = batch.throttled or (
+        if self._runtime.login_error is not None:
+            return copy(self._runtime.login_error)
+        throttle = batch.throttle_refusal or (
             self._throttle_refusal if self.throttled_until_ms and not batch.sent_ms else None
         )
         if throttle is None:
@@ -715,7 +727,7 @@ class Channel:
         left_ms = max(int(self.throttled_until_ms - self._runtime.clock()), 1)
         return Throttled(throttle.message, left_ms, throttle.quota, throttle.limit)
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         """Queue the batches in flight to be sent again over the next connection."""
         in_flight, self._in_flight = self._in_flight, {}
         self._resend_lost(in_flight.values())
@@ -724,19 +736,34 @@ class Channel:
         for batch in batches:
             batch.may_be_applied = True
             batch.resend_ms = 0.0
-            self.resend.append(batch)
+            self.resend_batches.append(batch)
 
     def callers(self) -> list[OperationCaller]:
         """Return the callers of all operations that are queued or in flight."""
-        batches = (*self._in_flight.values(), *self.resend, *self.urgent, *self.queue, *self._parked.values())
+        batches = (
+            *self._in_flight.values(),
+            *self.resend_batches,
+            *self.urgent_queue,
+            *self.queue,
+            *self._parked_batches.values(),
+        )
         return [caller for batch in batches for caller in batch.callers]
 
     def close(self, error: HoldfastError) -> None:
         """Stop sending. Fail sent operations with :class:`OutcomeUnknown`, and unsent operations with ``error``."""
         self.stop_deferring()
-        sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue, *self._parked.values()]
-        self._in_flight, self.resend, self.queue, self.urgent, self._parked = {}, [], deque(), deque(), {}
-        self._open_batch = self._open_urgent = None
+        sent, unsent = (
+            [*self._in_flight.values(), *self.resend_batches],
+            [*self.urgent_queue, *self.queue, *self._parked_batches.values()],
+        )
+        self._in_flight, self.resend_batches, self.queue, self.urgent_queue, self._parked_batches = (
+            {},
+            [],
+            deque(),
+            deque(),
+            {},
+        )
+        self._open_batch = self._open_urgent_batch = None
         for batch in sent:
             self._fail_batch(batch, OutcomeUnknown(f"{error} before the response arrived"))
         for batch in unsent:
@@ -745,18 +772,21 @@ class Channel:
     def next_due_ms(self) -> float:
         if self.is_idle:
             return inf
-        due_ms = min((batch.deadline_ms for batch in (*self.urgent, *self.queue, *self._parked.values())), default=inf)
+        due_ms = min(
+            (batch.deadline_ms for batch in (*self.urgent_queue, *self.queue, *self._parked_batches.values())),
+            default=inf,
+        )
         if self._keepalives_due_ms > self._runtime.now_ms:
             due_ms = min(due_ms, self._keepalives_due_ms)
         if self.throttled_until_ms and self.queue:
             due_ms = min(due_ms, self.throttled_until_ms)
-        for batch in (self._open_batch, self._open_urgent):
+        for batch in (self._open_batch, self._open_urgent_batch):
             if batch is not None:
                 due_ms = min(due_ms, batch.created_ms + self._runtime.timeout_ms / BATCH_OPEN_DIVISOR)
-        for batch in (*self.resend, *self._in_flight.values()):
+        for batch in (*self.resend_batches, *self._in_flight.values()):
             if not batch.expired:
                 due_ms = min(due_ms, batch.deadline_ms)
         due_ms = min(due_ms, *(batch.resend_ms for batch in self._in_flight.values()), inf)
-        if self._runtime.connected and self.resend and len(self._in_flight) < self._window:
-            due_ms = min(due_ms, *(batch.resend_ms for batch in self.resend))
+        if self._runtime.connected and self.resend_batches and len(self._in_flight) < self._window:
+            due_ms = min(due_ms, *(batch.resend_ms for batch in self.resend_batches))
         return due_ms

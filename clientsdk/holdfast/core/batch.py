@@ -61,7 +61,7 @@ class Batch:
     """Operations that are sent to a group together, stored as columns of equal length.
 
     A batch is sealed (numbered and encoded) when it is first sent. It does not change while any copy may still be
-    applied, so all copies in flight have the same bytes. The only exception is :meth:`void`.
+    applied, so all copies in flight have the same bytes. The only exception is :meth:`void_non_priority`.
     """
 
     __slots__ = (
@@ -82,11 +82,11 @@ class Batch:
         "sent_ms",
         "seqs",
         "size",
-        "throttled",
+        "throttle_refusal",
         "tokens",
         "traces",
         "ttls",
-        "voided",
+        "voided_indexes",
         "waits",
     )  # fmt: skip
 
@@ -120,10 +120,10 @@ class Batch:
         self.resend_ms = 0.0
         """The time at which to send the batch again. While the batch is in flight, this is when it will count as
         lost."""
-        self.throttled: Refusal | None = None
+        self.throttle_refusal: Refusal | None = None
         """The error with which the last attempt was rejected, if a tenant quota was the cause."""
-        self.voided: Sequence[int] = ()
-        """The positions of the operations that :meth:`void` has replaced."""
+        self.voided_indexes: Sequence[int] = ()
+        """The positions of the operations that :meth:`void_non_priority` has replaced."""
 
     def add(
         self,
@@ -162,17 +162,17 @@ class Batch:
         if index in batch.traces:
             self.trace_last(batch.traces[index])
 
-    def priority_indexes(self, vouched: bool) -> list[int]:
+    def priority_indexes(self, sessions_verified: bool) -> list[int]:
         """Return the positions of the priority operations that a caller still waits for."""
         callers, options, tokens = self.callers, self.options, self.tokens
         return [
             index
             for index, kind in enumerate(self.kinds)
-            if is_priority(kind, options.get(index), token=tokens[index], vouched=vouched)
+            if is_priority(kind, options.get(index), token=tokens[index], vouched=sessions_verified)
             and callers[index] is not NO_CALLER
         ]
 
-    def void(self, vouched: bool) -> None:
+    def void_non_priority(self, sessions_verified: bool) -> None:
         """Encode a sealed batch again, with an invalid CANCEL in place of each operation that has no priority.
 
         A group keeps one response for each sequence number. It returns the original response if an earlier copy was
@@ -180,12 +180,12 @@ class Batch:
         """
         sent = decode_batch(self.encoded)
         kinds = bytearray(sent.kinds)
-        self.voided = [
+        self.voided_indexes = [
             index
             for index, kind in enumerate(sent.kinds)
-            if not is_priority(kind, sent.options.get(index), token=sent.tokens[index], vouched=vouched)
+            if not is_priority(kind, sent.options.get(index), token=sent.tokens[index], vouched=sessions_verified)
         ]
-        for index in self.voided:
+        for index in self.voided_indexes:
             kinds[index], sent.names[index] = Kind.CANCEL, ""
             sent.leases[index] = sent.tokens[index] = 0
             sent.options.pop(index, None)

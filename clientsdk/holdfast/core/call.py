@@ -7,15 +7,15 @@ from typing import Any
 from msgspec import Struct
 
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
-from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.frames import FIRST_READ_KIND, REFUSABLE, Kind, Options, Status
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.operations import ORDERED
 
 from .base_channel import pending_write_error
 from .client import ClientCore
 from .lease import MOVED_RETRY_MS, GroupClient, valid_until
 from .refusals import level_refusal, not_served_error, share_pause_ms
-from .runtime import Waiter, fail, settle
+from .runtime import Waiter, complete, fail
 from .trace import TraceContext
 from .write_channel import WriteChannel
 
@@ -125,7 +125,7 @@ class Call:
             self._fail(ClientClosed("the client was closed"))
             return
         group = self._group or self._core.group_of(self._name)
-        channel = group.reads if self._kind >= FIRST_READ else group.writes
+        channel = group.reads if self._kind >= FIRST_READ_KIND else group.writes
         batch = channel.call(self, self._kind, self._name, self._lease, self._token, self._ttl_ms, 0, self._options)
         if self._ordering_channel is not None:
             self._ordering_channel.order.record_batch(self._name, batch)
@@ -137,13 +137,13 @@ class Call:
     ) -> None:
         if status in (_MOVED, _UNREGISTERED) and self._core.clock() < self._deadline_ms:
             # A write can be reissued at once: its channel holds it until the client has registered again.
-            at_once = status == _UNREGISTERED and kind < FIRST_READ
+            at_once = status == _UNREGISTERED and kind < FIRST_READ_KIND
             self._retry_after(0.0 if at_once else MOVED_RETRY_MS)
         elif status == _MOVED:
-            action = "determine the holder of" if kind >= FIRST_READ else "change"
+            action = "determine the holder of" if kind >= FIRST_READ_KIND else "change"
             self._fail(not_served_error(f"could not {action} lock {self._name!r}", self._core.timeout_ms, detail))
         else:
-            settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms, seq))
+            complete(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms, seq))
             self._leave_order()
 
     def result(self, status: int, token: int, deadline_ms: int, detail: Any, sent_ms: float, seq: int = 0) -> object:
@@ -167,7 +167,7 @@ class CoordinatingCall(Call):
 
     def issue(self) -> None:
         group = self._core.group_of(self._name)
-        if group.level >= COORDINATING or self._core.closing:
+        if group.level >= COORDINATING_LEVEL or self._core.closing:
             super().issue()
         elif (error := level_refusal(group, self._deadline_ms)) is not None:
             self._fail(error)

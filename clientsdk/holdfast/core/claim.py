@@ -8,8 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, Kind, Options, Reason, Status
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.frames import FOLLOWS_SLOT_TABLE, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD, Kind, Options, Reason, Status
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 
 from .client import ClientCore
 from .grant import OK, WAITING
@@ -45,7 +45,7 @@ class ClaimHold(Hold):
 
     def issue(self, lease: int, wait_ms: int) -> None:
         group = self.group = self._claim_group
-        if group.level < COORDINATING:
+        if group.level < COORDINATING_LEVEL:
             error = level_refusal(group, self._deadline_ms)
             if error is None:
                 self.core.after(MOVED_RETRY_MS, partial(self._retry_attempt, self._attempt))
@@ -53,10 +53,10 @@ class ClaimHold(Hold):
                 self._fail(error)
             return
         self._level = group.level
-        flags = FOLLOWS_TABLE
+        flags = FOLLOWS_SLOT_TABLE
         if self._listener is None:
             # Below level 5, any token other than 0 means that a lock object relies on the grant.
-            flags = FOLLOWS_TABLE_UNHELD if group.level >= HARDENED else 0
+            flags = FOLLOWS_SLOT_TABLE_NOT_SDK_HELD if group.level >= HARDENED_LEVEL else 0
         batch = group.writes.call(self, CLAIM, self._prefix, 0, flags, self.ttl_ms, wait_ms, self.options)
         self._batch, self._batch_index = batch, len(batch.callers) - 1
         if self.trace is not None:
@@ -71,7 +71,7 @@ class ClaimHold(Hold):
             names = self.options.cursor.split("\n")
             self.possibly_free = [names[index] for index in detail[3]]
         super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
-        if self.state is WAITING and self._level < HARDENED <= self.group.level:
+        if self.state is WAITING and self._level < HARDENED_LEVEL <= self.group.level:
             # The group counts a claim from before its upgrade as one that ignores the slot table, and would keep all
             # its slots for it. Tickets are queried after each new level, so a response always leads here.
             self.on_lease_ended(Reason.NONE, "")

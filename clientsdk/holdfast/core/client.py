@@ -24,7 +24,7 @@ from ._stalls import Stalls
 from .clocks import Clocks
 from .lease import AbstractHold, GroupClient, Lease
 from .local_refusals import LocalRefusals
-from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail, settle
+from .runtime import REQUEST_ID_MAX, Driver, Receiver, Runtime, Waiter, Wheel, complete, fail
 from .saved import SavedClient, SavedGroup
 from .write_channel import WriteChannel
 
@@ -33,9 +33,9 @@ LOOK_MS: Final = 1000.0
 
 The limit is needed because event loop timers do not advance while the machine is suspended.
 """
-SILENCE_MS: Final = 1500.0
+PING_AFTER_MS: Final = 1500.0
 """The time after which the client pings a silent router while a response is pending."""
-WAITING_SILENCE_MS: Final = 4000.0
+WAITING_PING_AFTER_MS: Final = 4000.0
 """The ping interval while the client is doing nothing but wait for a lock.
 
 Without pings, a NAT would drop the idle connection, and the grant would never arrive.
@@ -84,7 +84,7 @@ class RegisteredSession(Protocol):
 class RegisteredWatch(Protocol):
     """The methods of :class:`holdfast.core.watch.Watch` that the client uses."""
 
-    def connected(self) -> None: ...
+    def on_connected(self) -> None: ...
     def update_groups(self) -> None: ...
     def groups(self) -> list[int]: ...
     def end(self, error: HoldfastError | None = None) -> None: ...
@@ -103,7 +103,7 @@ class ClientCore(Runtime):
     ) -> None:
         super().__init__(driver, clock, timeout_ms, rng)
         self._clocks = Clocks(clock, wall or clock)
-        self._checked_ms = self.now_ms
+        self._clocks_checked_ms = self.now_ms
         self.tenant = 0
         self.signing_key = b""
         """The tenant's key for LockIDs."""
@@ -123,8 +123,8 @@ class ClientCore(Runtime):
         self.on_deadlock: Callable[[bytes], None] | None = None
         """A callback that receives the body of each DEADLOCK message."""
         self.table_version = 0
-        self.leases: Wheel[Lease] = Wheel(self.wake)
-        self.waits: Wheel[AbstractHold] = Wheel(self.wake)
+        self.lease_timers: Wheel[Lease] = Wheel(self.wake)
+        self.wait_timers: Wheel[AbstractHold] = Wheel(self.wake)
         self.groups: dict[int, GroupClient] = {}
         self.sessions: dict[bytes, RegisteredSession] = {}
         """The sessions that hold or await a lock, by session id."""
@@ -135,7 +135,7 @@ class ClientCore(Runtime):
         """Whether the slot table has arrived, so that operations can be routed."""
         self.ready_waiters: dict[Waiter, None] = {}
         """The waiters to complete when the slot table arrives."""
-        self.on_table: dict[Callable[[], None], None] = {}
+        self.table_callbacks: dict[Callable[[], None], None] = {}
         """The callbacks to run after each change of the slot table."""
         self._status_waiters: dict[int, Waiter] = {}
         self.watches: dict[RegisteredWatch, None] = {}
@@ -155,7 +155,7 @@ class ClientCore(Runtime):
     def group(self, number: int) -> GroupClient:
         group = self.groups.get(number)
         if group is None:
-            group = self.groups[number] = GroupClient(self, number, self.leases)
+            group = self.groups[number] = GroupClient(self, number, self.lease_timers)
         return group
 
     def group_of(self, name: str) -> GroupClient:
@@ -170,8 +170,8 @@ class ClientCore(Runtime):
         return [self.groups[number] for number in sorted(self.groups)]
 
     def _active_groups(self) -> list[GroupClient]:
-        """Return the groups in :attr:`active`, in ascending order."""
-        numbers = list(self.active)
+        """Return the groups in :attr:`active_groups`, in ascending order."""
+        numbers = list(self.active_groups)
         numbers.sort()
         return [self.groups[number] for number in numbers if number in self.groups]
 
@@ -207,12 +207,12 @@ class ClientCore(Runtime):
         self.tenant, self.signing_key = tenant, signing_key
         self.set_permissions(role, prefix)
         self._received_ms = self.now_ms = self.clock()
-        self.key_error = self.refusal = None
+        self.key_error = self.login_error = None
         if self.stalls is not None:
-            self.stalls.connected(self.now_ms)
+            self.stalls.on_connected(self.now_ms)
         self.query_tickets()
         for watch in self.watches:
-            watch.connected()
+            watch.on_connected()
         waiters, self._status_waiters = self._status_waiters, {}
         for waiter in waiters.values():
             if not waiter.done():
@@ -233,7 +233,7 @@ class ClientCore(Runtime):
         self._requests.clear()
         self._watch_receivers.clear()
         for group in self.groups.values():
-            group.disconnected()
+            group.on_disconnected()
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
                     caller.start_outage_timer()
@@ -275,7 +275,7 @@ class ClientCore(Runtime):
     @property
     def has_background_work(self) -> bool:
         """Whether the client has work to do between calls: a watch, a lease, an unfinished request or a report."""
-        return bool(self.watches) or self.keeps_alive or self.local_refusals.is_pending
+        return bool(self.watches) or self.needs_exit_cleanup or self.local_refusals.is_pending
 
     @property
     def holds_locks(self) -> bool:
@@ -283,11 +283,11 @@ class ClientCore(Runtime):
         return bool(self.sessions) or any(group.leases for group in list(self.groups.values()))
 
     @property
-    def keeps_alive(self) -> bool:
+    def needs_exit_cleanup(self) -> bool:
         """Whether the service would keep state for this client if the program exited now without cleaning up."""
         if self.sessions or self.pending_retries or self.busy:
             return True
-        return any(group.leases or group.writes.resend for group in self.groups.values())
+        return any(group.leases or group.writes.resend_batches for group in self.groups.values())
 
     def release_renewed(self) -> None:
         """Release renewed locks, cancel waiting acquires, and hand over the locks with ``renew=False``."""
@@ -307,18 +307,18 @@ class ClientCore(Runtime):
     @property
     def busy(self) -> bool:
         """Whether a request is in flight or a write is waiting to be sent."""
-        return any(group.busy or group.writes.waiting for group in self._active_groups())
+        return any(group.busy or group.writes.has_unsent for group in self._active_groups())
 
     # Saving and resuming across an agent reload.
 
     @property
-    def is_settled(self) -> bool:
+    def can_save(self) -> bool:
         """Whether every request has its response, so that the client can be saved."""
         return not self.busy and all(group.writes.watermark == group.writes.next_seq for group in self.groups.values())
 
     def registrations(self) -> list[SavedGroup]:
         """Return the client's registrations, with which another client can continue after this one has stopped."""
-        assert self.is_settled, "cannot save a client that has pending requests"
+        assert self.can_save, "cannot save a client that has pending requests"
         channels = [group.writes for group in self.groups.values()]
         return [SavedGroup(writes.group, writes.client, writes.next_seq) for writes in channels if writes.client]
 
@@ -332,11 +332,11 @@ class ClientCore(Runtime):
     def save(self) -> SavedClient:
         owners = _SLOT_GROUPS.pack(*(self._all_groups[index].number for index in self._owners)) if self.ready else b""
         table = SlotTable(self.table_version, owners) if self.ready else None
-        return SavedClient(self.tenant, self.signing_key, table, self.registrations(), self._clocks.ahead_ms)
+        return SavedClient(self.tenant, self.signing_key, table, self.registrations(), self._clocks.wall_offset_ms)
 
     def resume(self, saved: SavedClient) -> None:
         """Restore the saved state. Call this before connecting and before resuming any hold."""
-        self._clocks.ahead_ms = saved.ahead_ms
+        self._clocks.wall_offset_ms = saved.ahead_ms
         self.tenant, self.signing_key = saved.tenant, saved.signing_key
         if saved.table is not None:
             # Resumed holds may need the slot table before a router is connected.
@@ -366,7 +366,7 @@ class ClientCore(Runtime):
         """
         self.close()
         detached = self.driver = _NullDriver()
-        self.leases, self.waits = Wheel(detached.wake), Wheel(detached.wake)
+        self.lease_timers, self.wait_timers = Wheel(detached.wake), Wheel(detached.wake)
         for group in self.groups.values():
             group.writes = WriteChannel(self, group.number, detached.flush_soon)
         self.groups, self._all_groups, self._timers = {}, [], []
@@ -379,7 +379,7 @@ class ClientCore(Runtime):
 
     def new_request_id(self) -> int:
         """Return a new request number."""
-        return next(self._request_ids) % REQUEST_MAX + 1
+        return next(self._request_ids) % REQUEST_ID_MAX + 1
 
     def watching(self, receiver: Receiver, group: int, body: bytes) -> int:
         """Send a WATCH and return its request number.
@@ -396,7 +396,7 @@ class ClientCore(Runtime):
 
     def request_status(self, waiter: Waiter) -> None:
         """Request the router's status. The waiter receives the body of the response."""
-        if not self.connected and self.on_work is None:
+        if not self.connected and self.reconnect_now is None:
             fail(waiter, Unavailable(self.last_error))
             return
         request_id = self.new_request_id()
@@ -437,7 +437,7 @@ class ClientCore(Runtime):
         elif kind == Msg.PONG and stalls is not None:
             stalls.on_pong(body, self._listening_groups(), self.now_ms)
         elif kind == Msg.STATUS:
-            settle(self._status_waiters.pop(request_id, None), body)
+            complete(self._status_waiters.pop(request_id, None), body)
         elif kind == Msg.DEADLOCK and self.on_deadlock is not None:
             self.on_deadlock(body)
 
@@ -458,10 +458,10 @@ class ClientCore(Runtime):
                 group.writes.transfer_order(name, self.group_of(name).writes)
         for watch in list(self.watches):
             watch.update_groups()
-        for callback in list(self.on_table):
+        for callback in list(self.table_callbacks):
             callback()
         for waiter in self.ready_waiters:
-            settle(waiter)
+            complete(waiter)
 
     def _on_refusal(self, group: int, request_id: int, body: bytes) -> None:
         refusal = decode_refusal(body)
@@ -486,29 +486,29 @@ class ClientCore(Runtime):
 
     def flush(self) -> None:
         """Send the operations issued since the last flush, as far as the windows allow."""
-        self._flushing = False
+        self._is_flush_scheduled = False
         if not self.connected:
             return
         now_ms = self.now_ms = self.clock()
-        if now_ms - self._checked_ms > 2 * LOOK_MS:
+        if now_ms - self._clocks_checked_ms > 2 * LOOK_MS:
             self._check_clocks()  # The wall clock may have been slewed while the client was idle.
         for group in self._active_groups():
             group.flush(now_ms)
             if group.is_idle:
-                self.active.pop(group.number, None)
+                self.active_groups.pop(group.number, None)
 
     # Time.
 
     @property
-    def has_jumped(self) -> bool:
+    def has_clock_jumped(self) -> bool:
         """Whether the machine may have been paused since the clocks were last compared."""
         return self._clocks.has_jumped
 
     def _check_clocks(self) -> None:
         jump_ms = self._clocks.measure_jump()
-        self._checked_ms = self.now_ms
+        self._clocks_checked_ms = self.now_ms
         if jump_ms:
-            self.jumped_ms, self.jump_ms = self.now_ms, jump_ms
+            self.clock_jumped_at_ms, self.clock_jump_ms = self.now_ms, jump_ms
             for group in self.groups.values():
                 for lease in list(group.leases.values()):
                     lease.distrust_deadline()
@@ -520,11 +520,11 @@ class ClientCore(Runtime):
         if self.closed:
             return
         self._check_clocks()
-        if self.deferred:
+        if self.deferred_channels:
             self.send_deferred(now_ms)
-        for lease in self.leases.pop_due(now_ms):
+        for lease in self.lease_timers.pop_due(now_ms):
             lease.on_timer(now_ms)
-        for hold in self.waits.pop_due(now_ms):
+        for hold in self.wait_timers.pop_due(now_ms):
             hold.on_wait_timer()
         while self._timers and self._timers[0][0] <= now_ms:
             heappop(self._timers)[2]()
@@ -555,7 +555,7 @@ class ClientCore(Runtime):
             self._expects_message,
             self.connected and (busy or any(group.tickets for group in groups)),
         )
-        silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
+        silence_ms = PING_AFTER_MS if busy else WAITING_PING_AFTER_MS
         if not (was_expected and self._expects_message):
             self._received_ms = now_ms  # Time without pending requests does not count as silence.
         elif self._pinged_ms > self._received_ms and now_ms - self._pinged_ms >= DEAD_MS:
@@ -566,12 +566,12 @@ class ClientCore(Runtime):
             self.driver.send(Msg.PING, 0, 0, b"")
 
     def _next_due_ms(self, now_ms: float) -> float:
-        leases_due_ms = self.leases.next_due_ms()
-        due_ms = min(leases_due_ms, self.waits.next_due_ms())
+        leases_due_ms = self.lease_timers.next_due_ms()
+        due_ms = min(leases_due_ms, self.wait_timers.next_due_ms())
         if self._timers:
             due_ms = min(due_ms, self._timers[0][0])
-        if self.deferred and self.wakes_for_deferred:
-            due_ms = min(due_ms, *self.deferred.values())
+        if self.deferred_channels and self.wakes_for_deferred:
+            due_ms = min(due_ms, *self.deferred_channels.values())
         if self.watches or leases_due_ms != inf:
             due_ms = min(due_ms, now_ms + LOOK_MS)
         for group in self._active_groups():

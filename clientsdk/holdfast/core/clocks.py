@@ -15,12 +15,12 @@ JUMP_MS: Final = 100.0
 class Clocks:
     """Compares the wall clock with ``clock``, which measures leases. Both return milliseconds."""
 
-    __slots__ = ("_clock", "_wall", "ahead_ms")
+    __slots__ = ("_clock", "_wall", "wall_offset_ms")
 
     def __init__(self, clock: Callable[[], float], wall: Callable[[], float]) -> None:
         self._clock = clock
         self._wall = wall
-        self.ahead_ms = wall() - clock()
+        self.wall_offset_ms = wall() - clock()
         """The offset of the wall clock from the lease clock at the last check."""
 
     @property
@@ -28,7 +28,7 @@ class Clocks:
         """Whether the wall clock has jumped ahead since the last check, which means that the machine may have been
         paused."""
         # Read the wall clock first: a process that is stopped between the two reads then underestimates the offset.
-        return self._wall() - self._clock() > self.ahead_ms + JUMP_MS
+        return self._wall() - self._clock() > self.wall_offset_ms + JUMP_MS
 
     def measure_jump(self) -> float:
         """Return how far the wall clock has jumped since the last check, or 0.
@@ -36,5 +36,5 @@ class Clocks:
         Call this every few seconds, so that slewing does not add up to a jump.
         """
         ahead_ms = max(self._wall() - self._clock(), self._wall() - self._clock())
-        jump_ms, self.ahead_ms = ahead_ms - self.ahead_ms, ahead_ms
+        jump_ms, self.wall_offset_ms = ahead_ms - self.wall_offset_ms, ahead_ms
         return jump_ms if jump_ms > JUMP_MS else 0.0

@@ -17,36 +17,41 @@ from typing import Any, Final
 
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.frames import Event, EventKind, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import SETTLE_MS_MAX
 
 from .lease import KEEPALIVE, GroupClient, valid_until
 
-CONFIRMED_MS: Final = valid_until(0.0, SETTLE_MS_MAX)
+CONFIRMATION_TTL_MS: Final = valid_until(0.0, SETTLE_MS_MAX)
 """The time for which a confirmation is valid, counted from when its request was first sent."""
 
 
 class Confirmations:
     """The confirmations from one group. ``on_usage`` receives the tenant's held locks and quota share in the group."""
 
-    __slots__ = ("_group", "_is_pending", "_on_usage", "_started_ms", "sent_ms")
+    __slots__ = ("_group", "_is_pending", "_on_usage", "_series_start_ms", "sent_ms")
 
     def __init__(self, group: GroupClient, on_usage: Callable[[int, int], None]) -> None:
         self._group = group
         self._on_usage = on_usage
         self._is_pending = False
-        self._started_ms = inf
+        self._series_start_ms = inf
         """The time at which the first response of the current series arrived."""
         self.sent_ms = -inf
         """The send time of the latest request that was confirmed."""
 
-    def confirmed_ms(self, own_ms: float) -> float:
-        """Return the time of the latest confirmation of a hold whose own last confirmation is from ``own_ms``."""
-        return self.sent_ms if own_ms < self.sent_ms and self._started_ms < own_ms + CONFIRMED_MS else own_ms
+    def confirmed_ms(self, hold_confirmed_ms: float) -> float:
+        """Return the time of the latest confirmation of a hold whose own last confirmation is from
+        ``hold_confirmed_ms``."""
+        return (
+            self.sent_ms
+            if hold_confirmed_ms < self.sent_ms and self._series_start_ms < hold_confirmed_ms + CONFIRMATION_TTL_MS
+            else hold_confirmed_ms
+        )
 
     def request(self) -> bool:
         """Request a confirmation, unless one is pending. Return False if the group does not support this."""
-        if self._group.level < HARDENED:
+        if self._group.level < HARDENED_LEVEL:
             return False
         if not self._is_pending:
             self._is_pending = True
@@ -67,8 +72,8 @@ class Confirmations:
         self._on_usage(held, share)
 
     def _continue_series(self, sent_ms: float, now_ms: float) -> None:
-        if now_ms >= self.sent_ms + CONFIRMED_MS:
-            self._started_ms = now_ms
+        if now_ms >= self.sent_ms + CONFIRMATION_TTL_MS:
+            self._series_start_ms = now_ms
         self.sent_ms = sent_ms
 
     def on_error(self, kind: int, error: HoldfastError) -> None:

@@ -15,15 +15,15 @@ from typing import Any, Final, Protocol, cast
 
 from holdfast.protocol.batches import process_options
 from holdfast.protocol.errors import HoldfastError, Rejected
-from holdfast.protocol.frames import LEFT_TO_USER, SDK_HELD, HeldRow, Kind, Options
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.frames import HAND_OVER_FLAG, SDK_HELD, HeldRow, Kind, Options
+from holdfast.protocol.levels import DELEGATING_LEVEL
 
 from .client import ClientCore
-from .confirmations import CONFIRMED_MS, Confirmations
+from .confirmations import CONFIRMATION_TTL_MS, Confirmations
 from .grant import HELD, MOVED, OK, RELEASING, Listener
 from .lease import MOVED_RETRY_MS, reason_of
 from .lock import ACQUIRE, Hold
-from .runtime import GRAIN_BITS, RETRY_MS_MAX, Waiter
+from .runtime import BUCKET_BITS, RETRY_MS_MAX, Waiter
 from .saved import SavedHold
 
 _SETTLE: Final = int(Kind.SETTLE)
@@ -47,7 +47,7 @@ class DelegatedHold(Hold):
 
     __slots__ = (
         "_granted_ms",
-        "_resumed_ms",
+        "_saved_confirmed_ms",
         "_settle_request",
         "confirmations",
         "is_idle",
@@ -56,7 +56,7 @@ class DelegatedHold(Hold):
         "metadata",
         "process",
         "process_number",
-        "tokens",
+        "token_count",
     )  # fmt: skip
 
     def __init__(
@@ -71,7 +71,7 @@ class DelegatedHold(Hold):
     ) -> None:
         """Create a hold that requests ``tokens`` tokens: 1 to ``DELEGATED_TOKENS_MAX``, or 0 for an ordinary hold."""
         super().__init__(core, name, ttl_ms, wait_ms, options, None, renews)
-        self.tokens = tokens
+        self.token_count = tokens
         self.last_token = 0
         """The last token of the delegated range, or 0 for an ordinary hold."""
         self.is_recalled = False
@@ -79,7 +79,7 @@ class DelegatedHold(Hold):
         """Whether the lock is between two users."""
         self.confirmations: Confirmations | None = None
         """The confirmations from the hold's group, if they count for this hold."""
-        self._resumed_ms = 0.0
+        self._saved_confirmed_ms = 0.0
         """The time of the last confirmation before a reload."""
         self.metadata = options.metadata if options is not None else b""
         """The current user's metadata. Other clients see it once the hold is settled."""
@@ -104,9 +104,9 @@ class DelegatedHold(Hold):
 
     @property
     def _holder_flags(self) -> int:
-        if self.group.level < DELEGATING:
+        if self.group.level < DELEGATING_LEVEL:
             return SDK_HELD
-        return SDK_HELD + self.tokens + self.process_number
+        return SDK_HELD + self.token_count + self.process_number
 
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -123,12 +123,12 @@ class DelegatedHold(Hold):
     @property
     def confirmed_ms(self) -> float:
         """The time up to which the hold is known not to have been recalled, or 0."""
-        own_ms = self.lease.confirmed_ms if self.lease is not None else 0.0
-        if not own_ms:
+        confirmed_ms = self.lease.confirmed_ms if self.lease is not None else 0.0
+        if not confirmed_ms:
             return 0.0
-        if own_ms < self._resumed_ms:
-            own_ms = self._resumed_ms
-        return own_ms if self.confirmations is None else self.confirmations.confirmed_ms(own_ms)
+        if confirmed_ms < self._saved_confirmed_ms:
+            confirmed_ms = self._saved_confirmed_ms
+        return confirmed_ms if self.confirmations is None else self.confirmations.confirmed_ms(confirmed_ms)
 
     @property
     def can_grant(self) -> bool:
@@ -138,17 +138,17 @@ class DelegatedHold(Hold):
     def can_grant_at(self, now_ms: float) -> bool:
         if self.token >= self.last_token or self.is_recalled:
             return False
-        return now_ms < self.until_ms and now_ms < self.confirmed_ms + CONFIRMED_MS
+        return now_ms < self.until_ms and now_ms < self.confirmed_ms + CONFIRMATION_TTL_MS
 
     @property
     def may_be_stolen(self) -> bool:
         """Whether the last confirmation is so old that another client may have stolen or broken the lock since."""
-        return self.confirmed_ms + CONFIRMED_MS <= self.core.clock()
+        return self.confirmed_ms + CONFIRMATION_TTL_MS <= self.core.clock()
 
     def grant_next(self) -> int:
         """Pass the lock to its next user, and return that user's token. Check :attr:`can_grant` first."""
         assert self.token < self.last_token, "the range has no more tokens"
-        held = self.group.held
+        held = self.group.leases_by_token
         lease = held.pop(self.token)
         self.token += 1
         now_ms = self._granted_ms = self.core.clock()
@@ -157,7 +157,8 @@ class DelegatedHold(Hold):
         # must also stay close to its full TTL.
         age_ms = now_ms - lease.renewed_ms
         if age_ms > self.ttl_ms * RENEW_AFTER_FRACTION or (
-            age_ms > CONFIRMED_MS / 2 and (not self.renews or now_ms - self.confirmed_ms > CONFIRMED_MS / 2)
+            age_ms > CONFIRMATION_TTL_MS / 2
+            and (not self.renews or now_ms - self.confirmed_ms > CONFIRMATION_TTL_MS / 2)
         ):
             lease.renew()
         return self.token
@@ -167,11 +168,11 @@ class DelegatedHold(Hold):
         self.renews, self.is_idle = renews, False
         lease = self.lease
         # An idle lease may be scheduled for its expiry. Usually it is still scheduled for renewal and need not move.
-        if renews and lease is not None and lease.bucket > int(lease.renewal_ms) >> GRAIN_BITS:
+        if renews and lease is not None and lease.bucket > int(lease.renewal_ms) >> BUCKET_BITS:
             lease.schedule()
 
     @property
-    def used_ms(self) -> int:
+    def held_for_ms(self) -> int:
         """The time for which the current user has held the lock."""
         return int(self.core.clock() - self._granted_ms) if self.is_delegated else 0
 
@@ -228,15 +229,15 @@ class DelegatedHold(Hold):
 
     def disown(self) -> None:
         """Stop relying on the lock, so that anyone who releases the current token frees the lock immediately."""
-        if self.group.level >= DELEGATING:
+        if self.group.level >= DELEGATING_LEVEL:
             _SettleRequest(self, 0)
         super().disown()
 
     def disown_for_reclaim(self) -> None:
         """Stop renewing the lock. The current user keeps relying on it, and will take it over through another
         client."""
-        if self.group.level >= DELEGATING:
-            _SettleRequest(self, LEFT_TO_USER)
+        if self.group.level >= DELEGATING_LEVEL:
+            _SettleRequest(self, HAND_OVER_FLAG)
         super().disown()
 
     # Saving and resuming across an agent reload.
@@ -247,7 +248,7 @@ class DelegatedHold(Hold):
         return saved
 
     def resume(self, saved: SavedHold, waiter: Waiter, listener: Listener) -> None:
-        self.last_token, self._resumed_ms = saved.last_token, saved.confirmed_ms
+        self.last_token, self._saved_confirmed_ms = saved.last_token, saved.confirmed_ms
         super().resume(saved, waiter, listener)
         if saved.is_recalled:
             self.core.after(0.0, self._recall_again)
@@ -264,8 +265,8 @@ class _SettleRequest:
     def __init__(self, hold: DelegatedHold, holder_flags: int) -> None:
         """Send the SETTLE.
 
-        ``holder_flags`` says who keeps relying on the lock: this client, the lock's current user (``LEFT_TO_USER``), or
-        neither (0).
+        ``holder_flags`` says who keeps relying on the lock: this client, the lock's current user (``HAND_OVER_FLAG``),
+        or neither (0).
         """
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
@@ -277,7 +278,13 @@ class _SettleRequest:
         if not self._core.closed:
             group = self._core.group_of(self._name)
             group.writes.call(
-                self, _SETTLE, self._name, self._holder_flags, self._token, self._hold.used_ms, options=self._options
+                self,
+                _SETTLE,
+                self._name,
+                self._holder_flags,
+                self._token,
+                self._hold.held_for_ms,
+                options=self._options,
             )
 
     def on_response(

@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from holdfast.errors import HoldfastError, LockLost, OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Kind, MarkKind, Options, Reason, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 
 from .client import ClientCore
 from .late_loss import PREEMPTION_REASONS, LossQuery
 from .lease import DRIFT, MOVED_RETRY_MS, ROUNDING_MS, Lease
 from .refusals import refusal
-from .runtime import RETRY_MS_MAX, Waiter, fail, settle
+from .runtime import RETRY_MS_MAX, Waiter, complete, fail
 from .trace import TraceContext
 
 
@@ -100,7 +100,7 @@ class Finish:
         group, record = self._core.group_of(self._name), self._record
         if self._has_record_response:
             batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
-        elif group.level >= HARDENED:
+        elif group.level >= HARDENED_LEVEL:
             batch = group.writes.call(
                 self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value,
                 request_options(self._request_id),
@@ -164,7 +164,7 @@ class Finish:
 
     def _complete_waiter(self) -> None:
         if self._error is None:
-            settle(self._waiter)
+            complete(self._waiter)
         else:
             fail(self._waiter, self._error)
 

@@ -12,14 +12,14 @@ from typing import Any, Final, Protocol
 
 from holdfast.errors import HoldfastError, LockLost, Rejected
 from holdfast.protocol.frames import HeldRow, Options, Reason, Status
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.levels import DELEGATING_LEVEL
 
 from .batch import Batch
 from .client import ClientCore
 from .duration import DurationLimit
 from .late_loss import PREEMPTION_REASONS, LossQuery
 from .lease import MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
-from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
+from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, complete, fail
 from .trace import TraceContext
 
 
@@ -70,8 +70,24 @@ class Grant(AbstractHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
-        "_is_released", "_listener", "_releasing_lease", "_waiter", "core", "duration", "group", "lease", "name",
-        "options", "reason", "renews", "seq", "state", "text", "token", "trace", "ttl_ms",
+        "_is_released",
+        "_listener",
+        "_releasing_lease",
+        "_waiter",
+        "core",
+        "duration_limit",
+        "group",
+        "lease",
+        "name",
+        "options",
+        "reason",
+        "reason_text",
+        "renews",
+        "seq",
+        "state",
+        "token",
+        "trace",
+        "ttl_ms",
     )  # fmt: skip
 
     group: GroupClient
@@ -89,11 +105,11 @@ class Grant(AbstractHold):
         self.token = 0
         self.lease: LockLease | None = None
         self.reason: Reason = NO_REASON
-        self.text = ""
+        self.reason_text = ""
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
-        self.duration: DurationLimit | None = None
+        self.duration_limit: DurationLimit | None = None
         self._is_released = False
         """Whether the client has released the lost lock. A second release could end a session's reentrant hold."""
         self._listener: Listener | None = None
@@ -127,7 +143,7 @@ class Grant(AbstractHold):
     def listener(self) -> Listener | None:
         return self._listener
 
-    def listen(self, listener: Listener) -> Listener | None:
+    def set_listener(self, listener: Listener) -> Listener | None:
         """Replace the listener that was passed with the acquire, and return the old one (see :meth:`_detach`)."""
         old, self._listener = self._listener, listener
         return old
@@ -153,7 +169,7 @@ class Grant(AbstractHold):
     @property
     def until_ms(self) -> float:
         """The time on the client's clock until which the lock is certainly held, or 0 if it is not held."""
-        duration = self.duration  # Read it first, because the client's thread clears it at a loss.
+        duration = self.duration_limit  # Read it first, because the client's thread clears it at a loss.
         if self.state is not HELD or self.lease is None or self.core.closed:
             return 0.0
         if duration is not None:
@@ -163,16 +179,16 @@ class Grant(AbstractHold):
     @property
     def in_doubt(self) -> bool:
         """Whether the machine and its clock may have been paused since the lease was last renewed."""
-        return self.core.has_jumped or (self.lease is not None and self.lease.doubted)
+        return self.core.has_clock_jumped or (self.lease is not None and self.lease.in_doubt)
 
     def lose(self, reason: Reason, text: str = "") -> None:
         """Move from HELD to LOST and notify the listener. Do nothing in any other state."""
         if self.state is not HELD:
             return
         self.state = LOST
-        if (duration := self.duration) is not None:
+        if (duration := self.duration_limit) is not None:
             text = duration.explain(reason, text, self.core.clock())
-        self.reason, self.text = reason, text
+        self.reason, self.reason_text = reason, text
         self._notify_loss(reason, text)
 
     def _notify_loss(self, reason: Reason, text: str) -> None:
@@ -180,7 +196,7 @@ class Grant(AbstractHold):
         if listener is not None:
             listener.hold_lost(reason, text)
 
-    def check_clock(self) -> None:
+    def check_expiry(self) -> None:
         """Detect an expired lease whose timer has not fired yet."""
         if self.state is HELD and self.until_ms <= self.core.clock():
             self.check_duration()
@@ -188,12 +204,12 @@ class Grant(AbstractHold):
 
     def limit_duration(self, duration: DurationLimit) -> None:
         if self.state is HELD:
-            self.duration = duration
-            self.core.waits.add(self, duration.until_ms)
+            self.duration_limit = duration
+            self.core.wait_timers.add(self, duration.until_ms)
 
     def check_duration(self) -> None:
         """End the grant if it has reached its limit, including a session's other reentrant holds of it."""
-        duration, lease = self.duration, self.lease
+        duration, lease = self.duration_limit, self.lease
         if duration is None or lease is None or self.core.closed or self.core.clock() < duration.until_ms:
             return
         for hold in lease.holds_of(self.token):
@@ -213,7 +229,7 @@ class Grant(AbstractHold):
 
     def hand_over(self) -> None:
         """Stop relying on the lock without releasing it. A release by its LockID then frees the lock at once."""
-        if self.group.level >= DELEGATING:
+        if self.group.level >= DELEGATING_LEVEL:
             self.group.hand_over(self.name, self.token)
         self.disown()
 
@@ -224,9 +240,9 @@ class Grant(AbstractHold):
         Returning it makes compiled code free it only after the attribute has changed (ADR 7).
         """
         listener, self._listener = self._listener, None
-        if self.duration is not None:
-            self.duration = None
-            self.core.waits.discard(self)
+        if self.duration_limit is not None:
+            self.duration_limit = None
+            self.core.wait_timers.discard(self)
         self._detach_lease()
         return listener
 
@@ -263,7 +279,7 @@ class Grant(AbstractHold):
             if not self._is_released:
                 self.release_grant()
             self._is_released = False
-            settle(waiter)
+            complete(waiter)
             return
         assert self.state is HELD
         assert self.lease is not None
@@ -325,7 +341,7 @@ class Grant(AbstractHold):
         # A session may have seen and acknowledged the loss in the meantime, and then the group no longer lists it.
         reason, text = self._releasing_lease.loss_of(self.token, self.seq) or (reason, text)
         if reason in PREEMPTION_REASONS:
-            self.reason, self.text = reason, text
+            self.reason, self.reason_text = reason, text
             self._finish_release(LockLost(self.name, self.token, reason, text))
         else:
             self._finish_release()
@@ -351,7 +367,7 @@ class Grant(AbstractHold):
         self._releasing_lease = None
         waiter, self._waiter = self._waiter, None
         if loss is None:
-            settle(waiter)
+            complete(waiter)
         else:
             fail(waiter, loss)
 
@@ -394,8 +410,8 @@ class LazyRelease(Grant):
     def _resume_acquires(self) -> None:
         """Send the waiting acquires after the response or the first error, when an ordinary release returns."""
         self.batch = None
-        lazy = self.group.writes.lazy_releases
-        if lazy.get(self.name) is self:
-            del lazy[self.name]
+        lazy_releases = self.group.writes.lazy_releases
+        if lazy_releases.get(self.name) is self:
+            del lazy_releases[self.name]
         while self.waiting_acquires:
             self.waiting_acquires.pop(0)()

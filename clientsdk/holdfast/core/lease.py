@@ -26,13 +26,13 @@ from holdfast.protocol.frames import (
     decode_answers,
     encode,
 )
-from holdfast.protocol.levels import DISTRIBUTED, HARDENED
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .base_channel import OVERDUE_MS, Channel
 from .batch import NO_CALLER
-from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, fail, settle
+from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, complete, fail
 from .trace import TraceContext
 from .write_channel import WriteChannel
 
@@ -70,8 +70,8 @@ ROUNDING_MS: Final = 2.0
 """The allowance for rounding. The group clock is rounded down to milliseconds at both ends of an interval."""
 
 RENEWALS_PER_TTL: Final = 3
-RENEWALS_TOGETHER: Final = 32
-"""A keepalive is delayed by up to ``1 / RENEWALS_TOGETHER`` of the renewal interval, so that it can share a batch.
+RENEWAL_DELAY_DIVISOR: Final = 32
+"""A keepalive is delayed by up to ``1 / RENEWAL_DELAY_DIVISOR`` of the renewal interval, so that it can share a batch.
 
 With 100,000 sessions this halves the cost for the service (docs/internals/adr/0008-batching.md).
 """
@@ -106,7 +106,7 @@ def batched_renewal_ms(first_sent_ms: float, due_ms: float, client: int) -> floa
     ``first_sent_ms`` is the send time of the last renewal. The result is never early, and is late by at most 1/32 of
     the renewal interval. The phase depends on the client number, so that clients do not all renew at once.
     """
-    bits = int((due_ms - first_sent_ms) / RENEWALS_TOGETHER).bit_length() - 1
+    bits = int((due_ms - first_sent_ms) / RENEWAL_DELAY_DIVISOR).bit_length() - 1
     if bits < 0:
         return due_ms
     # With powers of two, every send time of a long lease is also a send time of shorter leases.
@@ -173,18 +173,18 @@ class Lease(Timed):
 
     __slots__ = (
         "_fetch_until_ms",
-        "_fetching",
+        "_is_fetching_holds",
         "_latest_change",
-        "_offered_until_ms",
         "_pending_ttl_ms",
+        "_tentative_until_ms",
         "_waiters",
-        "change",
-        "doubted",
+        "change_number",
         "end_reason",
         "group",
+        "in_doubt",
         "number",
+        "reason_text",
         "renewed_ms",
-        "text",
         "ttl_ms",
         "until_ms",
     )  # fmt: skip
@@ -196,23 +196,23 @@ class Lease(Timed):
         self.until_ms = valid_until(sent_ms, deadline_ms)
         """The time until which the lease is valid, even if timers fire late."""
         self.renewed_ms = sent_ms
-        self.doubted = False
+        self.in_doubt = False
         """Whether the lease must be renewed before it counts as valid again."""
-        self.change = 0
+        self.change_number = 0
         """The number of the latest change to this lease's holds and tickets that the client has caught up with."""
         self.end_reason: Reason = NO_REASON
         """The reason why the lease ended, or ``NONE`` while it is active."""
-        self.text = ""
+        self.reason_text = ""
         self.bucket = UNTIMED
         self._pending_ttl_ms = 0
         """The TTL requested by the keepalive in flight, or 0 if there is none. At most one keepalive is in flight."""
-        self._fetching = False
+        self._is_fetching_holds = False
         self._latest_change = 0
         """The highest change number seen in an event."""
-        self._offered_until_ms = 0.0
+        self._tentative_until_ms = 0.0
         """The deadline that a keepalive returned with ``CHANGED``. It takes effect once the holds have been fetched."""
         self._fetch_until_ms = 0.0
-        """The value of ``_offered_until_ms`` when the current fetch of the holds started. A later value needs another
+        """The value of ``_tentative_until_ms`` when the current fetch of the holds started. A later value needs another
         fetch."""
         self._waiters: tuple[Waiter, ...] = ()
 
@@ -271,7 +271,11 @@ class Lease(Timed):
     @property
     def confirmed_ms(self) -> float:
         """The time up to which the client knows every change that the group made to the lease, or 0."""
-        return 0.0 if self._fetching or self.renewed_ms < self.group.runtime.jumped_ms else self.renewed_ms
+        return (
+            0.0
+            if self._is_fetching_holds or self.renewed_ms < self.group.runtime.clock_jumped_at_ms
+            else self.renewed_ms
+        )
 
     @property
     def is_renewed_rarely(self) -> bool:
@@ -283,11 +287,11 @@ class Lease(Timed):
     def schedule(self) -> None:
         """Schedule the lease for its renewal or its expiry, whichever comes first."""
         due_ms = self.until_ms
-        if self.needs_renewal and not self._pending_ttl_ms and not self._fetching:
+        if self.needs_renewal and not self._pending_ttl_ms and not self._is_fetching_holds:
             renewal_ms = self.renewal_ms
             if renewal_ms < due_ms:
                 due_ms = renewal_ms
-        self.group.wheel.add(self, due_ms)
+        self.group.lease_timers.add(self, due_ms)
 
     def on_timer(self, now_ms: float) -> None:
         """Handle the lease's timer: expire, renew or reschedule the lease."""
@@ -296,13 +300,13 @@ class Lease(Timed):
             self.on_local_expiry()
         elif not self.needs_renewal:
             self.on_unused()
-        elif self._pending_ttl_ms or self._fetching:
-            self.group.wheel.add(self, self.until_ms)
+        elif self._pending_ttl_ms or self._is_fetching_holds:
+            self.group.lease_timers.add(self, self.until_ms)
         else:
             # Computed only now, because nearly every lock is released before its first renewal.
             batched_ms = batched_renewal_ms(self.renewed_ms, self.renewal_ms, self.group.writes.client)
             if now_ms < batched_ms < self.until_ms:
-                self.group.wheel.add(self, batched_ms)
+                self.group.lease_timers.add(self, batched_ms)
             else:
                 self.renew()
 
@@ -310,12 +314,12 @@ class Lease(Timed):
         """Send a keepalive, or wait for the one that is already in flight."""
         if waiter is not None:
             self._waiters += (waiter,)
-        if not self._pending_ttl_ms and not self._fetching:
+        if not self._pending_ttl_ms and not self._is_fetching_holds:
             self._pending_ttl_ms = self.ttl_ms
-            batch = self.group.writes.call(self, KEEPALIVE, self.name, self.number, self.change, self.ttl_ms)
+            batch = self.group.writes.call(self, KEEPALIVE, self.name, self.number, self.change_number, self.ttl_ms)
             if trace is not None:
                 batch.trace_last(trace)
-            self.group.wheel.add(self, self.until_ms)
+            self.group.lease_timers.add(self, self.until_ms)
 
     def _renew_again(self) -> None:
         if not self.end_reason and self.group.leases.get(self.number) is self:
@@ -327,30 +331,30 @@ class Lease(Timed):
 
     def distrust_deadline(self) -> None:
         """Stop trusting the deadline, because the machine and its clock may have been paused since the last renewal."""
-        self._offered_until_ms = self._fetch_until_ms = 0.0
+        self._tentative_until_ms = self._fetch_until_ms = 0.0
         if self.needs_renewal:
-            self.doubted = True
+            self.in_doubt = True
             self.renewed_ms = 0.0  # This makes the renewal due immediately.
         else:
-            self.until_ms -= self.group.runtime.jump_ms
+            self.until_ms -= self.group.runtime.clock_jump_ms
         self.schedule()
 
     def end(self, reason: Reason, text: str = "") -> None:
         """End the lease locally. Later calls do nothing."""
         if self.end_reason:
             return
-        self.end_reason, self.text = reason, text
+        self.end_reason, self.reason_text = reason, text
         self.until_ms = 0.0
         waiters, self._waiters = self._waiters, ()
         self.close()
         self.on_ended()
         # Complete the waiters last, because an agent's waiter immediately reports why the lock was lost.
         for waiter in waiters:
-            settle(waiter)
+            complete(waiter)
 
     def close(self) -> None:
         """Remove the lease from its group and from the timer wheel."""
-        self.group.wheel.discard(self)
+        self.group.lease_timers.discard(self)
         if self.number in self.group.leases:
             del self.group.leases[self.number]
         if self._waiters:
@@ -359,7 +363,7 @@ class Lease(Timed):
     def _settle_waiters(self) -> None:
         waiters, self._waiters = self._waiters, ()
         for waiter in waiters:
-            settle(waiter)
+            complete(waiter)
 
     # Responses.
 
@@ -377,7 +381,7 @@ class Lease(Timed):
             return
         # A caller that changed the TTL must wait for a keepalive with the new TTL, not for the one already in flight.
         is_extended = bool(self._waiters) and self._pending_ttl_ms not in (0, self.ttl_ms)
-        if status in (_OK, _CHANGED) and (is_extended or sent_ms < self.group.runtime.jumped_ms):
+        if status in (_OK, _CHANGED) and (is_extended or sent_ms < self.group.runtime.clock_jumped_at_ms):
             self._renew_again()
             return
         self._pending_ttl_ms = 0
@@ -386,14 +390,14 @@ class Lease(Timed):
             self._extend(valid_until(sent_ms, deadline_ms))
         elif status == _CHANGED:
             self.renewed_ms = sent_ms
-            self._offered_until_ms = max(self._offered_until_ms, valid_until(sent_ms, deadline_ms))
-            self.fetch()
+            self._tentative_until_ms = max(self._tentative_until_ms, valid_until(sent_ms, deadline_ms))
+            self.fetch_holds()
         else:
             self.end(*reason_of(detail))
 
     def _extend(self, until_ms: float) -> None:
         if until_ms:
-            self.doubted = False
+            self.in_doubt = False
         self.until_ms = max(self.until_ms, until_ms)
         self._settle_waiters()
         self.schedule()
@@ -415,23 +419,23 @@ class Lease(Timed):
     def note_change(self, change: int) -> None:
         """Record an event's change number. A gap in the numbers means that events were missed, so fetch the holds."""
         self._latest_change = max(self._latest_change, change)
-        if change == self.change + 1:
-            self.change = change
-        elif change > self.change:
-            self.fetch()
+        if change == self.change_number + 1:
+            self.change_number = change
+        elif change > self.change_number:
+            self.fetch_holds()
 
-    def fetch(self) -> None:
+    def fetch_holds(self) -> None:
         """Fetch the lease's holds from the group. The lease is not extended until they arrive."""
-        if not self._fetching:
-            self._fetching = True
-            self._fetch_until_ms = self._offered_until_ms
+        if not self._is_fetching_holds:
+            self._is_fetching_holds = True
+            self._fetch_until_ms = self._tentative_until_ms
             self.before_fetch()
             self.group.reads.call(self, HOLDS, self.name, self.number)
 
     def _fetch_again(self) -> None:
         if not self.end_reason and self.group.leases.get(self.number) is self:
-            self._fetching = False
-            self.fetch()
+            self._is_fetching_holds = False
+            self.fetch_holds()
 
     def before_fetch(self) -> None:
         """Prepare for a fetch of the holds. Subclasses may override this hook."""
@@ -441,7 +445,7 @@ class Lease(Timed):
             # Another name in the same batch was routed with an outdated slot table.
             self.group.runtime.after(MOVED_RETRY_MS, self._fetch_again)
             return
-        self._fetching = False
+        self._is_fetching_holds = False
         if status != _OK:
             self.end(Reason.EXPIRED, "the service no longer knows this client")
             return
@@ -449,18 +453,18 @@ class Lease(Timed):
         if view.ended:
             self.end(Reason(view.ended), view.text)
             return
-        self.change = max(self.change, view.change)
+        self.change_number = max(self.change_number, view.change)
         self.reconcile(view)
         if self.end_reason or self.group.leases.get(self.number) is not self:
             return
-        if self._latest_change > self.change:
-            self.fetch()
+        if self._latest_change > self.change_number:
+            self.fetch_holds()
             return
         self._extend(self._fetch_until_ms)
-        if self._offered_until_ms > self._fetch_until_ms:
-            self.fetch()
+        if self._tentative_until_ms > self._fetch_until_ms:
+            self.fetch_holds()
         else:
-            self._offered_until_ms = 0.0
+            self._tentative_until_ms = 0.0
 
 
 class GroupClient:
@@ -469,20 +473,20 @@ class GroupClient:
     def __init__(self, runtime: Runtime, number: int, wheel: Wheel[Lease]) -> None:
         self.runtime = runtime
         self.number = number
-        self.wheel = wheel
+        self.lease_timers = wheel
         self.writes = WriteChannel(runtime, number, self.on_unregistered)
         self.reads = Channel(runtime, number)
         self.leases: dict[int, Lease] = {}
-        self.held: dict[int, Lease] = {}
+        self.leases_by_token: dict[int, Lease] = {}
         """The lease of each held lock, by token."""
-        self.opening: dict[Lease, None] = {}
+        self.opening_leases: dict[Lease, None] = {}
         """The session leases whose OPEN has no response yet."""
         self.tickets: dict[int, AbstractHold] = {}
         """The waiting acquires, by sequence number."""
         self.early_events: dict[int, list[Event]] = {}
         """The events that arrived before the response to the acquire that they concern, by the acquire's sequence
         number."""
-        self.paused: dict[_BackgroundOperation, None] = {}
+        self.paused_operations: dict[_BackgroundOperation, None] = {}
         """The background operations that were rejected and wait for their next attempt."""
         self.level = 0
         """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
@@ -492,7 +496,7 @@ class GroupClient:
         self._last_queried_seq = NOT_QUERIED
         """The newest ticket at the time of the last :meth:`query_tickets` call. It prevents duplicate queries before a
         flush."""
-        self._is_described = False
+        self._has_sent_process_info = False
         """Whether the group has been sent the description of this client's process."""
         self._may_choose_number = True
         """Whether the client may choose its next number. It may not if the group has just rejected such a number."""
@@ -514,7 +518,7 @@ class GroupClient:
 
     def flush(self, now_ms: float) -> None:
         self._last_queried_seq = NOT_QUERIED
-        if self.writes.client == 0 and not self._register_request_id and self.writes.waiting:
+        if self.writes.client == 0 and not self._register_request_id and self.writes.has_unsent:
             self._register(now_ms)
         self.writes.flush(now_ms)
         self.reads.flush(now_ms)
@@ -528,17 +532,17 @@ class GroupClient:
     def next_due_ms(self) -> float:
         return min(self.writes.next_due_ms(), self.reads.next_due_ms())
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         self._register_request_id = 0
         self._register_ms = 0.0
-        self.writes.disconnected()
-        self.reads.disconnected()
+        self.writes.on_disconnected()
+        self.reads.on_disconnected()
 
     # Registration.
 
     def _register(self, now_ms: float) -> None:
-        ahead_ms = self.runtime.router_ahead_ms
-        if self.level >= DISTRIBUTED and ahead_ms is not None and self._may_choose_number:
+        ahead_ms = self.runtime.router_clock_offset_ms
+        if self.level >= DISTRIBUTED_LEVEL and ahead_ms is not None and self._may_choose_number:
             self._choose_number(int(now_ms + ahead_ms))
         else:
             self._request_number(now_ms)
@@ -550,14 +554,16 @@ class GroupClient:
         number = self.reads.client = rng.randint(CHOSEN_CLIENT_MIN, TOKEN_MAX)
         registration = process_options(self.runtime.process, Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms))
         self.writes.set_client(number, registration)
-        self._is_described = True
+        self._has_sent_process_info = True
 
     def _request_number(self, now_ms: float) -> None:
         if now_ms < self._register_ms:
             self.runtime.wake(self._register_ms)
             return
-        self._is_described = self.level >= HARDENED
-        options = {0: process_options(self.runtime.process)} if self._is_described and self.runtime.process else {}
+        self._has_sent_process_info = self.level >= HARDENED_LEVEL
+        options = (
+            {0: process_options(self.runtime.process)} if self._has_sent_process_info and self.runtime.process else {}
+        )
         batch = build_batch(Kind.REGISTER, options=options)
         body = encode(Request(int(self.runtime.timeout_ms), msgspec.Raw(encode(batch))))
         self._register_request_id = self.runtime.transmit(self, Msg.OPS, self.number, body)
@@ -565,8 +571,13 @@ class GroupClient:
 
     def _send_process_info(self) -> None:
         """Describe the process of a client that registered before the group was known to have level 5."""
-        if not self._is_described and self.level >= HARDENED and self.writes.client and self.runtime.process:
-            self._is_described = True
+        if (
+            not self._has_sent_process_info
+            and self.level >= HARDENED_LEVEL
+            and self.writes.client
+            and self.runtime.process
+        ):
+            self._has_sent_process_info = True
             self.writes.call(NO_CALLER, KEEPALIVE, options=process_options(self.runtime.process))
 
     def on_response(self, request_id: int, body: bytes) -> None:
@@ -606,7 +617,7 @@ class GroupClient:
 
     def end_all_leases(self) -> None:
         """End every lease immediately, because the client is closing."""
-        for lease in list(self.opening):
+        for lease in list(self.opening_leases):
             lease.on_unused()
         for lease in list(self.leases.values()):
             number = lease.number
@@ -653,7 +664,7 @@ class GroupClient:
             else:
                 self._buffer_early_event(event, event.lease)
 
-    def replay(self, seq: int) -> None:
+    def replay_early_events(self, seq: int) -> None:
         """Process the events that arrived before the response to the acquire ``seq``."""
         for event in self.early_events.pop(seq, ()):
             self.on_event(event)
@@ -704,7 +715,7 @@ class GroupClient:
             self._send_process_info()
             self.leader_announced_ms = self.runtime.clock()
             self.query_tickets()
-            for operation in list(self.paused):
+            for operation in list(self.paused_operations):
                 operation.resume()
 
     def query_tickets(self) -> None:
@@ -712,14 +723,14 @@ class GroupClient:
 
         Of many held locks, only the rarely renewed ones are queried. The others catch up at their next renewal.
         """
-        self.runtime.active[self.number] = None
+        self.runtime.active_groups[self.number] = None
         newest_seq = next(reversed(self.tickets), 0)
         if newest_seq == self._last_queried_seq:
             return
         self._last_queried_seq = newest_seq
         holds = list(self.tickets.values())
-        for token, lease in self.held.items():
-            if len(self.held) <= HELD_QUERIED_MAX or lease.is_renewed_rarely:
+        for token, lease in self.leases_by_token.items():
+            if len(self.leases_by_token) <= HELD_QUERIED_MAX or lease.is_renewed_rarely:
                 holds += lease.holds_of(token)
         for hold in holds:
             hold.query_ticket()
@@ -750,8 +761,8 @@ class _BackgroundOperation:
 
     def resume(self) -> None:
         """End the pause after a rejection, unless it has already ended."""
-        if self in self._group.paused:
-            del self._group.paused[self]
+        if self in self._group.paused_operations:
+            del self._group.paused_operations[self]
             self._issue()
 
     def _issue(self) -> None:
@@ -771,6 +782,6 @@ class _BackgroundOperation:
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
-            self._group.paused[self] = None
+            self._group.paused_operations[self] = None
             self._group.runtime.retry_after(self._pause_ms, self.resume)
             self._pause_ms = min(2 * self._pause_ms, BACKGROUND_PAUSE_MS_MAX)

@@ -17,7 +17,7 @@ class LocalRefusals:
     """The rejections that have not been reported yet. A report is sent at most once, and has no response."""
 
     def __init__(self) -> None:
-        self.is_accepted = False
+        self.router_accepts_reports = False
         """Whether the connected router accepts reports."""
         self._counts: dict[str, int] = {}
         self._is_pausing = False
@@ -30,7 +30,7 @@ class LocalRefusals:
     @property
     def is_pending(self) -> bool:
         """Whether there are counts that the router would accept."""
-        return self.is_accepted and bool(self._counts)
+        return self.router_accepts_reports and bool(self._counts)
 
     def report(self, runtime: Runtime) -> None:
         """Send the counts, unless they have to wait for the end of the gap or for a router that accepts them.

@@ -74,7 +74,7 @@ from .saved import SavedHold
 ACQUIRE: Final = int(Kind.ACQUIRE)
 CACHE: Final = int(Mode.CACHE)
 QUEUED: Final = int(Status.QUEUED)
-NO_TREE_MODES: Final = "mode is 0 to 3"
+TREE_MODE_REFUSAL: Final = "mode is 0 to 3"
 """The message with which a group below level 4 rejects a tree lock.
 
 The text is part of the replicas' state digest, so it must never change.
@@ -103,7 +103,7 @@ class Hold(Grant):
         "_batch",
         "_batch_index",
         "_has_revoked_holder",
-        "_postponed",
+        "_moved_retry",
         "_quota_retries",
         "_wait_until_ms",
         "session",
@@ -129,7 +129,7 @@ class Hold(Grant):
         self._quota_retries = 0
         """The number of attempts that were rejected because the shard group's share of the tenant's quota was used
         up."""
-        self._postponed: tuple[float, object] | None = None
+        self._moved_retry: tuple[float, object] | None = None
         """While the acquire keeps getting ``MOVED``, the time of the first such response and the detail of the last."""
         self._attempt = 0
         """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
@@ -141,13 +141,13 @@ class Hold(Grant):
         """Return this client's valid holds of ``name``. A nonzero ``token`` selects only the holds with that token."""
         found: list[Hold] = []
         for group in core.groups.values():
-            for held_token in [token] if token else group.held:
-                lease = group.held.get(held_token)
+            for held_token in [token] if token else group.leases_by_token:
+                lease = group.leases_by_token.get(held_token)
                 if lease is not None:
                     holds = lease.holds_of(held_token)
                     found += [hold for hold in holds if isinstance(hold, Hold) and hold.name == name]
         for hold in found:
-            hold.check_clock()
+            hold.check_expiry()
         return [hold for hold in found if hold.state is HELD]
 
     # Acquiring: sending the request, retrying it, and cancelling it when the caller's time is up.
@@ -157,10 +157,10 @@ class Hold(Grant):
         assert self.state is IDLE or self.state is LOST, "this hold is in use"
         self._waiter = waiter
         self._listener = listener
-        self.reason, self.text, self.token = NO_REASON, "", 0
+        self.reason, self.reason_text, self.token = NO_REASON, "", 0
         self._has_revoked_holder = False
         self._quota_retries = 0
-        self._postponed = None
+        self._moved_retry = None
         # Even a non-blocking acquire may wait for negative caches, and its event may be lost. Limit it to the timeout.
         limit_ms = self.wait_ms or self.core.timeout_ms
         self._wait_until_ms = self.core.clock() + limit_ms if limit_ms < WAIT_MS_MAX else inf
@@ -186,7 +186,7 @@ class Hold(Grant):
 
     def start_outage_timer(self) -> None:
         if self.wait_ms and self._wait_until_ms != inf and self.state is not HELD:
-            self.core.waits.add(self, self._wait_until_ms)
+            self.core.wait_timers.add(self, self._wait_until_ms)
 
     def issue(self, lease: int, wait_ms: int) -> None:
         """Add the acquire to a batch. ``lease`` is the number of the session's lease in the group, or 0."""
@@ -254,9 +254,9 @@ class Hold(Grant):
 
         A non-blocking caller gets :class:`Unavailable`, because :class:`LockTimeout` would mean that the lock is held.
         """
-        if self._postponed is not None and not self.wait_ms:
+        if self._moved_retry is not None and not self.wait_ms:
             subject = f"could not acquire {f'lock {self.name!r}' if self.name else 'a lock'}"
-            return not_served_error(subject, self.core.timeout_ms, self._postponed[1])
+            return not_served_error(subject, self.core.timeout_ms, self._moved_retry[1])
         if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
         if self._batch is not None and isinstance(error := self.group.writes.deadline_error(self._batch), Throttled):
@@ -288,13 +288,13 @@ class Hold(Grant):
     @property
     def was_postponed(self) -> bool:
         """Whether the latest acquire was still getting ``MOVED`` when it ended, so that the lock may well be free."""
-        return self._postponed is not None
+        return self._moved_retry is not None
 
-    def _postpone(self, detail: object) -> None:
+    def _retry_after_moved(self, detail: object) -> None:
         """Schedule a retry after ``MOVED``. The retry goes to the group that owns the name by then."""
         now_ms = self.core.now_ms
-        since_ms = now_ms if self._postponed is None else self._postponed[0]
-        self._postponed = (since_ms, detail)
+        since_ms = now_ms if self._moved_retry is None else self._moved_retry[0]
+        self._moved_retry = (since_ms, detail)
         pause_ms = postponed_pause_ms(now_ms - since_ms, self._wait_until_ms - now_ms)
         self.core.after(pause_ms, partial(self._retry_attempt, self._attempt))
 
@@ -382,13 +382,13 @@ class Hold(Grant):
         elif status == QUEUED:
             self._on_queued(seq, sent_ms, deadline_ms)
         elif status == MOVED:
-            self._postpone(detail)
+            self._retry_after_moved(detail)
         elif status == Status.UNREGISTERED:
             self.core.after(0.0, partial(self._retry_attempt, self._attempt))
         else:
             self._on_refusal(status, detail)
         if self.group.early_events:
-            self.group.replay(seq)
+            self.group.replay_early_events(seq)
         if sent_ms <= self.group.leader_announced_ms or (batch is not None and batch.attempts > 1):
             self._recheck_ticket(seq)
 
@@ -404,8 +404,8 @@ class Hold(Grant):
             self.query_ticket()
 
     def _on_refusal(self, status: int, detail: Any) -> None:
-        self._postponed = None
-        if status == Status.INVALID and detail == NO_TREE_MODES:
+        self._moved_retry = None
+        if status == Status.INVALID and detail == TREE_MODE_REFUSAL:
             # An unknown mode, unlike an unknown kind, does not fail its batch, so it is sent at any level. Trust the
             # response, because the level that the client knows may differ from the one that rejected the request.
             self.refuse(level_too_low_error())
@@ -454,22 +454,22 @@ class Hold(Grant):
 
     def _on_queued(self, seq: int, sent_ms: float, deadline_ms: int) -> None:
         self.state = WAITING
-        self._postponed = None
+        self._moved_retry = None
         self._has_revoked_holder = self._is_steal
         if self.session is None:
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
         self.group.tickets[seq] = self
-        self.core.active[self.group.number] = None
+        self.core.active_groups[self.group.number] = None
         if self.core.on_queued is not None:
             self.core.on_queued()
         if self._wait_until_ms != inf:
-            self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
+            self.core.wait_timers.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         if self._waiter is None or self._waiter.done():
             self.cancel_or_release()
 
     def _drop_ticket(self) -> None:
         self.group.tickets.pop(self.seq, None)
-        self.core.waits.discard(self)
+        self.core.wait_timers.discard(self)
 
     def on_granted(self, token: int, name: str) -> None:
         self._drop_ticket()
@@ -606,10 +606,12 @@ class Hold(Grant):
         lease = self.lease
         assert lease is not None or self.state is LOST, "only a held, lost or queued lock can be saved"
         assert self.session is None, "a lock in a session cannot be saved"
-        until_ms, renewed_ms, change = (lease.until_ms, lease.renewed_ms, lease.change) if lease else (0.0, 0.0, 0)
+        until_ms, renewed_ms, change = (
+            (lease.until_ms, lease.renewed_ms, lease.change_number) if lease else (0.0, 0.0, 0)
+        )
         return SavedHold(
             self.name, self.ttl_ms, self.wait_ms, self.options, self.renews, self.group.number, self.seq, self.token,
-            self._wait_until_ms, until_ms, renewed_ms, change, int(self.reason), self.text,
+            self._wait_until_ms, until_ms, renewed_ms, change, int(self.reason), self.reason_text,
         )  # fmt: skip
 
     def resume(self, saved: SavedHold, waiter: Waiter, listener: Listener) -> None:
@@ -619,11 +621,11 @@ class Hold(Grant):
         self.seq, self.token = saved.seq, saved.token
         self._wait_until_ms = saved.wait_until_ms
         if saved.reason:
-            self.state, self.reason, self.text = LOST, Reason(saved.reason), saved.text
+            self.state, self.reason, self.reason_text = LOST, Reason(saved.reason), saved.text
             return
         self._listener = listener
         lease = self.lease = PlainLease(self, saved.seq, saved.renewed_ms, 0)
-        lease.until_ms, lease.change = saved.until_ms, saved.change
+        lease.until_ms, lease.change_number = saved.until_ms, saved.change
         if self.token:
             self.state = HELD
             lease.attach(self)
@@ -633,7 +635,7 @@ class Hold(Grant):
             self._waiter = waiter
             self.group.tickets[self.seq] = self
             if self._wait_until_ms != inf:
-                self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
+                self.core.wait_timers.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         lease.schedule()
 
 
@@ -649,8 +651,8 @@ class PlainLease(LockLease):
         self._hold = hold
         group.leases[seq] = self
         # The timer checks whether a renewal is wanted. Most locks are released long before it fires.
-        group.wheel.add(self, self.renewal_ms)
-        if sent_ms < group.runtime.jumped_ms:
+        group.lease_timers.add(self, self.renewal_ms)
+        if sent_ms < group.runtime.clock_jumped_at_ms:
             self.distrust_deadline()
 
     @property
@@ -670,11 +672,11 @@ class PlainLease(LockLease):
         return (self._hold,)
 
     def attach(self, hold: Grant) -> None:
-        self.group.held[hold.token] = self
+        self.group.leases_by_token[hold.token] = self
 
     def detach(self, hold: Grant) -> None:
-        if hold.token in self.group.held:
-            del self.group.held[hold.token]
+        if hold.token in self.group.leases_by_token:
+            del self.group.leases_by_token[hold.token]
         self.close()
 
     def release_at_exit(self) -> None:
@@ -682,7 +684,7 @@ class PlainLease(LockLease):
 
     def on_unused(self) -> None:
         """Let the lease expire without renewing it."""
-        self.group.wheel.add(self, self.until_ms)
+        self.group.lease_timers.add(self, self.until_ms)
 
     def on_recalled(self, token: int) -> None:
         if not self._hold.recall():
@@ -714,4 +716,4 @@ class PlainLease(LockLease):
                 hold.recall()
 
     def on_ended(self) -> None:
-        self._hold.on_lease_ended(self.end_reason, self.text)
+        self._hold.on_lease_ended(self.end_reason, self.reason_text)

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from holdfast.protocol.operations import COMMUTATIVE
 
-_MIXED: Final = 0
+_MIXED_KINDS: Final = 0
 
 
 class Write(Protocol):
@@ -34,9 +34,9 @@ class _WriteQueue:
     def __init__(self) -> None:
         self.issued: dict[Write, None] = {}
         """The issued writes that may still take effect."""
-        self.kind = _MIXED
+        self.kind = _MIXED_KINDS
         """The kind of the issued writes, if they all have the same kind and their order does not matter. Otherwise
-        ``_MIXED``."""
+        ``_MIXED_KINDS``."""
         self.batch: object = None
         """The batch that contains all issued writes, if there is one."""
         self.last: Write | None = None
@@ -73,11 +73,11 @@ class WriteOrder:
             return None
         write, kind = next(iter(queue.waiting.items()))
         if not queue.issued:
-            queue.kind = kind if kind in COMMUTATIVE else _MIXED
+            queue.kind = kind if kind in COMMUTATIVE else _MIXED_KINDS
         elif kind != queue.kind:
             if open_batch is None or queue.batch is not open_batch:
                 return None
-            queue.kind = _MIXED
+            queue.kind = _MIXED_KINDS
         del queue.waiting[write]
         queue.issued[write] = None
         queue.last = write
@@ -94,9 +94,9 @@ class WriteOrder:
     def is_overtaken(self, name: str, write: Write) -> bool:
         """Return whether retrying this write would overwrite a later write that has already been issued."""
         queue = self.queues.get(name)
-        return queue is not None and queue.kind == _MIXED and queue.last is not write
+        return queue is not None and queue.kind == _MIXED_KINDS and queue.last is not write
 
-    def issued(self, name: str, caller: object) -> Write | None:
+    def find_issued(self, name: str, caller: object) -> Write | None:
         """Return ``caller`` if it is an issued, ordered write to this lock name, and otherwise None."""
         queue = self.queues.get(name)
         return caller if queue is not None and caller in queue.issued else None

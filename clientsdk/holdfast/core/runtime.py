@@ -16,7 +16,7 @@ from holdfast.protocol.messages import Refusal
 RETRY_MS_MAX: Final = 500.0
 """The longest backoff before a retry. It is also the pause before a rejected background operation is issued again."""
 
-REQUEST_MAX: Final = 0xFFFFFFFF
+REQUEST_ID_MAX: Final = 0xFFFFFFFF
 
 
 class Waiter(Protocol):
@@ -27,7 +27,7 @@ class Waiter(Protocol):
     def set_exception(self, exception: BaseException, /) -> None: ...
 
 
-def settle(waiter: Waiter | None, result: object = None) -> None:
+def complete(waiter: Waiter | None, result: object = None) -> None:
     """Set the waiter's result. Do nothing if there is no waiter or it is already done, for example cancelled."""
     if waiter is not None and not waiter.done():
         waiter.set_result(result)
@@ -81,7 +81,7 @@ class Runtime:
         self.rng = rng
         self.now_ms = clock()
         """The time at which the current message or timer call arrived."""
-        self.jumped_ms = self.jump_ms = 0.0
+        self.clock_jumped_at_ms = self.clock_jump_ms = 0.0
         """The time at which a forward jump of the wall clock was last detected, and the size of that jump."""
         self.connected = False
         self.closing = False
@@ -89,19 +89,19 @@ class Runtime:
         self.closed = False
         self.last_error = "not connected to a router"
         """The most recent connection problem or rejection, for use in error messages."""
-        self.refusal: HoldfastError | None = None
+        self.login_error: HoldfastError | None = None
         """The error with which the service has rejected the API key since the last connection, if it has."""
         self.on_retry: Callable[[str, int], None] | None = None
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.on_throttled: list[Callable[[Refusal], None]] = []
         """The callbacks that receive each rejection by a rate limit."""
-        self.on_work: Callable[[], None] | None = None
+        self.reconnect_now: Callable[[], None] | None = None
         """The function that makes the driver reconnect at once. It is set while the driver is in no hurry."""
         self.process = b""
         """The packed description of the client's process, which each group receives once, or empty."""
-        self.router_ahead_ms: float | None = None
+        self.router_clock_offset_ms: float | None = None
         """The router's Unix time minus ``clock``, or None if the router does not report its time."""
-        self.vouched = False
+        self.sessions_verified = False
         """Whether the callers are known to own the sessions that they name.
 
         A router sets this for its HTTP and gRPC interfaces.
@@ -110,21 +110,22 @@ class Runtime:
         """An upper bound for the memory used by changes that a router's watchers have not read yet."""
         self._requests: dict[int, Receiver] = {}
         self._request_ids = count()
-        self._flushing = False
+        self._is_flush_scheduled = False
         self._wake_ms = inf
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._tiebreak = 0
         self.pending_retries = 0
         """The number of operations that are waiting for a retry timer. They are in no channel during that time."""
-        self.active: dict[int, None] = {}
+        self.active_groups: dict[int, None] = {}
         """The numbers of the groups that may have a batch, a request in flight or a ticket.
 
         Flushes and timers visit only these groups. A group is added when it gets work, and removed by a flush.
         """
-        self.deferred: dict[DeferringChannel, float] = {}
+        self.deferred_channels: dict[DeferringChannel, float] = {}
         """The channels in which lazy releases are waiting, each with the time at which the wait ends."""
         self.wakes_for_deferred = True
-        """Whether :meth:`wake` covers :attr:`deferred`. If not, the driver must call :meth:`send_deferred` in time.
+        """Whether :meth:`wake` covers :attr:`deferred_channels`. If not, the driver must call :meth:`send_deferred` in
+        time.
 
         Most waits end early, and a time that was passed to :meth:`wake` cannot be withdrawn.
         """
@@ -135,7 +136,7 @@ class Runtime:
 
     def set_router_time(self, unix_ms: int) -> None:
         """Record the time in a router's WELCOME, which is 0 if the router is from an earlier release."""
-        self.router_ahead_ms = unix_ms - self.clock() if unix_ms else None
+        self.router_clock_offset_ms = unix_ms - self.clock() if unix_ms else None
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` if the client is closing or closed."""
@@ -144,7 +145,7 @@ class Runtime:
 
     def transmit(self, receiver: Receiver, kind: int, group: int, body: bytes) -> int:
         """Send a request and return its number. The receiver gets the response or rejection with that number."""
-        request_id = next(self._request_ids) % REQUEST_MAX + 1
+        request_id = next(self._request_ids) % REQUEST_ID_MAX + 1
         self._requests[request_id] = receiver
         self.driver.send(kind, group, request_id, body)
         return request_id
@@ -156,10 +157,10 @@ class Runtime:
 
     def flush_soon(self) -> None:
         if not self.connected:
-            if self.on_work is not None:
-                self.on_work()
-        elif not self._flushing:
-            self._flushing = True
+            if self.reconnect_now is not None:
+                self.reconnect_now()
+        elif not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self.driver.flush_soon()
 
     def wake(self, due_ms: float) -> None:
@@ -169,7 +170,7 @@ class Runtime:
 
     def send_deferred(self, until_ms: float = inf) -> None:
         """Send the lazy releases whose wait would end by ``until_ms``. By default, send all of them."""
-        for channel in [channel for channel, due_ms in self.deferred.items() if due_ms <= until_ms]:
+        for channel in [channel for channel, due_ms in self.deferred_channels.items() if due_ms <= until_ms]:
             channel.stop_deferring()
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> None:
@@ -199,8 +200,8 @@ class Runtime:
 # A timer wheel, for timers that rarely fire. Nearly every lock is released long before its lease needs renewing. Items
 # are stored in coarse buckets from which they can be removed in constant time, and only the buckets are kept in order.
 
-GRAIN_BITS: Final = 4
-GRAIN_MS: Final = 1 << GRAIN_BITS
+BUCKET_BITS: Final = 4
+BUCKET_MS: Final = 1 << BUCKET_BITS
 """The width of a timer wheel bucket. A timer fires at most this late, and never early."""
 UNTIMED: Final = -1
 
@@ -228,7 +229,7 @@ class Wheel(Generic[Item]):
 
     def add(self, item: Item, due_ms: float) -> None:
         """Schedule ``item`` for ``due_ms``, replacing any earlier schedule."""
-        bucket_id = int(due_ms) >> GRAIN_BITS
+        bucket_id = int(due_ms) >> BUCKET_BITS
         if item.bucket != UNTIMED:
             del self._buckets[item.bucket][item]
         item.bucket = bucket_id
@@ -237,7 +238,7 @@ class Wheel(Generic[Item]):
             self._buckets[bucket_id] = {item: None}
             heappush(self._bucket_heap, bucket_id)
             if self._bucket_heap[0] == bucket_id:
-                self._on_earlier(float((bucket_id + 1) << GRAIN_BITS))
+                self._on_earlier(float((bucket_id + 1) << BUCKET_BITS))
         else:
             bucket[item] = None
 
@@ -252,13 +253,13 @@ class Wheel(Generic[Item]):
         heap = self._bucket_heap
         while heap and not self._buckets[heap[0]]:
             del self._buckets[heappop(heap)]
-        return float((heap[0] + 1) << GRAIN_BITS) if heap else inf
+        return float((heap[0] + 1) << BUCKET_BITS) if heap else inf
 
     def pop_due(self, now_ms: float) -> list[Item]:
         """Remove and return the items that are due."""
         heap = self._bucket_heap
         due: list[Item] = []
-        while heap and (heap[0] + 1) << GRAIN_BITS <= now_ms:
+        while heap and (heap[0] + 1) << BUCKET_BITS <= now_ms:
             bucket = self._buckets.pop(heappop(heap))
             for item in bucket:
                 item.bucket = UNTIMED
@@ -281,17 +282,17 @@ class RetryPace:
     are no sign of overload. Each channel has its own, so that a group that is down delays no retry to another group.
     """
 
-    __slots__ = ("_budget", "_updated_ms", "sent")
+    __slots__ = ("_budget", "_updated_ms", "batches_sent")
 
     def __init__(self, now_ms: float) -> None:
         self._updated_ms = now_ms
         self._budget = RETRIES_SAVED_MAX
-        self.sent = 0
+        self.batches_sent = 0
         """The number of batches sent for the first time since the last retry."""
 
     def spend(self, now_ms: float) -> float:
         """Spend the budget for one retry, and return the minimum delay before it in milliseconds."""
-        earned = max(now_ms - self._updated_ms, 0.0) / 1000 * RETRIES_PER_S + self.sent * RETRIES_PER_SEND
-        self._updated_ms, self.sent = now_ms, 0
+        earned = max(now_ms - self._updated_ms, 0.0) / 1000 * RETRIES_PER_S + self.batches_sent * RETRIES_PER_SEND
+        self._updated_ms, self.batches_sent = now_ms, 0
         self._budget = min(self._budget + earned, RETRIES_SAVED_MAX) - 1.0
         return max(-self._budget, 0.0) * 1000 / RETRIES_PER_S

@@ -18,7 +18,7 @@ from .grant import LOST, Grant, LockLease
 from .lease import END, SESSION_RENEWAL_MS_MAX, GroupClient, valid_until
 from .lock import Hold
 from .refusals import refusal, share_pause_ms
-from .runtime import RETRY_MS_MAX, Waiter, fail, settle
+from .runtime import RETRY_MS_MAX, Waiter, complete, fail
 
 OPEN: Final = int(Kind.OPEN)
 _OK = int(Status.OK)
@@ -46,7 +46,7 @@ class SessionCore:
         self.end_reason = Reason.NONE
         """The reason why the session lost its lease in a shard group, or ``NONE``. After a loss it cannot acquire new
         locks."""
-        self.text = ""
+        self.reason_text = ""
         self._parts: dict[int, SessionPart] = {}
         self._end_waiters: list[Waiter] = []
 
@@ -85,7 +85,7 @@ class SessionCore:
         """Return the error that explains why this session cannot acquire locks any more."""
         if self.core.closing:
             return ClientClosed("the client was closed")
-        return SessionLost(self.end_reason or Reason.RELEASED, (), self.text or "the session was ended")
+        return SessionLost(self.end_reason or Reason.RELEASED, (), self.reason_text or "the session was ended")
 
     def drop(self, part: SessionPart) -> None:
         if self._parts.get(part.group.number) is part:
@@ -97,8 +97,8 @@ class SessionCore:
     def on_part_lost(self, part: SessionPart, names: tuple[str, ...]) -> None:
         self.drop(part)
         if not self.closed:
-            self.end_reason, self.text = part.end_reason, part.text
-            self.listener.session_lost(part.end_reason, names, part.text)
+            self.end_reason, self.reason_text = part.end_reason, part.reason_text
+            self.listener.session_lost(part.end_reason, names, part.reason_text)
 
     def revoke(self, text: str) -> list[tuple[GroupClient, int]]:
         """Invalidate the session because this client is about to end it by id. Return the leases that the caller must
@@ -116,7 +116,7 @@ class SessionCore:
         """End the session and release all its locks. The waiter completes when every group has confirmed this."""
         self.closed = True
         if self.core.closed:
-            settle(waiter)
+            complete(waiter)
             return
         if waiter is not None:
             self._end_waiters.append(waiter)
@@ -130,7 +130,7 @@ class SessionCore:
         if self.closed and not self._parts:
             waiters, self._end_waiters = self._end_waiters, []
             for waiter in waiters:
-                settle(waiter)
+                complete(waiter)
 
     def _on_end_timeout(self, waiter: Waiter, due_ms: float) -> None:
         if waiter not in self._end_waiters:
@@ -148,7 +148,7 @@ class SessionCore:
             ),
         )
 
-    def end_failed(self, error: HoldfastError) -> None:
+    def on_end_failed(self, error: HoldfastError) -> None:
         waiters, self._end_waiters = self._end_waiters, []
         for waiter in waiters:
             fail(waiter, error)
@@ -162,7 +162,7 @@ class SessionPart(LockLease):
 
     __slots__ = (
         "_active_holds",
-        "_deferred",
+        "_deferred_acquires",
         "_ending",
         "_fetched_tokens",
         "_holds",
@@ -170,7 +170,7 @@ class SessionPart(LockLease):
         "_opening",
         "_quota_retries",
         "_timeout_message",
-        "_unreleased",
+        "_unreleased_holds",
         "session",
     )  # fmt: skip
 
@@ -181,12 +181,12 @@ class SessionPart(LockLease):
         """The holds by token. A token has several holds if the lock is held reentrantly."""
         self._active_holds: dict[Hold, None] = {}
         """The holds that are requesting, awaiting or holding a lock under this lease."""
-        self._unreleased: dict[Hold, float] = {}
+        self._unreleased_holds: dict[Hold, float] = {}
         """The lost holds whose holders may still be cleaning up, each with the last deadline that it knew.
 
         The lease must outlast them, because ending it would pass their locks on at once.
         """
-        self._deferred: dict[Hold, int] = {}
+        self._deferred_acquires: dict[Hold, int] = {}
         """The acquires that are waiting for the group to open this lease, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
         self._losses: OrderedDict[int, tuple[int, Reason, str]] = OrderedDict()
@@ -208,7 +208,7 @@ class SessionPart(LockLease):
 
     @property
     def needs_renewal(self) -> bool:
-        is_used = bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased)
+        is_used = bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased_holds)
         return is_used and not self._ending
 
     # Opening.
@@ -225,7 +225,7 @@ class SessionPart(LockLease):
         if self.number and not self._ending:
             hold.issue(self.number, wait_ms)
             return
-        self._deferred[hold] = wait_ms
+        self._deferred_acquires[hold] = wait_ms
         hold.start_deadline_timer()
         if self._timeout_message:
             # The pending request does not time out a second time.
@@ -234,12 +234,12 @@ class SessionPart(LockLease):
             self._open()
 
     def _fail_if_waiting(self, hold: Hold, attempt: int) -> None:
-        if self._timeout_message and hold in self._deferred and hold.attempt == attempt:
+        if self._timeout_message and hold in self._deferred_acquires and hold.attempt == attempt:
             hold.refuse(self.session.refusal() if self.session.core.closing else Unavailable(self._timeout_message))
 
     def _open(self) -> None:
         self._opening = True
-        self.group.opening[self] = None
+        self.group.opening_leases[self] = None
         options = Options(session=self.session.id, metadata=self.session.metadata)
         self.group.writes.call(self, OPEN, ttl_ms=self.ttl_ms, options=options)
 
@@ -251,7 +251,7 @@ class SessionPart(LockLease):
             self._on_open_refused(status, detail)
             return
         self._opening = False
-        self.group.opening.pop(self, None)
+        self.group.opening_leases.pop(self, None)
         self.number = seq
         self.until_ms = valid_until(sent_ms, deadline_ms)
         self.renewed_ms = sent_ms
@@ -260,9 +260,9 @@ class SessionPart(LockLease):
             self._send_end()
             return
         self.schedule()
-        if sent_ms < self.group.runtime.jumped_ms:
+        if sent_ms < self.group.runtime.clock_jumped_at_ms:
             self.distrust_deadline()
-        deferred, self._deferred = self._deferred, {}
+        deferred, self._deferred_acquires = self._deferred_acquires, {}
         for hold, wait_ms in deferred.items():
             if hold in self._active_holds:
                 hold.issue(seq, wait_ms)
@@ -275,7 +275,7 @@ class SessionPart(LockLease):
             core.after(pause_ms, self._open_again)
             return
         self._opening = False
-        self.group.opening.pop(self, None)
+        self.group.opening_leases.pop(self, None)
         if self._ending:
             self._finish_ending()
         else:
@@ -284,13 +284,13 @@ class SessionPart(LockLease):
     def _open_again(self) -> None:
         if self._ending or self.group.runtime.closing:
             self._opening = False
-            self.group.opening.pop(self, None)
+            self.group.opening_leases.pop(self, None)
             self._finish_ending()
         else:
             self._open()
 
     def _refuse_deferred(self, error: HoldfastError) -> None:
-        deferred, self._deferred = self._deferred, {}
+        deferred, self._deferred_acquires = self._deferred_acquires, {}
         if not self._opening and not self._ending:
             self.session.drop(self)
         for hold in deferred:
@@ -305,20 +305,20 @@ class SessionPart(LockLease):
     def attach(self, hold: Grant) -> None:
         assert isinstance(hold, Hold)
         self._holds[hold.token] = (*self._holds.get(hold.token, ()), hold)
-        self.group.held[hold.token] = self
+        self.group.leases_by_token[hold.token] = self
 
     def detach(self, hold: Grant) -> None:
         assert isinstance(hold, Hold)
         self._active_holds.pop(hold, None)
-        self._deferred.pop(hold, None)
+        self._deferred_acquires.pop(hold, None)
         if hold.state is LOST:
-            self._unreleased[hold] = self.until_ms
+            self._unreleased_holds[hold] = self.until_ms
         others = tuple(other for other in self._holds.get(hold.token, ()) if other is not hold)
         if others:
             self._holds[hold.token] = others
         else:
             self._holds.pop(hold.token, None)
-            self.group.held.pop(hold.token, None)
+            self.group.leases_by_token.pop(hold.token, None)
 
     def on_unused(self) -> None:
         """End this lease, because no lock has been held or awaited under it for a third of the TTL."""
@@ -332,14 +332,14 @@ class SessionPart(LockLease):
 
     def schedule(self) -> None:
         due_ms = self.renewal_ms
-        if self._pending_ttl_ms or self._fetching or due_ms > self.until_ms:
+        if self._pending_ttl_ms or self._is_fetching_holds or due_ms > self.until_ms:
             due_ms = self.until_ms
-        self.group.wheel.add(self, due_ms)
+        self.group.lease_timers.add(self, due_ms)
 
     def on_timer(self, now_ms: float) -> None:
-        for hold, until_ms in list(self._unreleased.items()):
+        for hold, until_ms in list(self._unreleased_holds.items()):
             if hold.state is not LOST or until_ms <= now_ms:
-                del self._unreleased[hold]
+                del self._unreleased_holds[hold]
         super().on_timer(now_ms)
 
     def on_response(
@@ -359,13 +359,13 @@ class SessionPart(LockLease):
         if kind == OPEN:
             if isinstance(error, Rejected):
                 self._opening = False
-                self.group.opening.pop(self, None)
+                self.group.opening_leases.pop(self, None)
             else:
                 error = Unavailable(f"the session could not be opened: {error}")
             self._timeout_message = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif kind == END:
-            self.session.end_failed(error)
+            self.session.on_end_failed(error)
             if isinstance(error, Rejected):
                 self.group.runtime.after(RETRY_MS_MAX, self._end_again)
             if not isinstance(error, ClientClosed):
@@ -435,7 +435,7 @@ class SessionPart(LockLease):
         active_holds = list(self._active_holds)
         self.session.on_part_lost(self, names)
         for hold in active_holds:
-            hold.on_lease_ended(self.end_reason, self.text)
+            hold.on_lease_ended(self.end_reason, self.reason_text)
 
     def on_local_expiry(self) -> None:
         # End the lease in the group too, so that it cannot receive grants that the client would not notice.
@@ -456,12 +456,12 @@ class SessionPart(LockLease):
             self._finish_ending()
 
     def _send_end(self) -> None:
-        self.group.wheel.discard(self)
+        self.group.lease_timers.discard(self)
         self.group.leases.pop(self.number, None)
         self.group.writes.call(self, END, "", self.number)
 
     def _finish_ending(self) -> None:
-        deferred, self._deferred = self._deferred, {}
+        deferred, self._deferred_acquires = self._deferred_acquires, {}
         if deferred:
             self.session.reopen(self, deferred)
         else:

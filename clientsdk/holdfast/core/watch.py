@@ -26,7 +26,7 @@ from holdfast.protocol.messages import Msg, Refusal, WatchRequest, decode_watche
 from .call import Call
 from .client import ClientCore
 from .refusals import refusal
-from .runtime import RETRY_MS_MAX, Waiter, fail, settle
+from .runtime import RETRY_MS_MAX, Waiter, complete, fail
 
 _TRANSIENT_CODES: Final = frozenset({Code.MOVED, Code.NO_SUCH_GROUP, Code.OVERLOADED, Code.UNAVAILABLE, Code.THROTTLED})
 """The transient error codes, after which the watch is retried."""
@@ -105,7 +105,7 @@ class Watch:
     @property
     def unread_groups(self) -> list[int]:
         """The groups whose initial state has not been read yet."""
-        return [part.group for part in self._parts if not part.is_read]
+        return [part.group for part in self._parts if not part.has_initial_state]
 
     def groups(self) -> list[int]:
         """Return the groups that own the watched names."""
@@ -135,7 +135,7 @@ class Watch:
         for part in self._parts:
             part.catch_up()
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """Subscribe again over a new connection, whose router does not know this watch."""
         for part in self._parts:
             part.subscribe()
@@ -159,11 +159,11 @@ class Watch:
 
     def _wake(self) -> None:
         if self._waiter is not None and self.changed:
-            settle(self._waiter)
+            complete(self._waiter)
         elif self._waiter is not None and self._error is not None:
             fail(self._waiter, self._error)
         elif self._waiter is not None and not self.lives:
-            settle(self._waiter)
+            complete(self._waiter)
 
 
 class _Part:
@@ -173,16 +173,16 @@ class _Part:
         self._watch = watch
         self._core = watch.core
         self.group = group
-        self.is_read = False
+        self.has_initial_state = False
         self._request_id = 0
-        self._reported: dict[str, bytes] = {}
+        self._reported_digests: dict[str, bytes] = {}
         """The digest of the last reported state of each lock. A prefix watch drops a lock from here once it is free
         again."""
-        self._pushed: set[str] = set()
+        self._pushed_names: set[str] = set()
         """The locks for which a change was pushed since the current read started. The read may return older states for
         them."""
         self._scan: _Scan | None = None
-        self._is_behind = False
+        self._needs_rescan = False
         """Whether the group must be read again after the next slot table, because names may have moved to it."""
         self._is_closed = False
         self.subscribe()
@@ -206,20 +206,20 @@ class _Part:
         """Unsubscribe from this shard group, and forget the locks that were reported from it."""
         self.unsubscribe()
         self._is_closed = True
-        self._core.watched_names -= len(self._reported)
-        self._reported.clear()
+        self._core.watched_names -= len(self._reported_digests)
+        self._reported_digests.clear()
 
     def transfer_moved(self, parts: dict[int, _Part]) -> None:
         """Give the digests of the locks that now belong to other groups to the ``parts`` of those groups."""
-        for name in [name for name in self._reported if not self._owns(name)]:
+        for name in [name for name in self._reported_digests if not self._owns(name)]:
             owner = parts[self._core.group_of(name).number]
-            owner._reported[name] = self._reported.pop(name)
-            owner._is_behind = True
+            owner._reported_digests[name] = self._reported_digests.pop(name)
+            owner._needs_rescan = True
 
     def catch_up(self) -> None:
         """Read the group again if it has gained reported locks, or has shown locks before the table gave them to it."""
-        is_behind, self._is_behind = self._is_behind, False
-        if is_behind and (self.is_read or self._scan is not None):
+        is_behind, self._needs_rescan = self._needs_rescan, False
+        if is_behind and (self.has_initial_state or self._scan is not None):
             self._read()
 
     def _owns(self, name: str) -> bool:
@@ -242,9 +242,9 @@ class _Part:
             self._read()
         for view in pushed.views:
             if self._scan is not None:
-                self._pushed.add(view.name)
-                if not (self._scan.cursor or self._scan.unlisted):
-                    self._scan.held_back[view.name] = view
+                self._pushed_names.add(view.name)
+                if not (self._scan.cursor or self._scan.unlisted_names):
+                    self._scan.deferred_views[view.name] = view
                     continue
             self._report_if_changed(view)
 
@@ -264,7 +264,7 @@ class _Part:
 
     def _read(self) -> None:
         """Start a new read of all watched names. Results of earlier reads are ignored from now on."""
-        self._pushed.clear()
+        self._pushed_names.clear()
         self._scan = _Scan(self, "" if self._watch.prefix else None)
         self._issue(self._scan)
 
@@ -282,7 +282,7 @@ class _Part:
     def on_view(self, scan: _Scan, view: LockView) -> None:
         if scan is self._scan:
             self._report_views(scan, [view])
-            self.is_read = True
+            self.has_initial_state = True
             self._scan = None
 
     def on_page(self, scan: _Scan, page: LockPage) -> None:
@@ -302,14 +302,16 @@ class _Part:
         Such a lock has become free. But if it had marks, it may instead have moved with them, ahead of the new slot
         table. It is then read by its name, from whichever group has it.
         """
-        for name in [name for name in self._reported if name not in scan.seen and name not in self._pushed]:
-            if len(self._reported.get(name, b"")) > _DIGEST_BYTES:
-                scan.unlisted.add(name)
+        for name in [
+            name for name in self._reported_digests if name not in scan.seen and name not in self._pushed_names
+        ]:
+            if len(self._reported_digests.get(name, b"")) > _DIGEST_BYTES:
+                scan.unlisted_names.add(name)
                 self._look_up(scan, name)
             else:
                 self._report_if_changed(LockView(name, 0, 0, []))
-        self.is_read = True
-        if not scan.unlisted:
+        self.has_initial_state = True
+        if not scan.unlisted_names:
             self._scan = None
 
     def _look_up(self, scan: _Scan, name: str) -> None:
@@ -319,16 +321,16 @@ class _Part:
     def on_lookup(self, scan: _Scan, view: LockView) -> None:
         if scan is self._scan:
             self._report_views(scan, [view])
-            scan.unlisted.discard(view.name)
-            if not scan.unlisted:
+            scan.unlisted_names.discard(view.name)
+            if not scan.unlisted_names:
                 self._scan = None
 
     def _report_views(self, scan: _Scan, views: list[LockView]) -> None:
-        held_back, scan.held_back = scan.held_back, {}
-        for view in held_back.values():
+        deferred_views, scan.deferred_views = scan.deferred_views, {}
+        for view in deferred_views.values():
             self._report_if_changed(view)
         for view in views:
-            if view.name not in self._pushed:
+            if view.name not in self._pushed_names:
                 self._report_if_changed(view)
 
     def on_error(self, scan: _Scan, error: BaseException, name: str = "") -> None:
@@ -343,17 +345,17 @@ class _Part:
 
     def _report_if_changed(self, view: LockView) -> None:
         if self._watch.prefix and not self._owns(view.name):
-            self._is_behind = True
+            self._needs_rescan = True
             return
         digest = _digest(view)
-        previous = self._reported.get(view.name, _FREE_DIGEST if self._watch.prefix else None)
+        previous = self._reported_digests.get(view.name, _FREE_DIGEST if self._watch.prefix else None)
         if digest == previous or not self._watch.lives:
             return
         if digest == _FREE_DIGEST and self._watch.prefix:
-            del self._reported[view.name]
+            del self._reported_digests[view.name]
             self._core.watched_names -= 1
-        elif view.name in self._reported or self._reserve_name():
-            self._reported[view.name] = digest
+        elif view.name in self._reported_digests or self._reserve_name():
+            self._reported_digests[view.name] = digest
         else:
             return
         self._watch.add_change(view)
@@ -376,9 +378,9 @@ class _Scan:
         self.cursor = cursor
         """The cursor of the next page, or None when watching a single name."""
         self.seen: set[str] = set()
-        self.unlisted: set[str] = set()
+        self.unlisted_names: set[str] = set()
         """The locks that the last page has left in doubt, and that are being read by name."""
-        self.held_back: dict[str, LockView] = {}
+        self.deferred_views: dict[str, LockView] = {}
         """The latest lock states that were pushed before the read got its first response.
 
         They are not reported yet. Until that response, this router may lag behind the previous router, so the watcher

@@ -28,7 +28,7 @@ class WriteChannel(Channel):
     """The channel for writes. Writes get consecutive sequence numbers, and are retried with the same numbers until they
     get a response."""
 
-    message: int = Msg.OPS
+    message_kind: int = Msg.OPS
 
     def __init__(self, runtime: Runtime, group: int, on_unregistered: Callable[[], None]) -> None:
         super().__init__(runtime, group)
@@ -41,7 +41,7 @@ class WriteChannel(Channel):
         """
         self._split_batches: dict[Batch, None] = {}
         """The batches without a response that were split from other batches and kept their sequence numbers."""
-        self._pinned: dict[int, None] = {}
+        self._pinned_seqs: dict[int, None] = {}
         """The sequence numbers of acquires whose CANCEL has no response yet. The watermark must not advance past
         them."""
         self.lazy_releases: dict[str, OperationCaller] = {}
@@ -54,7 +54,12 @@ class WriteChannel(Channel):
         """
         runtime = self._runtime
         self.lazy_releases[name] = caller
-        if (self.waiting and not self._is_deferring) or self.throttled_until_ms or self.order.queues or runtime.closing:
+        if (
+            (self.has_unsent and not self._is_deferring)
+            or self.throttled_until_ms
+            or self.order.queues
+            or runtime.closing
+        ):
             return self.call(caller, RELEASE, name, 0, token)
         now_ms = runtime.clock()
         open_ms = runtime.timeout_ms / BATCH_OPEN_DIVISOR
@@ -65,7 +70,9 @@ class WriteChannel(Channel):
             runtime.wake(now_ms + open_ms)
         batch.add(caller, RELEASE, name, 0, token, 0, 0, None)
         self._is_deferring = True
-        due_ms = runtime.deferred[self] = min(now_ms + min(within_ms, open_ms), runtime.deferred.get(self, inf))
+        due_ms = runtime.deferred_channels[self] = min(
+            now_ms + min(within_ms, open_ms), runtime.deferred_channels.get(self, inf)
+        )
         if batch.full or not runtime.may_defer:
             self.stop_deferring()
         elif runtime.wakes_for_deferred:
@@ -81,7 +88,7 @@ class WriteChannel(Channel):
         if owner is self:
             return
         owner.order.queues[name] = self.order.queues.pop(name)
-        parked = self._parked.pop(name, None)
+        parked = self._parked_batches.pop(name, None)
         if parked is not None:
             for caller, kind in zip(parked.callers, parked.kinds, strict=True):
                 caller.on_response(kind, _MOVED, 0, 0, None, 0, 0.0)
@@ -95,7 +102,7 @@ class WriteChannel(Channel):
         self.next_seq = 1
         self._unanswered = {}
         self._split_batches = {}
-        self._pinned = {}
+        self._pinned_seqs = {}
 
     def unregister(self) -> None:
         """Discard the client number, which the group no longer knows.
@@ -104,8 +111,14 @@ class WriteChannel(Channel):
         """
         self.stop_deferring()
         self.set_client(0)
-        queue = (*self.urgent, *self.queue, *self._parked.values())
-        self.queue, self.urgent, self._open_batch, self._open_urgent, self._parked = deque(), deque(), None, None, {}
+        queue = (*self.urgent_queue, *self.queue, *self._parked_batches.values())
+        self.queue, self.urgent_queue, self._open_batch, self._open_urgent_batch, self._parked_batches = (
+            deque(),
+            deque(),
+            None,
+            None,
+            {},
+        )
         for batch in queue:
             for caller, kind in zip(batch.callers, batch.kinds, strict=True):
                 caller.on_response(kind, _UNREGISTERED, 0, 0, None, 0, 0.0)
@@ -115,19 +128,19 @@ class WriteChannel(Channel):
         watermark = next(iter(self._unanswered)) if self._unanswered else self.next_seq
         if self._split_batches:
             watermark = min(watermark, *(part.seqs[0] for part in self._split_batches))
-        return min(watermark, *self._pinned) if self._pinned else watermark
+        return min(watermark, *self._pinned_seqs) if self._pinned_seqs else watermark
 
     def _is_low_on_seqs(self) -> bool:
         return self.next_seq + OPERATIONS_PER_BATCH_MAX > self.watermark + ANSWERS_PER_CLIENT_MAX
 
     def pin(self, seq: int) -> None:
-        self._pinned[seq] = None
+        self._pinned_seqs[seq] = None
 
     def unpin(self, seq: int) -> None:
-        self._pinned.pop(seq, None)
+        self._pinned_seqs.pop(seq, None)
 
     def is_pinned(self, seq: int) -> bool:
-        return seq in self._pinned
+        return seq in self._pinned_seqs
 
     def is_awaited(self, seq: int) -> bool:
         """Return whether the operation ``seq`` was sent and has no response yet."""
@@ -164,7 +177,7 @@ class WriteChannel(Channel):
     def _time_out(self, batch: Batch) -> None:
         """Report :class:`OutcomeUnknown` to the callers, but keep resending the batch until it gets a response."""
         batch.expired = True
-        within = f" within {self._runtime.timeout_ms / 1000:g} s" if self._runtime.refusal is None else ""
+        within = f" within {self._runtime.timeout_ms / 1000:g} s" if self._runtime.login_error is None else ""
         error = OutcomeUnknown(f"no response{within}: {self._runtime.last_error}")
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
             caller.on_error(kind, error)

@@ -105,7 +105,7 @@ class ASGIExchange:
         self, guard: Callable[[], AbstractAsyncContextManager[object]], receive: Receive, send: Send, timeout_s: float
     ) -> None:
         self.has_responded = False
-        self._new_guard = guard
+        self._create_guard = guard
         self._server_receive = receive
         self._server_send = send
         self._timeout_s = timeout_s
@@ -113,15 +113,15 @@ class ASGIExchange:
         self._sharable_guard: SharableGuard | None = None
         self._failure: Exception | None = None
         """The error that has ended the response early. Each further ``send`` raises it."""
-        self._watcher: asyncio.Task[None] | None = None
-        self._client_waits: set[asyncio.Timeout] = set()
-        self._last_send: asyncio.Task[None] | None = None
-        self._unsent: deque[Message] = deque()
+        self._token_watch_task: asyncio.Task[None] | None = None
+        self._client_io_timeouts: set[asyncio.Timeout] = set()
+        self._last_send_task: asyncio.Task[None] | None = None
+        self._unsent_messages: deque[Message] = deque()
         self._bytes_to_buffer = 0
         self._status = 0
         self._is_error_page = False
         self._bytes_left: int | None = None
-        self._is_complete = False
+        self._is_response_complete = False
         self._has_last_message = False
 
     async def run(self, app: ASGIApplication, scope: Message, body_bytes_max: int) -> None:
@@ -129,19 +129,19 @@ class ASGIExchange:
             check_body_size(parse_int_header(header_of(scope, b"content-length")) or 0, body_bytes_max)
             if (header_of(scope, b"expect") or "").lower() == "100-continue":
                 with refusing_if_busy():
-                    async with self._new_guard():  # refuse a late request before its upload
+                    async with self._create_guard():  # refuse a late request before its upload
                         pass
             if not await self._body.receive_all(self._server_receive, body_bytes_max, self._timeout_s):
                 return
             error = await self._run_guarded(app, scope)
-            if self._last_send is not None:
-                await self._last_send
-            if self._failure is None and (self._is_complete or error is None):
+            if self._last_send_task is not None:
+                await self._last_send_task
+            if self._failure is None and (self._is_response_complete or error is None):
                 await self._flush()
             if error := error or self._failure:
                 raise error
         finally:
-            for task in (self._watcher, self._last_send):
+            for task in (self._token_watch_task, self._last_send_task):
                 if task is not None:
                     task.cancel()
             await self._body.close()
@@ -149,7 +149,7 @@ class ASGIExchange:
     async def _run_guarded(self, app: ASGIApplication, scope: Message) -> Exception | None:
         """Run the application. Return its error if the client should still get the response, and raise any other
         error."""
-        guard, app_error = self._new_guard(), None
+        guard, app_error = self._create_guard(), None
         if isinstance(guard, SharableGuard):
             self._sharable_guard = guard
         try:
@@ -160,7 +160,7 @@ class ASGIExchange:
                     await app(scope, self._receive, self._send)
                 except Exception as error:
                     app_error = error
-                    if self._sharable_guard is None or self._is_error_page or not self._is_complete:
+                    if self._sharable_guard is None or self._is_error_page or not self._is_response_complete:
                         raise  # a transaction must roll back
                     return error
         except Exception as error:
@@ -182,16 +182,16 @@ class ASGIExchange:
         if self._failure is not None:
             raise self._failure
         self._track_response(message)
-        self._unsent.append(message)
+        self._unsent_messages.append(message)
         is_start = message["type"] == "http.response.start"
-        if self._is_error_page and (is_start or self._is_complete):
+        if self._is_error_page and (is_start or self._is_response_complete):
             pass  # Starlette raises the error after its page: a transaction must see it, and TokenTooOld becomes 409
         elif self._sharable_guard is not None:
             if is_start:
                 await in_thread(self._sharable_guard.share)
-                self._watcher = asyncio.create_task(self._watch_for_newer_token(self._sharable_guard))
+                self._token_watch_task = asyncio.create_task(self._watch_for_newer_token(self._sharable_guard))
             await self._flush_until_superseded()
-        elif not self._is_complete and self._bytes_to_buffer <= 0 and not is_start:
+        elif not self._is_response_complete and self._bytes_to_buffer <= 0 and not is_start:
             async with _deadline(self._timeout_s):
                 await self._flush()
 
@@ -208,24 +208,24 @@ class ASGIExchange:
             if self._bytes_left is not None:
                 self._bytes_left -= size
             self._has_last_message = not message.get("more_body")
-            self._is_complete = self._is_complete or self._has_last_message or self._bytes_left == 0
+            self._is_response_complete = self._is_response_complete or self._has_last_message or self._bytes_left == 0
 
     async def _flush(self, after: Awaitable[None] | None = None) -> None:
         if after is not None:
             await after
-        while self._unsent:
-            message = self._unsent.popleft()
+        while self._unsent_messages:
+            message = self._unsent_messages.popleft()
             self.has_responded = self.has_responded or message["type"] == "http.response.start"
             await self._server_send(message)
 
     async def _flush_until_superseded(self) -> None:
         """Send the response, but do not let a client that is not reading delay a request with a newer token."""
-        if self._is_complete and self._watcher is not None:
+        if self._is_response_complete and self._token_watch_task is not None:
             # The end of a response is never cut off. If the client is slow, it is sent after the guard has ended.
-            self._last_send = send_task = asyncio.create_task(self._flush(after=self._last_send))
-            await asyncio.wait([send_task, self._watcher], return_when=asyncio.FIRST_COMPLETED)
+            self._last_send_task = send_task = asyncio.create_task(self._flush(after=self._last_send_task))
+            await asyncio.wait([send_task, self._token_watch_task], return_when=asyncio.FIRST_COMPLETED)
             if send_task.done():
-                self._last_send = None
+                self._last_send_task = None
                 send_task.result()
             return
         async with self._until_superseded():
@@ -242,13 +242,13 @@ class ASGIExchange:
         wait = asyncio.timeout(None)
         try:
             async with wait:
-                self._client_waits.add(wait)
+                self._client_io_timeouts.add(wait)
                 yield
         except TimeoutError:
             if not wait.expired():
                 raise
         finally:
-            self._client_waits.discard(wait)
+            self._client_io_timeouts.discard(wait)
 
     async def _watch_for_newer_token(self, guard: SharableGuard) -> None:
         """Return once a request with a newer token has waited long enough. End the response if it is still
@@ -260,7 +260,7 @@ class ASGIExchange:
                 await in_thread(guard.check)
         except (TokenTooOld, OSError, ValueError) as error:
             await asyncio.sleep(_GRACE_S)
-            if not self._is_complete:
+            if not self._is_response_complete:
                 self._failure = error
-                for wait in self._client_waits:
+                for wait in self._client_io_timeouts:
                     wait.reschedule(0)

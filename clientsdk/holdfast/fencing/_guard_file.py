@@ -125,14 +125,14 @@ class Admission:
         self._resource = resource
         self._pid = os.getpid()
         self._mutex = threading.Lock()
-        self._user_count = 1
+        self._ref_count = 1
         self._exclusive = True
         self._is_first_token = False
-        self._locks: list[_LockFile] = []
+        self._lock_files: list[_LockFile] = []
 
     @property
-    def draft(self) -> Path:
-        return self._draft_at(len(self._locks) - 1)
+    def temp_path(self) -> Path:
+        return self._temp_path_at(len(self._lock_files) - 1)
 
     @property
     def is_inherited(self) -> bool:
@@ -140,18 +140,18 @@ class Admission:
 
     @property
     def is_held(self) -> bool:
-        return self._user_count > 0 and not self.is_inherited
+        return self._ref_count > 0 and not self.is_inherited
 
     def acquire(self, token: int) -> None:
         """Take the exclusive lock and record ``token``. Raise :class:`Busy` or ``TokenTooOld`` with nothing held."""
         try:
-            self._lock_first_free_level(token)
-            newest = self.check(token)
-            if len(self._locks) > 1:
+            self._lock_first_free_file(token)
+            newest_token = self.check(token)
+            if len(self._lock_files) > 1:
                 os.close(os.open(self.file.parent, os.O_RDONLY))  # makes an NFS client check its cached names
-            self._clear_drafts(revoke=token > newest)
-            self._record_token(token, newest)
-            if len(self._locks) > 1 and Path(f"{self.file}.use").exists():
+            self._delete_temp_files(revoke=token > newest_token)
+            self._record_token(token, newest_token)
+            if len(self._lock_files) > 1 and Path(f"{self.file}.use").exists():
                 self._check_sharers(token)
         except BaseException:
             self.leave()
@@ -165,26 +165,26 @@ class Admission:
             if not self.is_held or not self._exclusive:
                 return False
             self._record_token(token, self.check(token))
-            self._user_count += 1
+            self._ref_count += 1
             return True
 
     def leave(self) -> None:
         if self.is_inherited:
             return
         with self._mutex:
-            self._user_count -= 1
-            while not self._user_count and self._locks:
-                self._locks.pop().close()
+            self._ref_count -= 1
+            while not self._ref_count and self._lock_files:
+                self._lock_files.pop().close()
 
     def check(self, token: int) -> int:
         """Return the newest token, or raise ``TokenTooOld`` if it is newer than ``token``."""
-        stored = _read_token(self._locks[0].descriptor)
+        stored = _read_token(self._lock_files[0].descriptor)
         if stored and not stored.isdigit():
             raise ValueError(f"{self.file} holds no fencing token: write the newest one of {self._resource!r} into it")
-        newest = int(stored or b"0")
-        if token < newest:
-            raise TokenTooOld(self._resource, token, newest)
-        return newest
+        newest_token = int(stored or b"0")
+        if token < newest_token:
+            raise TokenTooOld(self._resource, token, newest_token)
+        return newest_token
 
     def check_while_held(self, token: int) -> None:
         """Check ``token`` from a thread that may run after the block has ended."""
@@ -196,15 +196,15 @@ class Admission:
 
     def sync(self) -> None:
         """Sync the token to disk, because the process that recorded it may have died before doing so."""
-        self._locks[0].repair_permissions()
-        fsync(self._locks[0].descriptor)
+        self._lock_files[0].repair_permissions()
+        fsync(self._lock_files[0].descriptor)
         if self._is_first_token:
             sync_directory(self.file.parent)
 
     def allow_takeover(self) -> None:
         """Let a caller with a newer token proceed without waiting. A writer must have created its draft file by now."""
         self._exclusive = False
-        if not self._locks[-1].lock(fcntl.LOCK_SH):
+        if not self._lock_files[-1].lock(fcntl.LOCK_SH):
             raise Busy
 
     def share(self, token: int) -> None:
@@ -212,7 +212,7 @@ class Admission:
         if self.is_inherited:
             return
         with self._mutex:
-            if self._user_count != 1 or not self._exclusive:
+            if self._ref_count != 1 or not self._exclusive:
                 return
             with suppress(Busy, OSError), ExitStack() as on_failure:
                 sharers_file = self._open(".use")
@@ -221,11 +221,11 @@ class Admission:
                     return
                 _write_token(sharers_file.descriptor, token)
                 on_failure.pop_all()
-                self._locks.insert(1, sharers_file)
+                self._lock_files.insert(1, sharers_file)
                 self._exclusive = False
-                self._locks[0].lock(fcntl.LOCK_SH)
-                while len(self._locks) > 2:
-                    self._locks.pop().close()
+                self._lock_files[0].lock(fcntl.LOCK_SH)
+                while len(self._lock_files) > 2:
+                    self._lock_files.pop().close()
 
     def _open(self, suffix: str) -> _LockFile:
         try:
@@ -235,38 +235,38 @@ class Admission:
                 raise Busy from None  # a user who cannot write to the directory waits until the guard file is free
             raise
 
-    def _lock_first_free_level(self, token: int) -> None:
+    def _lock_first_free_file(self, token: int) -> None:
         while True:
-            level = self._open(f".{len(self._locks)}" if self._locks else "")
-            self._locks.append(level)
-            if level.lock(fcntl.LOCK_EX):
+            lock_file = self._open(f".{len(self._lock_files)}" if self._lock_files else "")
+            self._lock_files.append(lock_file)
+            if lock_file.lock(fcntl.LOCK_EX):
                 return
-            if not level.lock(fcntl.LOCK_SH):
-                newest = _read_token(self._locks[0].descriptor)
-                raise BusyWithoutOlderToken if newest.isdigit() and int(newest) >= token else Busy
+            if not lock_file.lock(fcntl.LOCK_SH):
+                newest_token = _read_token(self._lock_files[0].descriptor)
+                raise BusyWithoutOlderToken if newest_token.isdigit() and int(newest_token) >= token else Busy
 
-    def _draft_at(self, level: int) -> Path:
-        return Path(f"{self.file}.{level}.new")
+    def _temp_path_at(self, lock_index: int) -> Path:
+        return Path(f"{self.file}.{lock_index}.new")
 
-    def _clear_drafts(self, revoke: bool) -> None:
+    def _delete_temp_files(self, revoke: bool) -> None:
         """Make sure that no writer admitted earlier can still rename its draft file. Any existing draft has the newest
         token."""
         if self._target is None:
             return
         with suppress(OSError):
-            self.draft.unlink()  # if it exists, its writer was killed
-        for level in range(len(self._locks) - 1):
-            if not revoke and self._draft_at(level).exists():
+            self.temp_path.unlink()  # if it exists, its writer was killed
+        for lock_index in range(len(self._lock_files) - 1):
+            if not revoke and self._temp_path_at(lock_index).exists():
                 raise BusyWithoutOlderToken
             try:
-                self._draft_at(level).unlink(missing_ok=True)
+                self._temp_path_at(lock_index).unlink(missing_ok=True)
             except PermissionError:
                 raise Busy from None
 
-    def _record_token(self, token: int, newest: int) -> None:
-        if token > newest:
-            _write_token(self._locks[0].descriptor, token)
-            self._is_first_token = self._is_first_token or not newest
+    def _record_token(self, token: int, newest_token: int) -> None:
+        if token > newest_token:
+            _write_token(self._lock_files[0].descriptor, token)
+            self._is_first_token = self._is_first_token or not newest_token
 
     def _check_sharers(self, token: int) -> None:
         sharers_file = self._open(".use")

@@ -11,8 +11,8 @@ from typing import Final
 
 from holdfast._util.arguments import warn
 
-_ACL: Final = "system.posix_acl_access"
-_BOUND_TO_CONTENT: Final = {"security.capability", "security.ima", "security.evm"}
+_ACL_XATTR: Final = "system.posix_acl_access"
+_CONTENT_DEPENDENT_XATTRS: Final = {"security.capability", "security.ima", "security.evm"}
 """The extended attributes that depend on a file's content. An ordinary write would also drop or recompute them."""
 
 
@@ -25,9 +25,9 @@ def copy_permissions(source: Path, descriptor: int) -> None:
     _set_owner(descriptor, old.st_uid, old.st_gid)
     if sys.platform == "linux" and hasattr(os, "listxattr"):
         with suppress(OSError):
-            os.removexattr(descriptor, _ACL)  # inherited from the directory
+            os.removexattr(descriptor, _ACL_XATTR)  # inherited from the directory
         with suppress(OSError):
-            for name in sorted(set(os.listxattr(source)) - _BOUND_TO_CONTENT, key=_ACL.__eq__):
+            for name in sorted(set(os.listxattr(source)) - _CONTENT_DEPENDENT_XATTRS, key=_ACL_XATTR.__eq__):
                 _copy_attribute(source, descriptor, name)  # the ACL comes last, because it may deny further changes
     new, mode = os.fstat(descriptor), stat.S_IMODE(old.st_mode)
     if new.st_uid != old.st_uid:
@@ -70,7 +70,7 @@ def grant_to_writers(descriptor: int, path: Path, target: Path | None, created: 
     _set_owner(descriptor, owner, group_writable[1] if group_writable else templates[0][1].st_gid if created else -1)
     if group_writable:
         if hasattr(os, "getxattr"):
-            _copy_attribute(group_writable[0], descriptor, _ACL)
+            _copy_attribute(group_writable[0], descriptor, _ACL_XATTR)
         if (
             os.fstat(descriptor).st_gid != group_writable[1]
             and not wanted_mode & stat.S_IWOTH
@@ -129,6 +129,6 @@ def _copy_attribute(source: Path, descriptor: int, name: str) -> None:
 
 def _has_acl(descriptor: int) -> bool:
     try:
-        return hasattr(os, "getxattr") and bool(os.getxattr(descriptor, _ACL))
+        return hasattr(os, "getxattr") and bool(os.getxattr(descriptor, _ACL_XATTR))
     except OSError:
         return False

@@ -12,14 +12,14 @@ from holdfast.fencing._redis_commands import Command, keyword
 
 _EXACT_BITS: Final = 53
 _LOW_BITS: Final = 32
-_COUNTERS: Final = {"DECR", "DECRBY", "HINCRBY", "INCR", "INCRBY"}
-_BITFIELDS: Final = {"BITFIELD", "BITFIELD_RO"}
+_COUNTER_COMMANDS: Final = {"DECR", "DECRBY", "HINCRBY", "INCR", "INCRBY"}
+_BITFIELD_COMMANDS: Final = {"BITFIELD", "BITFIELD_RO"}
 _OPERATION_WORDS: Final = {"GET": 3, "SET": 4, "INCRBY": 4, "OVERFLOW": 2}
 
 
 def with_exact_reads(command: Command) -> Command:
     """Return the command to send in place of ``command``. :func:`exact_reply` converts its reply back."""
-    if keyword(command[0]) not in _BITFIELDS:
+    if keyword(command[0]) not in _BITFIELD_COMMANDS:
         return command
     words = list(command[:2])
     for operation, half_reads in _bitfield_operations(command):
@@ -31,9 +31,9 @@ def with_exact_reads(command: Command) -> Command:
 def exact_reply(command: Command, reply: Any) -> Any:
     """Return the reply that Redis gives outside a script. Raise OverflowError if only a rounded one is known."""
     name = keyword(command[0])
-    if name in _COUNTERS:
+    if name in _COUNTER_COMMANDS:
         return int(reply)
-    if name in _BITFIELDS:
+    if name in _BITFIELD_COMMANDS:
         return list(_bitfield_values(command, iter(reply)))
     if _is_rounded(reply):
         raise OverflowError

@@ -52,7 +52,7 @@ class WSGIExchange:
 
     def __init__(self, guard: Callable[[], AbstractContextManager[object]], start_response: StartResponse) -> None:
         self.has_responded = False
-        self._new_guard = guard
+        self._create_guard = guard
         self._server_start_response = start_response
         self._server_write: Callable[[bytes], object] | None = None
         self._guard_stack = ExitStack()
@@ -70,7 +70,7 @@ class WSGIExchange:
         self._close_iterable: Callable[[], object] | None = None
         self._chunks: Iterator[bytes] | None = None
         self._is_finished = False
-        self._unsent: deque[bytes] = deque()
+        self._unsent_chunks: deque[bytes] = deque()
         self._deferred_error: Exception | None = None
 
     def start(self, app: WSGIApplication, environ: WSGIEnvironment, body_bytes_max: int) -> Iterable[bytes]:
@@ -83,7 +83,7 @@ class WSGIExchange:
             self._enter_guard()
             result = app(environ, self._start_response)
             self._close_iterable = getattr(result, "close", None)
-            if self._adopt_file(result, environ.get("wsgi.file_wrapper")):
+            if self._try_file_passthrough(result, environ.get("wsgi.file_wrapper")):
                 self._yield_to_server()
                 self._send_headers()
                 return result
@@ -95,7 +95,7 @@ class WSGIExchange:
             raise
         if type(result) in (list, tuple):
             self._request_body.close()
-            return list(self._unsent)  # servers derive Content-Length from a list with one element
+            return list(self._unsent_chunks)  # servers derive Content-Length from a list with one element
         return self
 
     def __iter__(self) -> Iterator[bytes]:
@@ -103,7 +103,7 @@ class WSGIExchange:
 
     def __next__(self) -> bytes:
         try:
-            if not self._unsent and self._chunks is not None:
+            if not self._unsent_chunks and self._chunks is not None:
                 self._resume_app()
                 self._pull_chunks()
             self._send_headers()
@@ -113,9 +113,9 @@ class WSGIExchange:
                 self._end(error)
             self._yield_to_server()
             raise
-        if not self._unsent:
+        if not self._unsent_chunks:
             raise StopIteration
-        return self._unsent.popleft()
+        return self._unsent_chunks.popleft()
 
     def close(self) -> None:
         self._end(None if self._chunks is None else GeneratorExit())
@@ -135,11 +135,11 @@ class WSGIExchange:
                 with suppress(TokenTooOld, TimeoutError):
                     self._resume_app()
 
-    def _adopt_file(self, result: Any, wrapper: object) -> bool:
+    def _try_file_passthrough(self, result: Any, wrapper: object) -> bool:
         """Return whether the server may send ``result`` itself, as with sendfile. If so, take over its ``close``."""
         if (
             self._sharable_guard is None
-            or self._unsent
+            or self._unsent_chunks
             or not (isinstance(wrapper, type) and isinstance(result, wrapper))
         ):
             return False
@@ -171,7 +171,7 @@ class WSGIExchange:
         environ["wsgi.input"] = self._request_body
 
     def _enter_guard(self) -> None:
-        guard = self._new_guard()
+        guard = self._create_guard()
         self._sharable_guard = guard if isinstance(guard, SharableGuard) else None
         with refusing_if_busy():
             self._guard_stack.enter_context(guard)
@@ -208,11 +208,11 @@ class WSGIExchange:
                     continue
                 if not self._is_finished:
                     self._exit_guard()  # only the server's thread may close a generator that is still running
-                elif idle_s > _CLOSE_WAIT_S or self._is_superseded():
-                    self._close_early()
+                elif idle_s > _CLOSE_WAIT_S or self._has_newer_token():
+                    self._close_iterable_early()
                     self._exit_guard()
 
-    def _is_superseded(self) -> bool:
+    def _has_newer_token(self) -> bool:
         try:
             self._sharable_guard.check()
         except (TokenTooOld, OSError, ValueError):
@@ -254,14 +254,14 @@ class WSGIExchange:
     def _finish(self) -> None:
         """End the guard after the last chunk, or keep it for ``close``, which runs the application's callbacks."""
         self._is_finished = True
-        may_stall = self._unsent and self._response_bytes > _SOCKET_BUFFER_BYTES
+        may_stall = self._unsent_chunks and self._response_bytes > _SOCKET_BUFFER_BYTES
         if self._close_iterable is None or self._sharable_guard is None or may_stall:
-            self._close_early()
+            self._close_iterable_early()
             self._exit_guard()
         else:
             self._yield_to_server()
 
-    def _close_early(self) -> None:
+    def _close_iterable_early(self) -> None:
         """Close the application's iterable inside the guard. Save any error until the server calls ``close``."""
         close, self._close_iterable = self._close_iterable, None
         try:
@@ -278,8 +278,8 @@ class WSGIExchange:
         return self._response_bytes != self._content_length and self._response_bytes >= self._bytes_to_buffer
 
     def _queue_chunk(self, chunk: bytes) -> None:
-        if chunk or not self._unsent:
-            self._unsent.append(chunk)
+        if chunk or not self._unsent_chunks:
+            self._unsent_chunks.append(chunk)
         self._response_bytes += len(chunk)
 
     def _start_response(
@@ -288,7 +288,7 @@ class WSGIExchange:
         self._start_response_args = (status, headers) if exc_info is None else (status, headers, exc_info)
         if self.has_responded:
             self._server_write = self._server_start_response(*self._start_response_args)  # raises if it is too late
-        self._unsent.clear()
+        self._unsent_chunks.clear()
         self._response_bytes = 0
         lengths = (parse_int_header(str(value)) for name, value in headers if name.lower() == "content-length")
         self._content_length = next(lengths, None)
@@ -309,7 +309,7 @@ class WSGIExchange:
             self._yield_to_server()
             try:
                 self._send_headers()
-                while self._unsent and self._server_write is not None:
-                    self._server_write(self._unsent.popleft())
+                while self._unsent_chunks and self._server_write is not None:
+                    self._server_write(self._unsent_chunks.popleft())
             finally:
                 self._resume_app()

@@ -27,7 +27,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from holdfast._util.arguments import Seconds
-from holdfast._util.blocks import Block, watch_block, watched
+from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
@@ -51,9 +51,9 @@ _PAUSE_S_MAX: Final = 0.04
 
 T = TypeVar("T")
 _random: Final = random.SystemRandom()
-_waiters: Final[WeakValueDictionary[tuple[Path, int], set[_Wait]]] = WeakValueDictionary()
+_waiters: Final[WeakValueDictionary[tuple[Path, int], set[_GuardBackoff]]] = WeakValueDictionary()
 
-_enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
+_enclosing_admissions: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
 """The guard admissions of the enclosing blocks. A nested block shares them, because waiting for them would deadlock."""
 
 
@@ -92,7 +92,7 @@ class Guard:
         self._wait_s = seconds_of(wait, "wait")
         self._target = target
         self._is_synced = False
-        self._blocks: list[Block | None] = []
+        self._with_blocks: list[WithBlock | None] = []
         self._admissions: list[Admission] = []
 
     def __repr__(self) -> str:
@@ -100,24 +100,24 @@ class Guard:
 
     def __enter__(self) -> None:
         block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
-        self._push_admission(self._retry(self._admit_durably))
+        self._push_admission(self._retry(self._acquire_and_sync))
         if block is not None:
             block.clean_up = self._leave_block
-        self._blocks.append(block)
+        self._with_blocks.append(block)
 
-    @watched
+    @detect_skipped_exit
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._leave_block()
 
     async def __aenter__(self) -> None:
-        with closing(_Wait(self)) as wait:
+        with closing(_GuardBackoff(self)) as backoff:
             while True:
-                attempt = executor().submit(copy_context().run, self._admit_durably)
+                attempt = executor().submit(copy_context().run, self._acquire_and_sync)
                 try:
                     self._push_admission(await asyncio.wrap_future(attempt))
                     break
                 except Busy as busy:
-                    await asyncio.sleep(wait.pause_after(busy))
+                    await asyncio.sleep(backoff.pause_after(busy))
                 except asyncio.CancelledError:
                     attempt.add_done_callback(_release_abandoned_attempt)
                     raise
@@ -138,23 +138,25 @@ class Guard:
             admission.check_while_held(self._token)
 
     def _retry(self, attempt: Callable[[], T]) -> T:
-        with closing(_Wait(self)) as wait:
+        with closing(_GuardBackoff(self)) as backoff:
             while True:
                 try:
                     return attempt()
                 except Busy as busy:
-                    pause_s = wait.pause_after(busy)
+                    pause_s = backoff.pause_after(busy)
                 sleep(pause_s)
 
     def _join_enclosing(self) -> Admission | None:
-        return next((each for each in _enclosing.get() if each.file == self._file and each.join(self._token)), None)
+        return next(
+            (each for each in _enclosing_admissions.get() if each.file == self._file and each.join(self._token)), None
+        )
 
     def _acquire(self) -> Admission:
         admission = Admission(self._file, self._target, self._resource)
         admission.acquire(self._token)
         return admission
 
-    def _admit_durably(self) -> Admission:
+    def _acquire_and_sync(self) -> Admission:
         admission = self._join_enclosing() or self._acquire()
         try:
             if not self._is_synced:
@@ -167,31 +169,35 @@ class Guard:
 
     def _leave_block(self) -> None:
         """End a ``with`` block, even one that an exception from a signal handler has left without ``__exit__``."""
-        self._blocks.pop()
+        self._with_blocks.pop()
         self._pop_admission().leave()
 
     def _push_admission(self, admission: Admission) -> None:
         self._admissions.append(admission)
-        _enclosing.set((*(each for each in _enclosing.get() if each.is_held), admission))
+        _enclosing_admissions.set((*(each for each in _enclosing_admissions.get() if each.is_held), admission))
 
     def _pop_admission(self) -> Admission:
-        admission, enclosing = self._admissions.pop(), list(_enclosing.get())
+        admission, enclosing = self._admissions.pop(), list(_enclosing_admissions.get())
         with suppress(ValueError):  # the block may end in another context than it began in
             enclosing.remove(admission)
-        _enclosing.set(tuple(enclosing))
+        _enclosing_admissions.set(tuple(enclosing))
         return admission
 
     def _replace(self, target: Path, content: memoryview) -> None:
         """Make one attempt to write ``target``. Raise :class:`Busy` if the guard is in use or was taken over."""
         with ExitStack() as stack:
-            joined = self._join_enclosing()
-            admission = joined or self._acquire()
+            outer_admission = self._join_enclosing()
+            admission = outer_admission or self._acquire()
             stack.callback(admission.leave)
-            draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.new") if joined else admission.draft
-            descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if target.exists() else 0o666)
+            temp_path = (
+                target.with_name(f".{target.name}.{secrets.token_hex(4)}.new")
+                if outer_admission
+                else admission.temp_path
+            )
+            descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if target.exists() else 0o666)
             stack.callback(os.close, descriptor)
-            stack.callback(_delete_draft, draft, descriptor)
-            if not joined:
+            stack.callback(_delete_temp_file, temp_path, descriptor)
+            if not outer_admission:
                 admission.allow_takeover()
                 admission.check(self._token)  # flock does not promise to convert a lock in one step
             admission.sync()
@@ -200,9 +206,9 @@ class Guard:
             copy_permissions(target, descriptor)
             fsync(descriptor)
             try:
-                if not is_same_file(draft, descriptor):
+                if not is_same_file(temp_path, descriptor):
                     raise FileNotFoundError
-                os.replace(draft, target)
+                os.replace(temp_path, target)
             except FileNotFoundError:
                 admission.check(self._token)
                 raise Busy from None
@@ -211,24 +217,24 @@ class Guard:
     def _unlink(self, target: Path) -> None:
         """Make one attempt to delete ``target``. A deletion cannot be undone, so the token is synced to disk first."""
         with ExitStack() as stack:
-            joined = self._join_enclosing()
-            admission = joined or self._acquire()
+            outer_admission = self._join_enclosing()
+            admission = outer_admission or self._acquire()
             stack.callback(admission.leave)
-            if not joined:
+            if not outer_admission:
                 admission.allow_takeover()
             admission.sync()
-            if not joined:
+            if not outer_admission:
                 stack.close()
                 stack.callback(self._acquire().leave)
             target.unlink(missing_ok=True)
 
 
-class _Wait:
+class _GuardBackoff:
     """Paces one caller's attempts to enter a guard, and ends them at its deadline."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
-        self._left_s = guard._wait_s
+        self._remaining_s = guard._wait_s
         self._counted_until_s = time.monotonic()
         self._pause_s = _PAUSE_S_PER_WAITER
         self._waiters = _waiters.setdefault((guard._file, guard._token), set())
@@ -242,10 +248,10 @@ class _Wait:
         elapsed_s, self._counted_until_s = now_s - self._counted_until_s, now_s
         if isinstance(self._guard._wait_s, _DefaultWait) and isinstance(busy, BusyWithoutOlderToken):
             return pause_s
-        self._left_s -= elapsed_s
-        if self._left_s <= 0:
+        self._remaining_s -= elapsed_s
+        if self._remaining_s <= 0:
             raise GuardTimeout(self._guard._resource, float(self._guard._wait_s)) from None
-        return min(self._left_s, pause_s)
+        return min(self._remaining_s, pause_s)
 
     def close(self) -> None:
         self._waiters.discard(self)
@@ -256,10 +262,10 @@ def _release_abandoned_attempt(attempt: Future[Admission]) -> None:
         attempt.result().leave()
 
 
-def _delete_draft(draft: Path, descriptor: int) -> None:
+def _delete_temp_file(temp_path: Path, descriptor: int) -> None:
     with suppress(OSError):
-        if is_same_file(draft, descriptor):
-            draft.unlink()
+        if is_same_file(temp_path, descriptor):
+            temp_path.unlink()
 
 
 def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) -> Guard:

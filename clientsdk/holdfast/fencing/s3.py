@@ -43,9 +43,9 @@ _FALSE_REFUSALS_MAX: Final = 4
 _HISTORY_MAX: Final = 16
 _POINTER_BYTES_MAX: Final = 65536
 
-_CONDITION_FAILED: Final = {"PreconditionFailed", "412", "NoSuchKey"}
-_CONCURRENT_REQUEST: Final = {"ConditionalRequestConflict", "409"}
-_DENIED: Final = {"AccessDenied", "403"}
+_CONDITION_FAILED_CODES: Final = {"PreconditionFailed", "412", "NoSuchKey"}
+_CONCURRENT_REQUEST_CODES: Final = {"ConditionalRequestConflict", "409"}
+_ACCESS_DENIED_CODES: Final = {"AccessDenied", "403"}
 
 
 class _Pointer(NamedTuple):
@@ -142,7 +142,7 @@ def read(store: Any, bucket: str, key: str, token: int | None = None) -> bytes |
         try:
             return bytes(store.get_object(Bucket=bucket, Key=pointer.content_key)["Body"].read())
         except store.exceptions.ClientError as error:
-            if pointer.content_key == missing_key or _error_code(error) not in {"NoSuchKey", *_DENIED}:
+            if pointer.content_key == missing_key or _error_code(error) not in {"NoSuchKey", *_ACCESS_DENIED_CODES}:
                 raise
             missing_key = pointer.content_key  # A writer may have replaced and deleted it since the pointer was read.
     raise Conflict(f"{key!r} was replaced during each of {_ATTEMPTS_MAX} attempts to read it: try again")
@@ -165,7 +165,7 @@ def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
     except store.exceptions.ClientError as error:
         if _error_code(error) == "NoSuchKey":
             return _Pointer()
-        if _error_code(error) in _DENIED:
+        if _error_code(error) in _ACCESS_DENIED_CODES:
             advice = (
                 f"Allow s3:GetObject on {key!r} and s3:ListBucket on {bucket!r}: "
                 "without s3:ListBucket, S3 also denies access to a key that does not exist yet"
@@ -194,7 +194,7 @@ def _read_pointer_to_replace(store: Any, bucket: str, key: str, token: int) -> _
     try:
         pointer = _read_pointer(store, bucket, key)
     except store.exceptions.ClientError as error:
-        if _error_code(error) not in _DENIED:
+        if _error_code(error) not in _ACCESS_DENIED_CODES:
             raise
         # Without s3:ListBucket this is how S3 reports a missing key. If the key exists, If-None-Match protects it.
         return _Pointer()
@@ -210,7 +210,7 @@ def _refuse_old_token(key: str, token: int, pointer: _Pointer) -> None:
 def _record_token(store: Any, bucket: str, key: str, token: int) -> _Pointer:
     """Store the token in the pointer object and return the new pointer. The user's data stays unchanged."""
     pointer = _read_pointer_to_replace(store, bucket, key, token)
-    for _ in _attempts():
+    for _ in _attempts_with_backoff():
         if pointer.token == token:
             return pointer
         swap = _PointerSwap(store, bucket, key, pointer, token, pointer.content_key)
@@ -226,7 +226,7 @@ def _replace_pointer(
     store: Any, bucket: str, key: str, pointer: _Pointer, token: int, content_key: str | None
 ) -> _Pointer:
     """Update the pointer object to refer to ``content_key``, at most once. Return the pointer that was replaced."""
-    for _ in _attempts():
+    for _ in _attempts_with_backoff():
         swap = _PointerSwap(store, bucket, key, pointer, token, content_key)
         try:
             successor = swap.run()
@@ -241,7 +241,7 @@ def _replace_pointer(
     raise _contention_error(key)
 
 
-def _attempts() -> Iterator[None]:
+def _attempts_with_backoff() -> Iterator[None]:
     """Yield once for each attempt, and pause for a random and growing time in between."""
     yield
     for attempt in range(_ATTEMPTS_MAX - 1):
@@ -260,7 +260,7 @@ class _PointerSwap:
         self._store = store
         self._bucket = bucket
         self._key = key
-        self._old = old
+        self._old_pointer = old
         self._content_key = content_key
         self._id = secrets.token_hex(8)  # It also makes the ETag unique, which a store may derive from the body alone.
         fields = {"token": token, "content": content_key, "id": self._id, "earlier": old.history[:_HISTORY_MAX]}
@@ -271,15 +271,15 @@ class _PointerSwap:
         """Return None if the store confirms the put. Otherwise return the current pointer, once it differs from the old
         one."""
         false_refusals = 0
-        for _ in _attempts():
+        for _ in _attempts_with_backoff():
             # Ceph reports ETags in quotes, but some of its versions only match them without.
             refusal = self._put(quoted=false_refusals % 2 == 0)
             if refusal is None:
                 return None
             current = _read_pointer(self._store, self._bucket, self._key)
-            if current.etag != self._old.etag:
+            if current.etag != self._old_pointer.etag:
                 return current
-            false_refusals += refusal in _CONDITION_FAILED
+            false_refusals += refusal in _CONDITION_FAILED_CODES
             if false_refusals == _FALSE_REFUSALS_MAX:
                 break
         problem = (
@@ -297,8 +297,8 @@ class _PointerSwap:
         ):
             return True
         # The key of a content is never used again after it was replaced.
-        has_old_content = current.content_key is not None and current.content_key == self._old.content_key
-        if self._old.history[0] in current.history or has_old_content or not self._was_resent:
+        has_old_content = current.content_key is not None and current.content_key == self._old_pointer.content_key
+        if self._old_pointer.history[0] in current.history or has_old_content or not self._was_resent:
             return False
         raise OutcomeUnknown(
             f"a response of the store was lost, and another client has changed {self._key!r} since: "
@@ -307,14 +307,14 @@ class _PointerSwap:
 
     def _put(self, *, quoted: bool) -> str | None:
         """Send the new pointer. Return the error code if the condition stopped it."""
-        etag = self._old.etag
+        etag = self._old_pointer.etag
         condition = {"IfMatch": etag if quoted else etag.strip('"')} if etag else {"IfNoneMatch": "*"}
         try:
             self._store.put_object(
                 Bucket=self._bucket, Key=self._key, Body=self._body, ContentType="application/json", **condition
             )
         except self._store.exceptions.ClientError as error:
-            if _error_code(error) not in _CONDITION_FAILED | _CONCURRENT_REQUEST:
+            if _error_code(error) not in _CONDITION_FAILED_CODES | _CONCURRENT_REQUEST_CODES:
                 raise
             self._was_resent |= error.response.get("ResponseMetadata", {}).get("RetryAttempts") != 0
             return _error_code(error)

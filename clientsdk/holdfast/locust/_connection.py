@@ -37,36 +37,36 @@ class HostConnection:
         self._request_ids = itertools.count(1)
         self._pending: dict[int, AsyncResult[Result]] = {}
         self._outgoing: Queue[bytes] = Queue()
-        self._ended = False
+        self._host_has_exited = False
         gevent.spawn(self._write_loop)
         gevent.spawn(self._read_loop)
 
-    def request(self, caller: int, verb: str, arguments: dict[str, Any]) -> Result:
+    def request(self, caller_id: int, verb: str, arguments: dict[str, Any]) -> Result:
         """Send a request and wait for its result. Raises :class:`HostEnded` if the host process has exited."""
         request_id = next(self._request_ids)
         response: AsyncResult[Result] = AsyncResult()
         self._pending[request_id] = response
         try:
-            self._send(Request(request_id, caller, verb, arguments))
+            self._send(Request(request_id, caller_id, verb, arguments))
             result: Result = response.get()
             return result
         finally:
             self._pending.pop(request_id, None)
 
-    def notify(self, caller: int, verb: str) -> None:
+    def notify(self, caller_id: int, verb: str) -> None:
         """Send a request without waiting for its result."""
         with contextlib.suppress(HostEnded):
-            self._send(Request(0, caller, verb, {}))
+            self._send(Request(0, caller_id, verb, {}))
 
     def close(self) -> None:
         """Wait while the host process releases the remaining locks and exits."""
-        self._ended = True
+        self._host_has_exited = True
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
             self._socket.shutdown(socket.SHUT_WR)
             self._process.wait(EXIT_TIMEOUT_S)
 
     def _send(self, request: Request) -> None:
-        if self._ended:
+        if self._host_has_exited:
             raise HostEnded("the process that runs the clients has exited")
         self._outgoing.put(encode_frame(request))
 
@@ -79,7 +79,7 @@ class HostConnection:
     def _read_loop(self) -> None:
         with contextlib.suppress(OSError):
             self._receive()
-        self._ended = True
+        self._host_has_exited = True
         for response in list(self._pending.values()):
             response.set_exception(HostEnded(f"the process that runs the clients exited with {self._process.wait()}"))
 

@@ -53,7 +53,7 @@ class ClientHost:
         """The requests in progress that may wait for a lock."""
         self._leases: dict[int, Leases] = {}
         """The leases of the HTTP and gRPC callers. The SDK releases its own when it is closed."""
-        self._closing: dict[int, asyncio.Task[None]] = {}
+        self._close_tasks: dict[int, asyncio.Task[None]] = {}
 
     async def serve(self) -> None:
         decode = msgspec.msgpack.Decoder(Request).decode
@@ -64,17 +64,17 @@ class ClientHost:
                 if request.verb == CLOSE:
                     self._start_closing(request.caller)
                 else:
-                    self._start(request)
-        for caller in list(self._tasks):
-            self._start_closing(caller)
-        while self._closing:
-            pending = [*self._closing.values(), *self._waiting_tasks]
+                    self._start_request(request)
+        for caller_id in list(self._tasks):
+            self._start_closing(caller_id)
+        while self._close_tasks:
+            pending = [*self._close_tasks.values(), *self._waiting_tasks]
             done, _ = await asyncio.wait(pending, timeout=EXIT_IDLE_S, return_when=asyncio.FIRST_COMPLETED)
             if not done:  # Other programs hold these locks.
                 for task in self._waiting_tasks:
                     task.cancel()
 
-    def _start(self, request: Request) -> None:
+    def _start_request(self, request: Request) -> None:
         task = asyncio.create_task(self._respond(request))
         self._tasks[request.caller].add(task)
         task.add_done_callback(self._tasks[request.caller].discard)
@@ -82,14 +82,14 @@ class ClientHost:
             self._waiting_tasks.add(task)
             task.add_done_callback(self._waiting_tasks.discard)
 
-    def _start_closing(self, caller: int) -> None:
-        if caller not in self._closing:
-            self._closing[caller] = asyncio.create_task(self._close(caller))
-            self._closing[caller].add_done_callback(lambda _: self._closing.pop(caller))
+    def _start_closing(self, caller_id: int) -> None:
+        if caller_id not in self._close_tasks:
+            self._close_tasks[caller_id] = asyncio.create_task(self._close(caller_id))
+            self._close_tasks[caller_id].add_done_callback(lambda _: self._close_tasks.pop(caller_id))
 
-    async def _close(self, caller: int) -> None:
-        requests, client = self._tasks.pop(caller, set()), self._clients.pop(caller, None)
-        if leases := self._leases.pop(caller, None):
+    async def _close(self, caller_id: int) -> None:
+        requests, client = self._tasks.pop(caller_id, set()), self._clients.pop(caller_id, None)
+        if leases := self._leases.pop(caller_id, None):
             # Let the requests finish, because cancelling one would drop a grant that is already on its way.
             while pending := set(requests):
                 await leases.end_all()
@@ -111,7 +111,7 @@ class ClientHost:
             error_fields = (failure.code, without_secrets(failure.text), failure.retry_after_ms)
         took_ms, throttled = 1000 * (time.perf_counter() - started_at), 0
         if isinstance(client := self._clients.get(request.caller), _sdk.SdkClient):
-            throttled, client.throttled = client.throttled, 0
+            throttled, client.throttled_count = client.throttled_count, 0
         if not self._writer.is_closing():
             self._writer.write(encode_frame(Result(request.number, took_ms, value, *error_fields, throttled)))
 

@@ -37,13 +37,13 @@ class SdkClient:
         self._locks: dict[tuple[str, int], holdfast.Lock] = {}
         self._sessions: dict[str, holdfast.Session] = {}
         self._locks_by_session: dict[str, list[tuple[str, int]]] = {}
-        self.throttled = 0
+        self.throttled_count = 0
         """The number of operations that were rejected with a 429, and that the SDK then sent again by itself."""
         client._core.on_retry = self._on_retry
 
     def _on_retry(self, reason: str, operations: int) -> None:
         if reason == "throttled":
-            self.throttled += operations
+            self.throttled_count += operations
 
     def is_connected(self) -> bool:
         return self._client.connected

@@ -11,7 +11,7 @@ from typing import Final
 
 DISTANT_ROUND_TRIP_S: Final = 0.01
 """The shortest round trip for which pipelining is worth the smaller batches."""
-OPERATION_S: Final = 0.00005
+SERVICE_TIME_PER_OPERATION_S: Final = 0.00005
 """The part of a response time that is attributed to each operation in flight, and not to distance."""
 WINDOW_S: Final = 0.5
 """The period whose response times are compared with each other."""
@@ -21,7 +21,7 @@ FIRST_SPREAD_MAX: Final = 1.2
 """The highest ratio of the upper quartile to the shortest response time at which a peer starts to count as distant."""
 
 
-class Distance:
+class RoundTripEstimator:
     """An estimate of the network's share of the response times of one peer."""
 
     __slots__ = ("_shortest_s", "_times_s", "_window_ends_at", "round_trip_s")
@@ -35,12 +35,12 @@ class Distance:
 
     def add(self, now: float, response_time_s: float, operations: int) -> None:
         """Record the response time of a request that was in flight with ``operations``, including its own."""
-        travel_s = response_time_s - operations * OPERATION_S
-        if travel_s < DISTANT_ROUND_TRIP_S:
+        network_time_s = response_time_s - operations * SERVICE_TIME_PER_OPERATION_S
+        if network_time_s < DISTANT_ROUND_TRIP_S:
             self._start_window(now, 0.0)
             return
         self._times_s.append(response_time_s)
-        self._shortest_s = min(self._shortest_s, travel_s)
+        self._shortest_s = min(self._shortest_s, network_time_s)
         if now >= self._window_ends_at:
             times_s = sorted(self._times_s)
             upper_quartile_s = times_s[len(times_s) * 3 // 4]

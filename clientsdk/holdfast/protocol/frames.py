@@ -87,7 +87,7 @@ class Kind(enum.IntEnum):
     """Read the usage of the tenant whose number is in ``tokens`` (servers only, level 4 and up)."""
 
 
-FIRST_READ = int(Kind.GET)
+FIRST_READ_KIND = int(Kind.GET)
 
 
 class Status(enum.IntEnum):
@@ -190,13 +190,13 @@ That SDK must then be notified before another client can end the hold. The flag 
 on, ``SDK_HELD + n`` also allows the hold to be delegated with ``n`` tokens.
 """
 
-FOLLOWS_TABLE: Final = 2
+FOLLOWS_SLOT_TABLE: Final = 2
 """The value in the token column of a CLAIM whose client starts the claim over when the slot table changes.
 
 It implies ``SDK_HELD``. A client that claims with a lower value keeps the group from giving up slots.
 """
-FOLLOWS_TABLE_UNHELD: Final = 3
-"""``FOLLOWS_TABLE`` without ``SDK_HELD`` (level 5 and up). At level 4 it means ``SDK_HELD``."""
+FOLLOWS_SLOT_TABLE_NOT_SDK_HELD: Final = 3
+"""``FOLLOWS_SLOT_TABLE`` without ``SDK_HELD`` (level 5 and up). At level 4 it means ``SDK_HELD``."""
 
 PROCESS_SHIFT: Final = 32
 """The position of a process number in the token column of an ACQUIRE (level 5 and up).
@@ -205,17 +205,17 @@ A client that acts for many processes sends each description once, in ``Options.
 Later acquires carry only that number.
 """
 
-LEFT_TO_USER: Final = 2
+HAND_OVER_FLAG: Final = 2
 """A flag in the lease column of a SETTLE, meaning that this client gives up the hold but its user still relies on it.
 
 The user will take the hold over through another client, which sends SETTLE with ``SDK_HELD``.
 """
 
-BY_HOLDER: Final = 1
+RELEASED_BY_HOLDER: Final = 1
 """A flag in the lease column of a RELEASE (level 5 and up): the sender has proof that the holder has stopped. The lock
 is freed immediately, even if it is ``SDK_HELD`` and belongs to another client."""
 
-FOR_OTHER: Final = 2
+RELEASED_ON_BEHALF: Final = 2
 """A flag in the lease column of a RELEASE (level 5 and up): the sender acts for a third party. An ``SDK_HELD`` hold is
 revoked, even if it belongs to the sender."""
 
@@ -269,7 +269,8 @@ class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     - For CHANGE, REPORT, METER, ARRANGE, JOIN and MOVE, it is the encoded command.
     - For AUDIT, it is an optional :class:`holdfast.protocol.changes.AuditFilter`.
     - For LIST, it is an optional :class:`Ranking`.
-    - In an ``EACH_CALLER`` batch, it is the caller, which the router's ``add_attribution`` writes and the state
+    - In an ``CALLER_PER_OPERATION`` batch, it is the caller, which the router's ``add_attribution`` writes and the
+    state
       machine's ``relayed_caller`` reads.
     - From level 5 on, it is a packed ``ProcessInfo`` for REGISTER, and for the ACQUIRE, SETTLE and KEEPALIVE of other
       batches.
@@ -294,7 +295,7 @@ class OperationBatch(Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
     options: dict[int, Options]
 
 
-REGISTRATION: Final = -1
+REGISTRATION_INDEX: Final = -1
 """The position in a batch's options at which a client registers the number that it has chosen (level 6 and up).
 
 ``request`` is a random nonce, ``limit`` the Unix time of the choice in milliseconds, and ``change`` the process.
@@ -312,13 +313,13 @@ class Stamped(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     batch: OperationBatch
 
 
-class Attributed(Stamped, array_like=True, gc=False, forbid_unknown_fields=True):
+class StampedWithCaller(Stamped, array_like=True, gc=False, forbid_unknown_fields=True):
     """A stamped batch with its caller: the API key id, a space and the address. Routers send it from level 4 on."""
 
     caller: str = ""
 
 
-EACH_CALLER: Final = "*"
+CALLER_PER_OPERATION: Final = "*"
 """The placeholder caller of a batch that a router builds itself.
 
 Each acquire in such a batch names its real caller in ``Options.change``.
@@ -389,7 +390,7 @@ class HolderView(Struct, array_like=True, gc=False):
     delegated: bool = False
     """Whether the hold is delegated. If so, the lock may be idle, or in use with ``token`` or any later token."""
     caller: str = ""
-    """The caller in the format of :class:`Attributed`, or empty if unknown."""
+    """The caller in the format of :class:`StampedWithCaller`, or empty if unknown."""
     tree: bool = False
     process: str = ""
     """The packed :class:`holdfast.protocol.process_info.ProcessInfo`, or empty if unknown or withheld."""
@@ -587,7 +588,7 @@ class SessionPage(Struct, array_like=True, gc=False):
 encoder = msgspec.msgpack.Encoder()
 encode = encoder.encode
 
-DROPPED = encode(None)
+DROPPED_BATCH_ANSWERS = encode(None)
 """The placeholder for the responses to a batch that was skipped because its caller's deadline had passed."""
 
 T = TypeVar("T")
@@ -611,7 +612,7 @@ def decoder(kind: type[T]) -> Callable[[bytes], T]:
 
 decode_batch = decoder(OperationBatch)
 decode_group_request = decoder(list[Stamped])
-decode_attributed = decoder(list[Attributed])
+decode_stamped_with_caller = decoder(list[StampedWithCaller])
 decode_answers = decoder(Answers)
 decode_answer_list = decoder(list[Answers])
 decode_raw_list = decoder(list[msgspec.Raw])

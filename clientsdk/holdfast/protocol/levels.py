@@ -10,21 +10,21 @@ from typing import Final
 
 OLDEST: Final = 1
 """The level of Holdfast's first release, whose log entries and snapshots do not mention levels."""
-REVOKING: Final = 2
+REVOKING_LEVEL: Final = 2
 """The level that adds token floors and the revocation of ``SDK_HELD`` holds.
 
 It also keeps lost holds, cleanup work and audit records separately for each tenant.
 """
-DELEGATING: Final = 3
+DELEGATING_LEVEL: Final = 3
 """The level that adds delegated holds."""
-COORDINATING: Final = 4
+COORDINATING_LEVEL: Final = 4
 """The level that adds marks, claims, tree locks, mutable metadata, caller identities, history and usage."""
-HARDENED: Final = 5
+HARDENED_LEVEL: Final = 5
 """The level that adds FINISH, sealed sessions, releases that state on whose behalf they are made, remembered request
 ids, a work budget per entry, and label checks that do not depend on the interpreter."""
-DISTRIBUTED: Final = 6
+DISTRIBUTED_LEVEL: Final = 6
 """The level that lets a client register in its first batch, and adds API keys that expire."""
-NEWEST: Final = DISTRIBUTED
+NEWEST: Final = DISTRIBUTED_LEVEL
 
 SUPPORTED_LEVELS: Final = (OLDEST, NEWEST)
 

@@ -53,7 +53,7 @@ class Msg(enum.IntEnum):
     TENANTS = 15
     """Node to router: a :class:`MetaDelta` from the version last sent on this connection."""
     BEAT = 16
-    """The meta group's leader to routers, every second: :class:`Beat`."""
+    """The meta group's leader to routers, every second: :class:`MetaHeartbeat`."""
     ADMIN = 17
     """SDK to router: :class:`holdfast.protocol.admin.requests.AdminCall`. The response has the request's result."""
     USE = 20
@@ -61,7 +61,7 @@ class Msg(enum.IntEnum):
     WATCH = 18
     """SDK to router and router to a group's leader: :class:`WatchRequest`; the request id names the watch."""
     WATCHED = 19
-    """The updates of a watch, sent with the watch's request id whenever something changes: :class:`Watched`."""
+    """The updates of a watch, sent with the watch's request id whenever something changes: :class:`WatchUpdate`."""
     REQUIRE = 21
     """Router to node: the level that every server in the cluster must support from now on.
 
@@ -296,7 +296,7 @@ class MetaDelta(Struct, array_like=True, frozen=True):
     """The expiries of all keys of the changed tenants, by key id."""
 
 
-class Beat(Struct, array_like=True, frozen=True):
+class MetaHeartbeat(Struct, array_like=True, frozen=True):
     """A heartbeat of the meta group's leader. A router that receives it has all changes up to ``version``."""
 
     version: int
@@ -336,7 +336,7 @@ class WatchRequest(Struct, array_like=True):
     """The tenant number, which the router sets for the node. A value from an SDK is ignored."""
 
 
-class Watched(Struct, array_like=True):
+class WatchUpdate(Struct, array_like=True):
     """The current state of the watched locks that have changed. Intermediate states are not reported."""
 
     fresh: bool
@@ -347,7 +347,7 @@ class Watched(Struct, array_like=True):
 
 
 decode_hello = decoder(Hello)
-decode_unserved = decoder(list[int])
+decode_unserved_groups = decoder(list[int])
 decode_welcome = decoder(Welcome)
 decode_refusal = decoder(Refusal)
 LOCAL_REFUSALS_MAX: Final = 1_000_000
@@ -357,16 +357,16 @@ decode_local_refusals = decoder(_LocalRefusals)
 decode_level = decoder(int)
 decode_tenants = decoder(list[int])
 decode_tenant_ids = decoder(dict[int, str])
-decode_outcome: Callable[[bytes], Refusal | None] = decoder(Refusal | None)  # type: ignore[arg-type]  # msgspec accepts unions
+decode_optional_refusal: Callable[[bytes], Refusal | None] = decoder(Refusal | None)  # type: ignore[arg-type]  # msgspec accepts unions
 decode_request = decoder(Request)
 decode_group_request_body = decoder(GroupRequestBody)
 decode_table = decoder(SlotTable)
 decode_roles = decoder(list[GroupRole])
 decode_meta = decoder(MetaRecord)
 decode_delta = decoder(MetaDelta)
-decode_beat = decoder(Beat)
+decode_beat = decoder(MetaHeartbeat)
 decode_watch = decoder(WatchRequest)
-decode_watched = decoder(Watched)
+decode_watched = decoder(WatchUpdate)
 
 
 def hello_with_process(hello: bytes, process: bytes) -> bytes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from holdfast.protocol.frames import FIRST_READ, Kind, MarkKind, Options
+from holdfast.protocol.frames import FIRST_READ_KIND, Kind, MarkKind, Options
 from holdfast.protocol.tenants import KeyRole
 
 SERVERS_ONLY: Final = None
@@ -102,8 +102,8 @@ ROLES: Final = {int(kind): row.role for kind, row in OPERATIONS.items() if row.r
 ADMIN_KINDS: Final = frozenset(kind for kind, role in ROLES.items() if role == KeyRole.ADMIN)
 
 # These sets are byte strings because batches store their operation kinds as bytes.
-WRITES: Final = bytes(kind for kind in ROLES if kind < FIRST_READ)
-READS: Final = bytes(kind for kind in ROLES if kind >= FIRST_READ)
+WRITES: Final = bytes(kind for kind in ROLES if kind < FIRST_READ_KIND)
+READS: Final = bytes(kind for kind in ROLES if kind >= FIRST_READ_KIND)
 PREFIX_KINDS: Final = bytes(kind for kind, row in OPERATIONS.items() if row.takes_prefix)
 PRIVATE_READS: Final = bytes(kind for kind, row in OPERATIONS.items() if row.is_private)
 NOTE_KINDS: Final = bytes(kind for kind, row in OPERATIONS.items() if row.stores_notes)

@@ -11,7 +11,7 @@ from holdfast.protocol.frames import decoder
 
 PAYLOAD_BYTES_MAX: Final = 2 << 20
 """The largest payload that one router sends to another. Relayed messages share a connection with lock operations."""
-REMEMBERED_S: Final = 300.0
+ROUTER_RETENTION_S: Final = 300.0
 """The time for which nodes list a router after it has disconnected."""
 
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-AS_PART: Final = 2
+PART_VIEW_FLAG: Final = 2
 """The value in the token column of a HOLDS by session id that requests a :class:`PartView`."""
 NOTES_MAX: Final = 4096
 """The highest group number that a note can describe."""

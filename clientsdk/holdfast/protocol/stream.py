@@ -287,7 +287,7 @@ class Connection(asyncio.Protocol):
 
         A decoding error in a handler closes the connection.
         """
-        self._partial_timer: asyncio.TimerHandle | None = None
+        self._partial_message_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._outbox: list[bytes] = []
         self._loop = asyncio.get_running_loop()
@@ -297,12 +297,12 @@ class Connection(asyncio.Protocol):
         self._error: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.received_bytes = 0
-        self._checked_bytes = -1
+        self._received_at_last_check = -1
         """The value of ``received_bytes`` at the last check for silence. Counting is cheaper than reading a clock."""
         self._silent_checks = 0
         self.silence_s_min = 0.0
         """The silence that :meth:`start_pinging` must tolerate, if that is longer than usual."""
-        self.on_unfinished: Callable[[], None] | None = None
+        self.on_partial_message: Callable[[], None] | None = None
         """The callback for each read that ends inside a message."""
         self.paused = False
         self.closed = False
@@ -380,9 +380,9 @@ class Connection(asyncio.Protocol):
             self.abort(BadMessage(f"the peer sent an invalid message: {error}"))
             return
         if splitter.has_partial and not self._closing:
-            if self.on_unfinished is not None:
-                self.on_unfinished()
-            if not self._allows_slow_peer and self._partial_timer is None:
+            if self.on_partial_message is not None:
+                self.on_partial_message()
+            if not self._allows_slow_peer and self._partial_message_timer is None:
                 self._expect_end_of_message()
 
     def start_pinging(self) -> None:
@@ -395,8 +395,8 @@ class Connection(asyncio.Protocol):
         self._timer = self._loop.call_later(LINK_CHECK_S, self._check_liveness)
 
     def _check_liveness(self) -> None:
-        self._silent_checks = self._silent_checks + 1 if self.received_bytes == self._checked_bytes else 0
-        self._checked_bytes = self.received_bytes
+        self._silent_checks = self._silent_checks + 1 if self.received_bytes == self._received_at_last_check else 0
+        self._received_at_last_check = self.received_bytes
         silent_s = self._silent_checks * LINK_CHECK_S
         if self._silent_checks >= LINK_SILENT_CHECKS and silent_s >= self.silence_s_min:
             self.abort(TimeoutError(f"nothing was received from the peer for {silent_s:g} s"))
@@ -433,10 +433,12 @@ class Connection(asyncio.Protocol):
     def _expect_end_of_message(self) -> None:
         """Start the deadline for receiving the rest of the current message. Later incomplete messages reuse the same
         timer."""
-        self._partial_timer = self._loop.call_later(UNFINISHED_S, self._check_message_finished, self._message_count)
+        self._partial_message_timer = self._loop.call_later(
+            UNFINISHED_S, self._check_message_finished, self._message_count
+        )
 
     def _check_message_finished(self, previous_count: int) -> None:
-        self._partial_timer = None
+        self._partial_message_timer = None
         if not self._splitter.has_partial:
             return
         if self._message_count == previous_count:
@@ -499,7 +501,7 @@ class Connection(asyncio.Protocol):
         if self.closed:
             return
         self.closed = self._closing = True
-        for timer in (self._timer, self._stall_timer, self._partial_timer):
+        for timer in (self._timer, self._stall_timer, self._partial_message_timer):
             if timer is not None:
                 timer.cancel()
         self._outbox.clear()

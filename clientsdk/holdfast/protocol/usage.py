@@ -23,7 +23,7 @@ ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "
 GROUP_REFUSALS: Final = ("held", "waiters", "sessions", "waiters_per_lock", "ttl_ms", "metadata_bytes")
 COUNTER_NAMES: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
 """The meaning of each position in ``Counts``: first the admitted requests, then the rejected ones."""
-ROUTER_CAUSES: Final = (*ROUTER_REFUSALS, "unavailable", "outcome_unknown")
+ROUTER_FAILURE_CAUSES: Final = (*ROUTER_REFUSALS, "unavailable", "outcome_unknown")
 """All causes for which routers fail an operation. Only ``ROUTER_REFUSALS`` are also counted for each API key."""
 LIMIT_REFUSALS: Final = ("holders_per_lock", "locks_per_session", "leases_per_client")
 """The limits of the service for which groups reject an acquire or a session."""
@@ -36,8 +36,10 @@ _Count = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 _Text = Annotated[str, Meta(max_length=CALLER_CHARS_MAX)]
 Counts = Annotated[tuple[_Count, ...], Meta(min_length=len(COUNTER_NAMES), max_length=len(COUNTER_NAMES))]
 NO_COUNTS: Final = (0,) * len(COUNTER_NAMES)
-CauseCounts = Annotated[tuple[_Count, ...], Meta(min_length=len(ROUTER_CAUSES), max_length=len(ROUTER_CAUSES))]
-NO_CAUSES: Final = (0,) * len(ROUTER_CAUSES)
+CauseCounts = Annotated[
+    tuple[_Count, ...], Meta(min_length=len(ROUTER_FAILURE_CAUSES), max_length=len(ROUTER_FAILURE_CAUSES))
+]
+ZERO_CAUSE_COUNTS: Final = (0,) * len(ROUTER_FAILURE_CAUSES)
 
 
 class KeyCounts(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -71,8 +73,9 @@ class RouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 class FullTenantReport(TenantReport, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A tenant's part of a report from level 5 on."""
 
-    refusals: CauseCounts = NO_CAUSES
-    """The rejections since the last report that ``keys`` does not include, in the order of ``ROUTER_CAUSES``."""
+    refusals: CauseCounts = ZERO_CAUSE_COUNTS
+    """The rejections since the last report that ``keys`` does not include, in the order of
+    ``ROUTER_FAILURE_CAUSES``."""
 
 
 class FullRouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -93,7 +96,7 @@ class ReportedUsage(Struct, array_like=True, frozen=True):
     counts: Counts
     rate: int
     keys: list[KeyCounts]
-    refusals: CauseCounts = NO_CAUSES
+    refusals: CauseCounts = ZERO_CAUSE_COUNTS
     """The rejections that ``counts`` does not include."""
 
 

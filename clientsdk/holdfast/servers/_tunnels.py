@@ -39,10 +39,10 @@ class Segment(Struct, array_like=True):
 decode_segment = decoder(Segment)
 
 
-def reject(carrier: Connection, kind: Msg, tunnel_id: int, segment: Segment) -> None:
+def reject(outer_connection: Connection, kind: Msg, tunnel_id: int, segment: Segment) -> None:
     """Close the tunnel of a segment that cannot be delivered."""
     if not segment.is_last:
-        carrier.send(kind, 0, tunnel_id, encode(Segment(segment.address, is_last=True)))
+        outer_connection.send(kind, 0, tunnel_id, encode(Segment(segment.address, is_last=True)))
 
 
 class Tunnel(asyncio.Transport):
@@ -55,14 +55,14 @@ class Tunnel(asyncio.Transport):
         self._tunnel_id = tunnel_id
         self._protocol = protocol
         self._unsent = bytearray()
-        self._sent = 0
+        self._sent_bytes = 0
         self._send_limit = WINDOW_BYTES
-        self._received = 0
-        self._acknowledged = 0
+        self._received_bytes = 0
+        self._acknowledged_bytes = 0
         self._is_closed = False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        transport = self._owner.carrier.transport
+        transport = self._owner.outer_connection.transport
         if transport is None or name not in ("peername", "ssl_object"):
             return default
         return transport.get_extra_info(name, default)
@@ -90,14 +90,14 @@ class Tunnel(asyncio.Transport):
         """Handle a segment from the other end."""
         if segment.is_last:
             self._finish(None)
-        elif segment.offset != self._received:
+        elif segment.offset != self._received_bytes:
             self._send(b"", is_last=True)
             self._finish(ConnectionResetError("the tunnel has lost data"))
         else:
-            self._received += len(segment.data)
+            self._received_bytes += len(segment.data)
             self._send_limit = segment.acknowledged + WINDOW_BYTES
             self._flush()
-            if self._received - self._acknowledged >= SEGMENT_BYTES_MAX:
+            if self._received_bytes - self._acknowledged_bytes >= SEGMENT_BYTES_MAX:
                 self._send(b"")
             if segment.data:
                 self._protocol.data_received(segment.data)
@@ -105,7 +105,7 @@ class Tunnel(asyncio.Transport):
     def _flush(self) -> None:
         if self._is_closed:
             return
-        while (size := min(len(self._unsent), self._send_limit - self._sent, SEGMENT_BYTES_MAX)) > 0:
+        while (size := min(len(self._unsent), self._send_limit - self._sent_bytes, SEGMENT_BYTES_MAX)) > 0:
             self._send(bytes(self._unsent[:size]))
             del self._unsent[:size]
         if self._unsent and not self._protocol.paused:
@@ -114,10 +114,10 @@ class Tunnel(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _send(self, data: bytes, *, is_last: bool = False) -> None:
-        segment = Segment(self._address, self._sent, self._received, data, is_last)
-        self._sent += len(data)
-        self._acknowledged = self._received
-        self._owner.carrier.send_now(self._owner.kind, 0, self._tunnel_id, encode(segment))
+        segment = Segment(self._address, self._sent_bytes, self._received_bytes, data, is_last)
+        self._sent_bytes += len(data)
+        self._acknowledged_bytes = self._received_bytes
+        self._owner.outer_connection.send_now(self._owner.kind, 0, self._tunnel_id, encode(segment))
 
     def _finish(self, error: Exception | None) -> None:
         self._is_closed = True
@@ -131,15 +131,15 @@ class Tunnels:
     A node passes ``accept``, which returns the protocol for a new tunnel. A router calls :meth:`open` instead.
     """
 
-    def __init__(self, carrier: Connection, accept: Callable[[], Connection] | None = None) -> None:
-        self.carrier = carrier
+    def __init__(self, outer_connection: Connection, accept: Callable[[], Connection] | None = None) -> None:
+        self.outer_connection = outer_connection
         self.kind = Msg.TO_NODE if accept is None else Msg.TO_ROUTER
         """The kind of message that this side sends."""
         self.open_tunnels: dict[tuple[int, int], Tunnel] = {}
         """The open tunnels, by address and number."""
         self._accept = accept
         self._tunnel_ids = itertools.count(1)
-        carrier.receivers[Msg.TO_ROUTER if accept is None else Msg.TO_NODE] = self._receive
+        outer_connection.receivers[Msg.TO_ROUTER if accept is None else Msg.TO_NODE] = self._receive
 
     def open(self, node: int, protocol: Connection) -> None:
         """Connect ``protocol`` to a node. The node learns of the tunnel from its first data."""
@@ -161,4 +161,4 @@ class Tunnels:
         if key in self.open_tunnels:
             self.open_tunnels[key].receive(segment)
         else:
-            reject(self.carrier, self.kind, tunnel_id, segment)
+            reject(self.outer_connection, self.kind, tunnel_id, segment)

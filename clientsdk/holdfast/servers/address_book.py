@@ -55,58 +55,65 @@ class AddressBook:
         self._on_change = on_change
         self.layout: Layout | None = None
         """The newest known layout, or None if only the genesis is known."""
-        self._reported: dict[int, ReportedAddress] = {}
-        self._logged: dict[int, str] = {}
-        self._logged_version = -1
+        self._self_reported: dict[int, ReportedAddress] = {}
+        self._meta_addresses: dict[int, str] = {}
+        self._meta_version = -1
         self._legacy_addresses: dict[int, str] = {}
         """The addresses of the nodes that were last seen running an earlier release. Their reports are out of date."""
-        self._current: dict[int, str] = {}
-        self._first: dict[int, str] = {}
-        self._previous: dict[int, str] = {}
+        self._current_addresses: dict[int, str] = {}
+        self._first_addresses: dict[int, str] = {}
+        self._previous_addresses: dict[int, str] = {}
         self._attempts: dict[int, int] = {}
         self._wrong_server_nodes: set[int] = set()
         """The nodes at whose address another server has responded."""
 
     @property
     def addresses(self) -> Addresses:
-        return Addresses(dict(self._reported), dict(self._logged), max(self._logged_version, 0), self.layout)
+        return Addresses(dict(self._self_reported), dict(self._meta_addresses), max(self._meta_version, 0), self.layout)
 
     @property
     def current(self) -> dict[int, str]:
         """The most likely address of each node."""
-        return dict(self._current)
+        return dict(self._current_addresses)
 
     def address_of(self, node: int) -> str:
-        return self._current[node]
+        return self._current_addresses[node]
 
-    def merge_logged(self, logged: Mapping[int, str], version: int) -> None:
+    def merge_meta_addresses(self, addresses: Mapping[int, str], version: int) -> None:
         """Adopt the nodes of a meta record and forget all others, unless those of a later record are known."""
-        self.merge(Addresses({}, dict(logged), version))
+        self.merge(Addresses({}, dict(addresses), version))
 
     def merge(self, update: Addresses) -> None:
         """Adopt every part of ``update`` that is newer than what is known."""
         is_changed = False
         if update.layout is not None and update.layout.version > (self.layout.version if self.layout else 0):
             self.layout, is_changed = update.layout, True
-        if update.logged and update.logged_version > self._logged_version:
-            self._logged_version = update.logged_version
-            for node in self._logged.keys() - update.logged.keys():
+        if update.logged and update.logged_version > self._meta_version:
+            self._meta_version = update.logged_version
+            for node in self._meta_addresses.keys() - update.logged.keys():
                 self._forget(node)
                 is_changed = True
             for node, address in update.logged.items():
-                if address != self._logged.get(node):
-                    self._logged[node], is_changed = address, True
+                if address != self._meta_addresses.get(node):
+                    self._meta_addresses[node], is_changed = address, True
                     if node in self._legacy_addresses:
                         self._legacy_addresses[node] = address
         for node, report in update.reported.items():
-            if node in self._logged and self._is_newer(node, report):
-                self._reported[node], is_changed = report, True
+            if node in self._meta_addresses and self._is_newer(node, report):
+                self._self_reported[node], is_changed = report, True
                 self._legacy_addresses.pop(node, None)
         if is_changed:
-            self._update()
+            self._update_current_addresses()
 
     def _forget(self, node: int) -> None:
-        for table in (self._logged, self._reported, self._legacy_addresses, self._current, self._first, self._previous):
+        for table in (
+            self._meta_addresses,
+            self._self_reported,
+            self._legacy_addresses,
+            self._current_addresses,
+            self._first_addresses,
+            self._previous_addresses,
+        ):
             table.pop(node, None)
         self._reset_attempts(node)
 
@@ -122,25 +129,25 @@ class AddressBook:
         self.merge(msgspec.structs.replace(update, reported=reported))
 
     def _is_newer(self, node: int, report: ReportedAddress) -> bool:
-        known = self._reported.get(node)
+        known = self._self_reported.get(node)
         return known is None or report.version > known.version or known.version == 0
 
     def record_legacy_node(self, node: int, address: str | None = None) -> None:
         """Record that ``node`` does not report its address. ``address`` is where it was reached, if it was dialled."""
-        if node in self._logged:
-            self._legacy_addresses[node] = address or self._logged[node]
-            if self._legacy_addresses[node] != self._current[node]:
-                self._update()
+        if node in self._meta_addresses:
+            self._legacy_addresses[node] = address or self._meta_addresses[node]
+            if self._legacy_addresses[node] != self._current_addresses[node]:
+                self._update_current_addresses()
 
-    def _update(self) -> None:
+    def _update_current_addresses(self) -> None:
         moved = []
-        for node, logged in self._logged.items():
-            report = self._reported.get(node)
-            address = self._legacy_addresses.get(node) or (logged if report is None else report.address)
-            if address != self._current.get(node):
-                self._first.setdefault(node, address)
-                self._previous[node] = self._current.get(node, address)
-                self._current[node] = address
+        for node, meta_address in self._meta_addresses.items():
+            report = self._self_reported.get(node)
+            address = self._legacy_addresses.get(node) or (meta_address if report is None else report.address)
+            if address != self._current_addresses.get(node):
+                self._first_addresses.setdefault(node, address)
+                self._previous_addresses[node] = self._current_addresses.get(node, address)
+                self._current_addresses[node] = address
                 self._reset_attempts(node)
                 moved.append(node)
         self._on_change(moved)
@@ -149,15 +156,22 @@ class AddressBook:
         self._attempts.pop(node, None)
         self._wrong_server_nodes.discard(node)
 
-    def next_attempt(self, node: int, connected: list[int]) -> str:
+    def next_address_to_try(self, node: int, connected: list[int]) -> str:
         """Return the address for the next attempt to reach ``node``, avoiding those of the ``connected`` nodes.
 
         If another server has the node's address, the nodes may have swapped addresses, so every known one is tried.
         """
-        in_use = {self._current[other] for other in connected if other != node and other in self._current}
-        choices = [self._current[node], self._logged[node]]
+        in_use = {
+            self._current_addresses[other] for other in connected if other != node and other in self._current_addresses
+        }
+        choices = [self._current_addresses[node], self._meta_addresses[node]]
         if node in self._wrong_server_nodes or choices[0] in in_use:
-            for table in (self._previous, self._current, self._logged, self._first):
+            for table in (
+                self._previous_addresses,
+                self._current_addresses,
+                self._meta_addresses,
+                self._first_addresses,
+            ):
                 choices += table.values()
         free = [address for address in dict.fromkeys(choices) if address not in in_use] or choices
         attempt = self._attempts.get(node, 0)

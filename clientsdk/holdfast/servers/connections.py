@@ -100,21 +100,23 @@ class ConnectionLimit(AddressLimit):
         per_address: int = CONNECTIONS_PER_ADDRESS_MAX,
         per_tenant: int = CONNECTIONS_MAX,
     ) -> None:
-        self._reserve = capacity // RESERVE_DIVISOR
-        super().__init__(capacity + 2 * self._reserve, per_address)
+        self._reserved_capacity = capacity // RESERVE_DIVISOR
+        super().__init__(capacity + 2 * self._reserved_capacity, per_address)
         self.per_address = per_address
-        self._per_tenant = per_tenant
-        self._free = capacity
+        self._per_tenant_max = per_tenant
+        self._free_capacity = capacity
         """The capacity that tenants do not use. It is negative while they use their reserve."""
-        self._by_tenant: Counter[int] = Counter()
+        self._count_by_tenant: Counter[int] = Counter()
 
     def assign(self, address: str, previous: int | None, tenant: int) -> None:
         """Count a connection for its tenant from now on, or raise ``Overloaded`` and leave it with its address.
 
         A connection that has a ``previous`` tenant is never rejected, because a balancer shares it among tenants.
         """
-        count = self._by_tenant[tenant]
-        has_room = count < self._per_tenant and (self._free > 0 or count < self._reserve + self._free)
+        count = self._count_by_tenant[tenant]
+        has_room = count < self._per_tenant_max and (
+            self._free_capacity > 0 or count < self._reserved_capacity + self._free_capacity
+        )
         if previous is None and not has_room:
             text = f"this router has no room for more than this tenant's {count} connections: try another router"
             raise Overloaded(text, BUSY_RETRY_MS)
@@ -129,10 +131,10 @@ class ConnectionLimit(AddressLimit):
 
     def _adjust_count(self, tenant: int, change: int) -> None:
         self._total += change
-        self._free -= change
-        self._by_tenant[tenant] += change
-        if not self._by_tenant[tenant]:
-            del self._by_tenant[tenant]
+        self._free_capacity -= change
+        self._count_by_tenant[tenant] += change
+        if not self._count_by_tenant[tenant]:
+            del self._count_by_tenant[tenant]
 
 
 class FailedLogins:
@@ -148,19 +150,19 @@ class FailedLogins:
         self._clock = clock
         self._burst = burst
         self._every_s = every_s
-        self._clears_at: OrderedDict[str, float] = OrderedDict()
+        self._penalty_ends_at: OrderedDict[str, float] = OrderedDict()
 
     def wait_s(self, address: str) -> float:
         """Return the seconds until this address may try to log in again, or 0 if it may do so now."""
-        clears_at = self._clears_at.get(origin_of(address), 0.0)
-        return max(clears_at - self._clock() - (self._burst - 1) * self._every_s, 0.0)
+        penalty_ends_at = self._penalty_ends_at.get(origin_of(address), 0.0)
+        return max(penalty_ends_at - self._clock() - (self._burst - 1) * self._every_s, 0.0)
 
     def record_failure(self, address: str) -> None:
         origin, now = origin_of(address), self._clock()
-        self._clears_at[origin] = max(self._clears_at.get(origin, now), now) + self._every_s
-        self._clears_at.move_to_end(origin)
-        while len(self._clears_at) > ADDRESSES_KNOWN_MAX:
-            self._clears_at.popitem(last=False)
+        self._penalty_ends_at[origin] = max(self._penalty_ends_at.get(origin, now), now) + self._every_s
+        self._penalty_ends_at.move_to_end(origin)
+        while len(self._penalty_ends_at) > ADDRESSES_KNOWN_MAX:
+            self._penalty_ends_at.popitem(last=False)
 
 
 BACKLOG: Final = 1024
@@ -205,9 +207,9 @@ class Acceptor:
         self._protocol_factory = connection
         self._tls = tls
         self._on_failed = on_failed
-        self._handshakes = AddressLimit(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX)
-        self._queue_room = queued_max
-        self._queued: dict[str, dict[socket.socket, tuple[str, asyncio.TimerHandle]]] = {}
+        self._handshake_limit = AddressLimit(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX)
+        self._queue_space_left = queued_max
+        self._handshake_queues: dict[str, dict[socket.socket, tuple[str, asyncio.TimerHandle]]] = {}
         """The connections that wait for a handshake, each with its address and timeout, by origin."""
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[object]] = set()
@@ -247,7 +249,7 @@ class Acceptor:
         loop = asyncio.get_running_loop()
         for _ in range(ACCEPTED_AT_ONCE):
             try:
-                accepted, address = listener.accept()
+                client_socket, address = listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionError):
                 return  # The backlog is empty, or the client has already disconnected.
             except OSError as error:
@@ -256,56 +258,56 @@ class Acceptor:
                 loop.call_later(RETRY_S, self._accept_from, listener)
                 self._record_refusal(_ERRNO_MESSAGES.get(error.errno or 0, str(error)), 0)
                 return
-            if _uses_reserved_descriptor(accepted):
-                accepted.close()
+            if _uses_reserved_descriptor(client_socket):
+                client_socket.close()
                 self._record_refusal(_TOO_MANY_FILES, 1)
             elif self._tls is None:
-                self._spawn(loop.connect_accepted_socket(self._protocol_factory, accepted))
-            elif self._handshakes.enter(address[0]):
-                self._spawn(self._handshake(accepted, address[0], self._tls()))
-            elif self._queue_room:
-                self._queue_room -= 1
-                timer = loop.call_later(QUEUED_S, self._expire, accepted, address[0])
-                self._queued.setdefault(origin_of(address[0]), {})[accepted] = address[0], timer
+                self._spawn(loop.connect_accepted_socket(self._protocol_factory, client_socket))
+            elif self._handshake_limit.enter(address[0]):
+                self._spawn(self._handshake(client_socket, address[0], self._tls()))
+            elif self._queue_space_left:
+                self._queue_space_left -= 1
+                timer = loop.call_later(QUEUED_S, self._expire, client_socket, address[0])
+                self._handshake_queues.setdefault(origin_of(address[0]), {})[client_socket] = address[0], timer
             else:
-                self._reject_handshake(accepted, address[0])
+                self._reject_handshake(client_socket, address[0])
 
-    def _reject_handshake(self, accepted: socket.socket, address: str) -> None:
-        accepted.close()
+    def _reject_handshake(self, client_socket: socket.socket, address: str) -> None:
+        client_socket.close()
         self._on_failed(address, "too many TLS handshakes are in progress")
 
-    def _expire(self, accepted: socket.socket, address: str) -> None:
-        self._dequeue(accepted, origin_of(address))
-        self._reject_handshake(accepted, address)
+    def _expire(self, client_socket: socket.socket, address: str) -> None:
+        self._dequeue(client_socket, origin_of(address))
+        self._reject_handshake(client_socket, address)
 
-    def _dequeue(self, accepted: socket.socket, origin: str) -> None:
-        self._queue_room += 1
-        queue = self._queued.pop(origin)
-        queue.pop(accepted)[1].cancel()
+    def _dequeue(self, client_socket: socket.socket, origin: str) -> None:
+        self._queue_space_left += 1
+        queue = self._handshake_queues.pop(origin)
+        queue.pop(client_socket)[1].cancel()
         if queue:
-            self._queued[origin] = queue  # It is now the last one, so the origins take turns.
+            self._handshake_queues[origin] = queue  # It is now the last one, so the origins take turns.
 
     def _start_next_handshake(self) -> None:
         """Start a waiting handshake. The newest goes first, because the client of the oldest may have timed out."""
         assert self._tls is not None
-        for origin, queue in self._queued.items():
-            accepted, (address, _) = next(reversed(queue.items()))
-            if self._handshakes.enter(address):
-                self._dequeue(accepted, origin)
-                self._spawn(self._handshake(accepted, address, self._tls()))
+        for origin, queue in self._handshake_queues.items():
+            client_socket, (address, _) = next(reversed(queue.items()))
+            if self._handshake_limit.enter(address):
+                self._dequeue(client_socket, origin)
+                self._spawn(self._handshake(client_socket, address, self._tls()))
                 return
 
-    async def _handshake(self, accepted: socket.socket, address: str, context: ssl.SSLContext) -> None:
+    async def _handshake(self, client_socket: socket.socket, address: str, context: ssl.SSLContext) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._protocol_factory, accepted, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
+                self._protocol_factory, client_socket, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
             )
         except (ConnectionResetError, BrokenPipeError):
             pass  # The client disconnected, or was only checking that the port is open.
         except OSError as error:
             self._on_failed(address, f"TLS: {getattr(error, 'verify_message', '') or error}")
         finally:
-            self._handshakes.leave(address)
+            self._handshake_limit.leave(address)
             self._start_next_handshake()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
@@ -333,10 +335,10 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(sock)
             sock.close()
         self._sockets = []
-        while self._queued:
-            for accepted, (_, timer) in self._queued.popitem()[1].items():
+        while self._handshake_queues:
+            for client_socket, (_, timer) in self._handshake_queues.popitem()[1].items():
                 timer.cancel()
-                accepted.close()
+                client_socket.close()
         if self._tls is not None:
             for task in self._tasks:
                 task.cancel()
@@ -344,11 +346,11 @@ class Acceptor:
             self._log_timer.cancel()
 
 
-def _uses_reserved_descriptor(accepted: socket.socket) -> bool:
+def _uses_reserved_descriptor(client_socket: socket.socket) -> bool:
     """Return whether the socket uses one of the last, reserved descriptors. The system assigns the lowest free
     number."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return limit != resource.RLIM_INFINITY and accepted.fileno() >= limit - RESERVED_FILES
+    return limit != resource.RLIM_INFINITY and client_socket.fileno() >= limit - RESERVED_FILES
 
 
 async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
@@ -382,7 +384,7 @@ class NewConnections:
     """
 
     def __init__(self, server: str, limit: ConnectionLimit | None = None) -> None:
-        self._server = server
+        self._server_kind = server
         self._log = logging.getLogger(f"holdfast.{server}")
         self._log_throttle = LogThrottle()
         self.limit = limit or ConnectionLimit()
@@ -394,7 +396,7 @@ class NewConnections:
         """Admit a connection, or reject it and return False if over the limit. Call :meth:`leave` if it was
         admitted."""
         if not self.limit.enter(host_of(connection)):
-            text = f"this {self._server} has too many connections"
+            text = f"this {self._server_kind} has too many connections"
             self.refuse(connection, Refusal(Code.OVERLOADED, text, 1000))
             return False
         self._awaiting_hello.add(connection)
@@ -433,7 +435,9 @@ class NewConnections:
         except DECODE_ERRORS as error:
             raise BadMessage(f"invalid HELLO: {error}") from None
         if hello.version != PROTOCOL_VERSION:
-            raise VersionMismatch(f"this {self._server} speaks version {PROTOCOL_VERSION}, but got {hello.version}")
+            raise VersionMismatch(
+                f"this {self._server_kind} speaks version {PROTOCOL_VERSION}, but got {hello.version}"
+            )
         return hello
 
     def refuse(self, connection: Connection, refusal: Refusal) -> None:

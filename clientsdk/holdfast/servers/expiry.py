@@ -15,7 +15,7 @@ from holdfast.protocol.security._pem import Certificate, parse_certificates, rea
 from holdfast.protocol.security.tls import ReloadableTls, TlsUnusable
 
 WARN_DAYS: Final = 30
-REPEAT: Final = datetime.timedelta(days=1)
+WARNING_INTERVAL: Final = datetime.timedelta(days=1)
 
 Source = ReloadableTls | Path | None
 """Loaded certificates, or a certificate file that no server has loaded. None is ignored."""
@@ -32,7 +32,7 @@ async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
         for file, expiry in certificate_expiries(sources):
             days, expired = (expiry - now).days, expiry <= now
             if days < WARN_DAYS and (file, expiry, expired) not in warn_again_at:
-                warn_again_at[file, expiry, expired] = now + REPEAT
+                warn_again_at[file, expiry, expired] = now + WARNING_INTERVAL
                 extra = {"file": str(file), "expires": expiry.isoformat(), "days": days}
                 if expired:
                     log.error("a certificate has expired: replace its file", extra=extra)

@@ -101,16 +101,16 @@ class Dialer:
         """The address of the current attempt."""
         self._on_wrong_server = on_wrong_server
         self._delay_s = delay_s
-        self._tunnel = tunnel
+        self._open_tunnel = tunnel
         self._timeout_s = LINK_DIAL_S
         self._next_address = address
         self._tls = tls
-        self._hello = hello
+        self._build_hello = hello
         self._on_welcome = on_welcome
         self._on_message = on_message
         self._on_closed = on_closed
         self._on_error = on_error
-        self._welcomed = False
+        self._has_received_welcome = False
         """Whether the current attempt has received WELCOME."""
         self._log_throttle = LogThrottle()
         self._has_reported_failure = False
@@ -119,9 +119,9 @@ class Dialer:
     async def run(self) -> None:
         pause_s = LINK_RETRY_S_MIN
         while True:
-            if self._delay_s and (self._welcomed or not self.address):
+            if self._delay_s and (self._has_received_welcome or not self.address):
                 await asyncio.sleep(self._delay_s)
-            self._welcomed = False
+            self._has_received_welcome = False
             address = self.address = self._next_address()
             try:
                 failure = await self._dial(address)
@@ -132,7 +132,7 @@ class Dialer:
                 self._on_wrong_server()
             if failure is not None:
                 self._report_failure(address, failure)
-            if self._welcomed:
+            if self._has_received_welcome:
                 # Reset the backoff only after WELCOME, so that a peer that accepts and then refuses is not retried
                 # thirty times a second.
                 pause_s, self._timeout_s = LINK_RETRY_S_MIN, LINK_DIAL_S
@@ -164,7 +164,7 @@ class Dialer:
                 connection.abort(error)
 
         def on_closed(connection: Connection, error: Exception | None) -> None:
-            if error is None and not self._welcomed:
+            if error is None and not self._has_received_welcome:
                 error = ConnectionResetError("the server closed the connection before WELCOME")
             handshake_done.set()
             if not ended.done():
@@ -174,12 +174,12 @@ class Dialer:
         connection: Connection | None = None
         try:
             async with asyncio.timeout(self._timeout_s):
-                if self._tunnel is not None:
+                if self._open_tunnel is not None:
                     connection = Connection(on_message, on_closed)
-                    self._tunnel(connection)
+                    self._open_tunnel(connection)
                 else:
                     connection = await open_link(lambda: Connection(on_message, on_closed), address, self._tls())
-                connection.send(Msg.HELLO, 0, 0, encode(self._hello()))
+                connection.send(Msg.HELLO, 0, 0, encode(self._build_hello()))
                 await handshake_done.wait()
             return await ended
         finally:
@@ -194,7 +194,7 @@ class Dialer:
         if kind == Msg.WELCOME:
             self._on_welcome(connection, decode_welcome(body))
             # Set this now rather than in the task, because the next message may be in the same read.
-            self._welcomed = True
+            self._has_received_welcome = True
             if self._has_reported_failure:
                 self._has_reported_failure = False
                 log.info("connected again", extra={"address": self.address})

@@ -31,7 +31,7 @@ from .brief_connection import CONNECTION_ERRORS, BriefConnection, connect_to_nod
 from .formation import FormationFile
 from .links import resolve_all
 
-ATTEMPT_S: Final = 3.0
+ATTEMPT_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = 0.2
 
 
@@ -58,7 +58,7 @@ class MetaLeader:
         """The reason why each address did not lead to the leader in the latest attempt."""
         return "; ".join(f"{address}: {str(error) or 'no response'}" for address, error in self._errors.items())
 
-    async def record(self) -> MetaRecord:
+    async def fetch_meta_record(self) -> MetaRecord:
         """Return the leader's cluster record."""
         with closing(await self._find_leader(wants_record=True)) as link:
             return decode_meta(link.bodies[Msg.META])
@@ -71,7 +71,7 @@ class MetaLeader:
             with closing(await self._find_leader()) as link:
                 link.connection.send(Msg.OPS, META_GROUP, 1, body)
                 try:
-                    async with asyncio.timeout(ATTEMPT_S):
+                    async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
                         (answers,) = decode_answer_list(await link.receive(Msg.ANSWERS))
                     return msgspec.convert([answers.details.get(index) for index in range(len(changes))], list[Changed])
                 except CONNECTION_ERRORS as error:
@@ -96,14 +96,14 @@ class MetaLeader:
             await asyncio.sleep(PAUSE_S)
 
     async def _resolve(self, address: str) -> list[str]:
-        resolved, errors = await resolve_all([address], ATTEMPT_S)
+        resolved, errors = await resolve_all([address], ATTEMPT_TIMEOUT_S)
         self._errors.update(errors)
         return resolved
 
     async def _connect_if_leader(self, address: str, wants_record: bool) -> BriefConnection | None:
         """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""
         try:
-            async with asyncio.timeout(ATTEMPT_S):
+            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
                 link = await self._connect(address, wants_record)
             link.connection.start_pinging()  # A large record may take long, so only silence ends the wait for it.
             try:

@@ -50,7 +50,7 @@ class _HeapFreezer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._blocks = sys.getallocatedblocks()
+        self._baseline_heap_blocks = sys.getallocatedblocks()
         self._is_freeze_scheduled = False
 
     def __call__(self, phase: str, info: dict[str, Any]) -> None:
@@ -58,12 +58,12 @@ class _HeapFreezer:
         if phase != "stop" or info["generation"] == 0 or self._is_freeze_scheduled or self._loop.is_closed():
             return
         blocks = sys.getallocatedblocks()
-        if blocks > self._blocks + GROWTH_BLOCKS:
+        if blocks > self._baseline_heap_blocks + GROWTH_BLOCKS:
             self._is_freeze_scheduled = True
             # A collection cannot be started from inside the collector's callback.
             self._loop.call_soon_threadsafe(self._freeze)
-        elif blocks < self._blocks:
-            self._blocks = blocks
+        elif blocks < self._baseline_heap_blocks:
+            self._baseline_heap_blocks = blocks
 
     def freeze_periodically(self) -> None:
         """Freeze the objects that have replaced frozen ones, now and at regular intervals.
@@ -80,7 +80,7 @@ class _HeapFreezer:
         # Collect first, because garbage that is frozen is never freed.
         gc.collect()
         gc.freeze()
-        self._blocks = sys.getallocatedblocks()
+        self._baseline_heap_blocks = sys.getallocatedblocks()
         self._is_freeze_scheduled = False
 
 
@@ -137,7 +137,7 @@ def free_gradually(loop: asyncio.AbstractEventLoop, steps: Iterator[None]) -> No
         loop.call_later(FREEING_PAUSE_S, run)
 
 
-OTHER_FILES: Final = 1_000
+NON_CONNECTION_FILES: Final = 1_000
 """The file descriptors needed besides accepted connections: journals, snapshots, links and listeners."""
 _MACOS_OPEN_MAX: Final = 10_240
 
@@ -158,7 +158,7 @@ def prepare_process(log: logging.Logger, listeners: int) -> None:
     capacity."""
     # Log rotation and closed terminals send SIGHUP. Once the server runs, the signal reloads its certificates.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    wanted = listeners * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // RESERVE_DIVISOR) + OTHER_FILES
+    wanted = listeners * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // RESERVE_DIVISOR) + NON_CONNECTION_FILES
     limit = _raise_file_limit(wanted)
     if limit != resource.RLIM_INFINITY and limit < wanted:
         log.warning(

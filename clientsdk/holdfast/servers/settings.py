@@ -46,7 +46,7 @@ from holdfast.protocol.zones import check_zone
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
-_NO_SETTING: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
+_IGNORED_VARIABLE_SUFFIX: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
 """The environment variable suffixes that do not name a setting.
 
 They are set by Kubernetes, or by an agent that passes on its state during a reload.
@@ -160,7 +160,7 @@ def _parse_connections(text: str) -> int:
     raise ValueError(f"must be an integer from 1 to {CONNECTIONS_MAX}, got {quoted(text)}")
 
 
-def ratio(text: str) -> float:
+def parse_ratio(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 <= float(text) <= 1:
             return float(text)
@@ -410,7 +410,7 @@ SETTINGS: Final = (
     Setting(
         "trace-ratio", (ROUTER,),
         "fraction (0 to 1) of requests without a trace context to trace; defaults to $OTEL_TRACES_SAMPLER, or 0",
-        "RATIO", parse=ratio, toml_type=float,
+        "RATIO", parse=parse_ratio, toml_type=float,
     ),
     Setting(
         "trace-rate", (ROUTER, AGENT), "maximum traces per second per tenant; 0 disables tracing", "N",
@@ -566,7 +566,7 @@ def _check_variables(server: str, environment: Mapping[str, str]) -> None:
     known = {setting.attribute.upper(): setting.variable_of(server) for setting in settings_of(server)}
     for name in environment:
         rest = name.removeprefix(prefix)
-        if name.startswith(prefix) and name not in known.values() and not _NO_SETTING.fullmatch(rest):
+        if name.startswith(prefix) and name not in known.values() and not _IGNORED_VARIABLE_SUFFIX.fullmatch(rest):
             raise SettingError(f"unknown variable {name}{_suggest_name(rest, known, known.__getitem__)}")
 
 

@@ -52,16 +52,16 @@ class _Placement:
 
     restarter: Restarter
     scopes_at_creation: tuple[Scope, ...] = ()
-    home: Scope | None = None
+    own_scope: Scope | None = None
     """The simulation or tenant for which the client was created. Such a client is closed while no scope is active."""
-    destination: Scope | None = None
+    redirect_scope: Scope | None = None
     """The scope that the client currently uses, or None while it uses its own address."""
     was_closed: bool = False
     """Whether the program had closed the client before the kit moved it."""
 
 
-_SEALED: Final = Scope(Confinement())
-_CLOSED: Final = Scope(Confinement())
+_NO_CLUSTER_SCOPE: Final = Scope(Confinement())
+_CLOSED_CLIENT_SCOPE: Final = Scope(Confinement())
 
 
 class Isolation:
@@ -73,7 +73,7 @@ class Isolation:
         """The open scopes, oldest first, each with the API key of the environment that it replaced."""
         self._is_sealed = False
         self._is_in_test = False
-        self._rule: Confinement | None = None
+        self._confinement_rule: Confinement | None = None
         self._exported_variables = ExitStack()
         self._started_at = time.time() - 1  # the times of files are coarse
         self._real_endpoints: frozenset[tuple[str, int]] = frozenset()
@@ -88,15 +88,15 @@ class Isolation:
     def enter_scope(self, scope: Scope, environment: Mapping[str, str]) -> Iterator[None]:
         """Redirect the clients of this process and of its children to ``scope``."""
         with ExitStack() as undo:
-            undo.callback(self._move_clients)
+            undo.callback(self._redirect_clients)
             with self._updating_rule():
                 self._scopes[scope] = os.environ.get(KEY)
-                undo.callback(self._leave, scope, restore := ExitStack())
+                undo.callback(self._leave_scope, scope, restore := ExitStack())
                 restore.enter_context(temporary_variables(environment))
-            self._move_clients()
+            self._redirect_clients()
             yield
 
-    def _leave(self, scope: Scope, restore: ExitStack) -> None:
+    def _leave_scope(self, scope: Scope, restore: ExitStack) -> None:
         with self._updating_rule(), restore:
             del self._scopes[scope]
 
@@ -113,7 +113,7 @@ class Isolation:
         if (is_sealed, is_in_test) != self.seal:
             with self._updating_rule():
                 self._is_sealed, self._is_in_test = is_sealed, is_in_test
-            self._move_clients()
+            self._redirect_clients()
 
     @contextmanager
     def _updating_rule(self) -> Iterator[None]:
@@ -131,10 +131,12 @@ class Isolation:
     def _set_rule(self) -> None:
         scope = self._current_scope()
         if scope is None:
-            self._rule = None
+            self._confinement_rule = None
             return
         keys = frozenset(each.rule.api_key for each in self._scopes if each.simulated_transports is None)
-        self._rule = msgspec.structs.replace(scope.rule, keys=keys, real=self._real_endpoints, since=self._started_at)
+        self._confinement_rule = msgspec.structs.replace(
+            scope.rule, keys=keys, real=self._real_endpoints, since=self._started_at
+        )
         if self._scopes or self._is_in_test:
             values = {confinement.VARIABLE: ""}
             if not self._scopes:
@@ -157,7 +159,7 @@ class Isolation:
         candidates = [scope for scope in scopes if scope.simulated_transports is not None] or scopes
         if candidates:
             return candidates[-1]
-        return _SEALED if self._is_sealed else None
+        return _NO_CLUSTER_SCOPE if self._is_sealed else None
 
     def _install_hooks(self) -> None:
         if Origin.kit is self:
@@ -167,7 +169,7 @@ class Isolation:
 
         @wraps(start)
         def start_and_remember(thread: threading.Thread) -> None:
-            if self._rule is not None or threading.current_thread() in self._test_threads:
+            if self._confinement_rule is not None or threading.current_thread() in self._test_threads:
                 self._test_threads.add(thread)
             start(thread)
 
@@ -179,78 +181,82 @@ class Isolation:
         self._mutex = threading.RLock()  # a thread that the child does not have may hold the old one
 
     def _rule_of_thread(self) -> Confinement | None:
-        rule = self._rule
+        rule = self._confinement_rule
         if rule is None and threading.current_thread() in self._test_threads:
-            return _SEALED.rule
+            return _NO_CLUSTER_SCOPE.rule
         return rule or confinement.from_environment()
 
     # New clients.
 
     def settings_for(self, resolve: Callable[[], ConnectionSettings], timeout_s: float) -> ConnectionSettings:
         """Return the address and key that a new client uses outside of any scope."""
-        scope, unreachable = self._current_scope(), (NOWHERE, NO_KEY, timeout_s, None)
-        if scope is _SEALED:
+        scope, unreachable_settings = self._current_scope(), (NOWHERE, NO_KEY, timeout_s, None)
+        if scope is _NO_CLUSTER_SCOPE:
             try:
                 return resolve()
             except InvalidArgument:
-                return unreachable  # a machine that only runs tests needs no settings
+                return unreachable_settings  # a machine that only runs tests needs no settings
         if scope is not None and scope.simulated_transports is not None:
-            return unreachable
+            return unreachable_settings
         return confine(resolve(), confinement.current())
 
     def adopt(self, origin: Origin) -> None:
         """Redirect a new client to its destination."""
         with self._mutex:
-            homes = [scope for scope in self._scopes if scope.rule.api_key == origin.settings[1]]
-            origin.placement = _Placement(Restarter(origin), tuple(self._scopes), homes[-1] if homes else None)
-            self._move_client(origin)
+            own_scopes = [scope for scope in self._scopes if scope.rule.api_key == origin.settings[1]]
+            origin.placement = _Placement(
+                Restarter(origin), tuple(self._scopes), own_scopes[-1] if own_scopes else None
+            )
+            self._redirect_client(origin)
 
     # Destinations.
 
-    def _move_clients(self) -> None:
+    def _redirect_clients(self) -> None:
         for origin in all_origins():
             with self._mutex:
-                self._move_client(origin)
+                self._redirect_client(origin)
 
-    def _move_client(self, origin: Origin) -> None:
+    def _redirect_client(self, origin: Origin) -> None:
         placement: _Placement = origin.placement or _Placement(Restarter(origin))
         origin.placement, restarter = placement, placement.restarter
-        if placement.destination is None:
+        if placement.redirect_scope is None:
             placement.was_closed = restarter.is_closed
-        destination = self._destination(origin, placement)
-        if destination is placement.destination:
+        destination = self._choose_scope(origin, placement)
+        if destination is placement.redirect_scope:
             return
-        if placement.destination is None and placement.home is None:
+        if placement.redirect_scope is None and placement.own_scope is None:
             restarter.park()
-        placement.destination, origin.is_deferred = destination, destination is _SEALED
+        placement.redirect_scope, origin.is_deferred = destination, destination is _NO_CLUSTER_SCOPE
         if destination is None:
             has_test_threads = any(thread in self._test_threads for thread in threading.enumerate())
             restarter.restart(None, checks_threads=has_test_threads and origin.settings[0] != NOWHERE)
-        elif destination is _CLOSED:
+        elif destination is _CLOSED_CLIENT_SCOPE:
             restarter.close()
         elif destination.simulated_transports is not None:
             restarter.restart(destination.simulated_transports)
         else:
             settings = confined_settings(destination.rule, origin.settings[2])
             restarter.restart(
-                real_transport_factory(settings), is_sealed=destination is _SEALED, connects=destination is not _SEALED
+                real_transport_factory(settings),
+                is_sealed=destination is _NO_CLUSTER_SCOPE,
+                connects=destination is not _NO_CLUSTER_SCOPE,
             )
 
-    def _destination(self, origin: Origin, placement: _Placement) -> Scope | None:
-        scope, home = self._current_scope(), placement.home
-        if home is not None and home in self._scopes:
-            return home if home.simulated_transports is not None else None
-        if scope is not None and scope is not _SEALED:
+    def _choose_scope(self, origin: Origin, placement: _Placement) -> Scope | None:
+        scope, own_scope = self._current_scope(), placement.own_scope
+        if own_scope is not None and own_scope in self._scopes:
+            return own_scope if own_scope.simulated_transports is not None else None
+        if scope is not None and scope is not _NO_CLUSTER_SCOPE:
             return None if self._keeps_own_address(origin, placement, scope) else scope
-        if home is not None or (placement.was_closed and placement.destination is not None):
-            return _CLOSED
-        rule = confinement.current() if scope is _SEALED else None
-        return _SEALED if rule is not None and not rule.admits(*origin.settings[:2]) else None
+        if own_scope is not None or (placement.was_closed and placement.redirect_scope is not None):
+            return _CLOSED_CLIENT_SCOPE
+        rule = confinement.current() if scope is _NO_CLUSTER_SCOPE else None
+        return _NO_CLUSTER_SCOPE if rule is not None and not rule.admits(*origin.settings[:2]) else None
 
     def _keeps_own_address(self, origin: Origin, placement: _Placement, scope: Scope) -> bool:
         """Return whether a test deliberately gave the client its own address and key, instead of the tenant of
         ``scope``."""
-        if scope.simulated_transports is not None or placement.home is not None or placement.was_closed:
+        if scope.simulated_transports is not None or placement.own_scope is not None or placement.was_closed:
             return False
         address, api_key, _, _ = origin.settings
         return scope in placement.scopes_at_creation or (

@@ -64,11 +64,11 @@ class ParkedTaskClient:
         self._transport = transport
         self._state, self._terms = dict(vars(client)), dict(client._terms)
         _allow_reconnecting(transport)
-        vars(transport)["ready"] = _refuse
-        transport.core.on_table[self._divert] = None  # Each slot table makes the core ready again.
-        self._divert()
+        vars(transport)["ready"] = _raise_held_elsewhere
+        transport.core.table_callbacks[self._force_slow_path] = None  # Each slot table makes the core ready again.
+        self._force_slow_path()
 
-    def _divert(self) -> None:
+    def _force_slow_path(self) -> None:
         """Send the lock objects to their slow path, where those that hold nothing look for a successor."""
         for core in _cores(self._transport):
             core.ready = False
@@ -78,7 +78,7 @@ class ParkedTaskClient:
         transport, client = self._transport, self._client()
         if client is None or transport.core.closed or transport.loop.is_closed():
             return False
-        del vars(transport)["ready"], transport.core.on_table[self._divert]
+        del vars(transport)["ready"], transport.core.table_callbacks[self._force_slow_path]
         transport.successor = None
         for core in _cores(transport):
             core.ready = True
@@ -99,7 +99,7 @@ def _allow_reconnecting(transport: Any) -> None:
         vars(transport)["_check_confinement"] = lambda *_: None
 
 
-async def _refuse(limit_s: float = inf) -> None:
+async def _raise_held_elsewhere(limit_s: float = inf) -> None:
     raise held_elsewhere_error()
 
 

@@ -46,10 +46,10 @@ class Restarter:
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
         self._factory: TransportFactory | None = None
-        self._checks_threads = self._connects_eagerly = self._is_sealed = False
-        self._parked: ParkedTaskClient | ParkedThreadClient | None = None
+        self._rejects_leftover_threads = self._connects_eagerly = self._is_sealed = False
+        self._parked_client: ParkedTaskClient | ParkedThreadClient | None = None
         self._parked_transports: list[Any] = []
-        self._histories: weakref.WeakSet[History] = weakref.WeakSet()
+        self._claim_histories: weakref.WeakSet[History] = weakref.WeakSet()
         """The state that the client's claims have accumulated. A claim created at import time keeps its first
         history."""
         self._listeners: list[Callable[[bool], object]] = []
@@ -89,10 +89,10 @@ class Restarter:
         if not any(map(renews_locks, transports)):
             return
         if processes:
-            self._keep_listeners(processes)
-            self._parked = ParkedThreadClient(processes, transports)
+            self._save_listeners(processes)
+            self._parked_client = ParkedThreadClient(processes, transports)
         elif clients := self._parts_of_type(Client):
-            self._parked = ParkedTaskClient(clients[0], self._current_transport())
+            self._parked_client = ParkedTaskClient(clients[0], self._current_transport())
         self._parked_transports = transports
 
     def restart(
@@ -110,23 +110,23 @@ class Restarter:
         ``is_sealed`` means that no test's service is active, so that only a fixture's teardown can close the client.
         """
         self._is_sealed = is_sealed
-        transports, self._factory, self._checks_threads, self._connects_eagerly = (
+        transports, self._factory, self._rejects_leftover_threads, self._connects_eagerly = (
             self._transports(),
             factory,
             checks_threads,
             connects,
         )
         processes = self._parts_of_type(ProcessClient)
-        self._keep_listeners(processes)
+        self._save_listeners(processes)
         clients = self._parts_of_type(Client) + [
             process._client for process in processes if process._client is not None
         ]
-        self._histories.update(client._claim_history for client in clients)
+        self._claim_histories.update(client._claim_history for client in clients)
         transports += [process.restart(self._new_sync_transport) for process in processes]
         for transport in dict.fromkeys(transports):
             if transport is not None:
                 _disconnect(transport)
-        for history in self._histories:
+        for history in self._claim_histories:
             History.__init__(history)
         for client in self._parts_of_type(Client):
             self._replace_async_transport(client)
@@ -134,10 +134,10 @@ class Restarter:
             self._unpark()
 
     def _unpark(self) -> None:
-        parked, transports = self._parked, self._parked_transports
+        parked, transports = self._parked_client, self._parked_transports
         if parked is None:
             return
-        self._parked, self._parked_transports = None, []
+        self._parked_client, self._parked_transports = None, []
         if not parked.restore():
             for transport in transports:
                 _disconnect(transport)
@@ -145,12 +145,12 @@ class Restarter:
             (self._transport,) = transports
         else:
             self._listeners = []  # The restored transports still have them.
-            for transport in transports if self._checks_threads else ():
+            for transport in transports if self._rejects_leftover_threads else ():
                 _reject_leftover_threads(transport, self._origin.settings)
 
     def _close_parked_with(self, transport: Any) -> None:
         """Let a fixture's teardown release the parked locks. A test that closes the client must leave them held."""
-        if self._is_sealed and (parked := self._parked) is not None:
+        if self._is_sealed and (parked := self._parked_client) is not None:
 
             async def close() -> None:
                 await parked.close()
@@ -160,9 +160,9 @@ class Restarter:
 
     # Threads.
 
-    def _keep_listeners(self, processes: list[ProcessClient]) -> None:
-        if processes and (holder := processes[-1]._transport) is not None:
-            self._listeners = _callbacks_of(holder)
+    def _save_listeners(self, processes: list[ProcessClient]) -> None:
+        if processes and (lock_transport := processes[-1]._transport) is not None:
+            self._listeners = _callbacks_of(lock_transport)
 
     def connect_to_simulation(self) -> None:
         """Connect now, so that faults affect the client even before its first call."""
@@ -172,23 +172,23 @@ class Restarter:
 
     def _new_sync_transport(self, process: ProcessClient) -> ThreadTransport:
         origin, factory = self._origin, self._factory
-        service, holder = (part() for part in origin.parts)
+        router_client, lock_client = (part() for part in origin.parts)
         transport: ThreadTransport
         if factory is None:
             transport = (
                 _reject_leftover_threads(process._create_transport(), origin.settings)
-                if self._checks_threads
+                if self._rejects_leftover_threads
                 else process._create_transport()
             )
-        elif process is holder and service is not None and service is not holder:
-            transport = service.transport  # instead of the agent
+        elif process is lock_client and router_client is not None and router_client is not lock_client:
+            transport = router_client.transport  # instead of the agent
         else:
             transport = router = factory(BlockingTransport, origin)
             self._close_parked_with(router)
             router.describe(origin.process())
             add_reporter(router, origin.telemetry, defers=True)
             watch_deadlocks(router, origin.on_deadlock)
-        while process is holder and self._listeners:
+        while process is lock_client and self._listeners:
             transport.listen(self._listeners.pop(0))
         if self._connects_eagerly:
             with contextlib.suppress(HoldfastError):  # the program's own call reports it
@@ -207,7 +207,7 @@ class Restarter:
         add_reporter(transport, origin.telemetry)
         watch_deadlocks(transport, origin.on_deadlock)
         transport.origin, transport._listeners = origin, old._listeners
-        transport.waiter = partial(_first_waiter, transport)
+        transport.waiter = partial(_start_and_create_waiter, transport)
         self._transport = transport
         old.successor = self._current_transport
         old.core.ready = False  # which sends its locks to the slow path, where they look for a successor
@@ -215,7 +215,7 @@ class Restarter:
         terms.clear()
         Client.__init__(client, transport)
         client._terms = terms
-        transport.end_with(client)
+        transport.close_when_collected(client)
 
     def _current_transport(self) -> AsyncTransport:
         assert self._transport is not None
@@ -223,12 +223,15 @@ class Restarter:
 
 
 def _callbacks_of(transport: Any) -> list[Callable[[bool], object]]:
-    """Return the program's connection callbacks. A router transport stores them wrapped in its ``call_back``."""
+    """Return the program's connection callbacks.
+
+    A router transport stores them wrapped in its ``submit_user_callback``.
+    """
     listeners: list[Any] = transport._listeners
     return [each.args[0] for each in listeners] if isinstance(transport, BlockingTransport) else list(listeners)
 
 
-def _first_waiter(transport: AsyncTransport) -> Any:
+def _start_and_create_waiter(transport: AsyncTransport) -> Any:
     """Start a restarted transport in the event loop that first calls it. Starting it replaces ``waiter``."""
     transport.start()
     return transport.waiter()

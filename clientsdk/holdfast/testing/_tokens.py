@@ -18,19 +18,19 @@ from .world import World
 
 class _Tokens:
     def __init__(self) -> None:
-        self._floor = 0
-        self._highest = 0
+        self._token_floor = 0
+        self._highest_token = 0
 
     def begin(self, world: World) -> None:
         if usage.has_new_tokens and "holdfast.fencing" in sys.modules:
             usage.has_new_tokens, unix_s = False, time.time()
-            by_clock = int((unix_s - EPOCH_S) * (1 << TOKENS_PER_SECOND_BITS)) if stamp_of(unix_s) else 0
-            self._floor = max(self._highest, by_clock)
-        if self._floor:
-            world.service.last_token = self._floor
+            clock_token = int((unix_s - EPOCH_S) * (1 << TOKENS_PER_SECOND_BITS)) if stamp_of(unix_s) else 0
+            self._token_floor = max(self._highest_token, clock_token)
+        if self._token_floor:
+            world.service.last_token = self._token_floor
 
     def end(self, world: World) -> None:
-        self._highest = max(self._highest, world.service.last_token)
+        self._highest_token = max(self._highest_token, world.service.last_token)
 
 
 tokens: Final = _Tokens()

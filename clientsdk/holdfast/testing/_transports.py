@@ -15,14 +15,14 @@ from holdfast._transport.base import log
 from holdfast._transport.threaded.call import BlockingCall
 from holdfast._transport.threaded.transport import BlockingTransport, run_user_callback
 from holdfast._util.introspection import has_ready_callbacks
-from holdfast.core.runtime import fail, settle
+from holdfast.core.runtime import complete, fail
 from holdfast.protocol.stream import turn_end
 
 from .world import SimulatedTransport, World
 
 POLL_S: Final = 0.05
 """The interval at which a waiting thread checks whether the simulation has stalled."""
-QUIET_TURNS: Final = 32
+IDLE_LOOP_TURNS: Final = 32
 """The number of event loop iterations without a message after which the loop's tasks count as waiting."""
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ def is_idle(loop: asyncio.AbstractEventLoop) -> bool:
 class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
     def join(self, world: World) -> None:
         super().join(world)
-        self._turns_left = 0
+        self._loop_turns_left = 0
         """The number of event loop iterations still allowed for the tasks that the last delivered message woke."""
         self._waiters: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
         self._watchdog: asyncio.TimerHandle | None = None
@@ -51,7 +51,7 @@ class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
     def start(self) -> None:
         if not self._is_started:
             self.loop = asyncio.get_running_loop()
-            self.waiter = self._watched_waiter
+            self.waiter = self._create_stall_checked_waiter
             self.flush_soon = partial(turn_end().defer, self.core.flush)
         super().start()
 
@@ -60,34 +60,34 @@ class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
         return self._is_started and super().has_work
 
     def schedule(self) -> None:
-        if self._turns_left:
+        if self._loop_turns_left:
             return
-        self._turns_left = 1
+        self._loop_turns_left = 1
         with contextlib.suppress(RuntimeError):  # the loop is closed: the client is like a process that has died
             if running_loop() is self.loop:
-                self.loop.call_soon(self._take_turn)
+                self.loop.call_soon(self._run_loop_turn)
             else:
-                self.loop.call_soon_threadsafe(self._take_turn)
+                self.loop.call_soon_threadsafe(self._run_loop_turn)
 
-    def _take_turn(self) -> None:
+    def _run_loop_turn(self) -> None:
         with self.world:
             if self.has_work:
                 self.run_pending()
                 # A test in this loop gives the tasks their turns itself.
-                self._turns_left = 1 if threading.get_ident() == self.world.test_thread_id else QUIET_TURNS
-            self._turns_left = 0 if is_idle(self.loop) else self._turns_left - 1
-            if self._turns_left:
-                self.loop.call_soon(self._take_turn)
+                self._loop_turns_left = 1 if threading.get_ident() == self.world.test_thread_id else IDLE_LOOP_TURNS
+            self._loop_turns_left = 0 if is_idle(self.loop) else self._loop_turns_left - 1
+            if self._loop_turns_left:
+                self.loop.call_soon(self._run_loop_turn)
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._turns_left) and self.loop.is_running()
+        return bool(self._loop_turns_left) and self.loop.is_running()
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
         done = self.waiter()
         task = self.loop.create_task(work)
-        task.add_done_callback(lambda _: settle(done))
-        self.core.after(seconds * 1000, partial(settle, done))
+        task.add_done_callback(lambda _: complete(done))
+        self.core.after(seconds * 1000, partial(complete, done))
         try:
             await done
         finally:
@@ -96,7 +96,7 @@ class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
         if not task.cancelled():
             task.result()
 
-    def _watched_waiter(self) -> asyncio.Future[Any]:
+    def _create_stall_checked_waiter(self) -> asyncio.Future[Any]:
         waiter = self.loop.create_future()
         self._waiters.add(waiter)
         self.world.note_activity()
@@ -129,7 +129,7 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
     def join(self, world: World) -> None:
         super().join(world)
         self._close_alarm()  # No thread is waiting on a socket.
-        self._callbacks_left = 0
+        self._pending_callback_count = 0
         self._callback_thread: threading.Thread | None = None
         self._unused_since_ms = None  # ``connected`` must not wait for a clock that stands still.
 
@@ -142,7 +142,7 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
         call = BlockingCall(work, done.set)
         with world:
             world.note_activity()
-            self._inbox.append(call.resume)
+            self._queued_callbacks.append(call.resume)
             self.schedule()
             world.call_done_events[thread] = done
         try:
@@ -159,14 +159,14 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
 
     @property
     def has_work(self) -> bool:
-        return super().has_work or (bool(self._inbox) and not self._core_thread)
+        return super().has_work or (bool(self._queued_callbacks) and not self._core_thread)
 
     def schedule(self) -> None:
         if not self._core_thread and not self.is_broken:
             self._use_core(self.run_pending)
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        self._inbox.append(callback)
+        self._queued_callbacks.append(callback)
         # Wait only briefly: __del__ calls this, perhaps holding a mutex that the thread inside the world needs.
         if self.world.mutex.acquire(timeout=POLL_S):
             with self.world:
@@ -181,9 +181,9 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
     def log(self, level: int, text: str, *args: object) -> None:
         log.log(level, text, *args)
 
-    def call_back(self, callback: Callable[[T], object], value: T) -> None:
+    def submit_user_callback(self, callback: Callable[[T], object], value: T) -> None:
         with self.world:
-            self._callbacks_left += 1
+            self._pending_callback_count += 1
             self._callbacks.submit(partial(self._run_callback, callback, value))
 
     def _run_callback(self, callback: Callable[[T], object], argument: T) -> None:
@@ -192,11 +192,11 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
             self.world.threads.add(self._callback_thread)
         run_user_callback(callback, argument)
         with self.world:
-            self._callbacks_left -= 1
+            self._pending_callback_count -= 1
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._callbacks_left) and not self.world.is_waiting(self._callback_thread)
+        return bool(self._pending_callback_count) and not self.world.is_waiting(self._callback_thread)
 
     def shut_down(self) -> None:
         self.call_soon(self.end)

@@ -30,7 +30,14 @@ from holdfast.errors import InvalidArgument
 
 from ._isolation import UNREACHABLE_INTERFACES, Scope, isolation
 from ._tokens import tokens
-from ._transports import POLL_S, QUIET_TURNS, SimulatedAsyncTransport, SimulatedBlockingTransport, is_idle, running_loop
+from ._transports import (
+    IDLE_LOOP_TURNS,
+    POLL_S,
+    SimulatedAsyncTransport,
+    SimulatedBlockingTransport,
+    is_idle,
+    running_loop,
+)
 from .world import SimulatedTransport, Stalled, World, transport_of
 
 URL: Final = "holdfast://simulation.invalid"
@@ -67,9 +74,9 @@ class _BaseSimulation:
         """The clients that were made before the simulation began."""
         self._cleanup = ExitStack()
         self._is_open = False
-        self._stolen: list[object] = []
+        self._stolen_locks: list[object] = []
         """References to the stolen locks, because the SDK releases a lock whose object is garbage collected."""
-        self._affected: dict[Target, list[SimulatedTransport]] = {}
+        self._faulted_transports: dict[Target, list[SimulatedTransport]] = {}
         """The clients that each fault affected, because a lock may have a new holder by the time the fault ends."""
         self._workers: list[threading.Thread] = []
 
@@ -100,7 +107,7 @@ class _BaseSimulation:
             try:
                 self._wait_for_threads()
                 for thread in list(world.threads):
-                    thread.join(world.stall_s)
+                    thread.join(world.stall_timeout_s)
             finally:
                 self._is_open = False
 
@@ -137,7 +144,7 @@ class _BaseSimulation:
     def _select_affected(self, target: Target) -> list[SimulatedTransport]:
         transports = self._transports_of(target)
         if isinstance(target, str):
-            self._affected.setdefault(target, []).extend(transports)
+            self._faulted_transports.setdefault(target, []).extend(transports)
         return transports
 
     def _cut_off(self, target: Target) -> None:
@@ -147,7 +154,7 @@ class _BaseSimulation:
 
     def _heal(self, target: Target) -> None:
         self._world.is_down &= target is not None
-        for transport in self._affected.get(target) or self._transports_of(target):
+        for transport in self._faulted_transports.get(target) or self._transports_of(target):
             transport.heal()
 
     def _pause(self, target: Target) -> None:
@@ -155,19 +162,19 @@ class _BaseSimulation:
             transport.is_paused = True
 
     def _resume(self, target: Target) -> None:
-        for transport in self._affected.get(target) or self._transports_of(target):
+        for transport in self._faulted_transports.get(target) or self._transports_of(target):
             transport.resume()
 
     def _deadline_ms(self) -> float:
         if not self._is_open:
             raise RuntimeError(f"the simulation does not run: use it within 'with {type(self).__name__}()'")
-        return boottime_ms() + self._world.stall_s * 1000
+        return boottime_ms() + self._world.stall_timeout_s * 1000
 
     def _check_stall(self, deadline_ms: float) -> None:
         if boottime_ms() > deadline_ms:
             raise Stalled(
                 f"a callback, task or spawned thread has neither ended nor waited in a call of Holdfast for "
-                f"{self._world.stall_s:g} real seconds: the simulated clock moves only when all of them wait"
+                f"{self._world.stall_timeout_s:g} real seconds: the simulated clock moves only when all of them wait"
             )
 
     def _threads_are_busy(self) -> bool:
@@ -236,7 +243,7 @@ class Simulation(_BaseSimulation):
         Raises:
             holdfast.NotHeld: The lock is not held.
         """
-        await self._inject(self._world.expire, name)
+        await self._inject_fault(self._world.expire, name)
 
     async def steal(self, name: str) -> Lock:
         """Make another client steal a lock immediately.
@@ -251,7 +258,7 @@ class Simulation(_BaseSimulation):
         thief = await holdfast.connect(lazy=True)
         await self.heal(thief)
         steal_task = asyncio.create_task(thief.steal(name, now=True, reason=STEAL_REASON))
-        self._stolen.append(steal_task)
+        self._stolen_locks.append(steal_task)
         lock = await asyncio.shield(steal_task)  # the loss cancels a caller that is in a block of this lock
         await self._wait_until_idle()
         return lock
@@ -259,21 +266,21 @@ class Simulation(_BaseSimulation):
     async def cut_off(self, target: Target = None) -> None:
         """Disconnect the clients in ``target`` until :meth:`heal`. Without a target, new clients cannot connect
         either."""
-        await self._inject(self._cut_off, target)
+        await self._inject_fault(self._cut_off, target)
 
     async def heal(self, target: Target = None) -> None:
         """Reconnect the clients in ``target`` after :meth:`cut_off`."""
-        await self._inject(self._heal, target)
+        await self._inject_fault(self._heal, target)
 
     async def pause(self, target: Target = None) -> None:
         """Suspend the clients in ``target`` until :meth:`resume`. They send and receive nothing, and run no timers."""
-        await self._inject(self._pause, target)
+        await self._inject_fault(self._pause, target)
 
     async def resume(self, target: Target = None) -> None:
         """Resume the clients in ``target`` after :meth:`pause`."""
-        await self._inject(self._resume, target)
+        await self._inject_fault(self._resume, target)
 
-    async def _inject(self, fault: Callable[[T], None], target: T) -> None:
+    async def _inject_fault(self, fault: Callable[[T], None], target: T) -> None:
         await self._wait_until_idle()
         with self._world:
             fault(target)
@@ -282,9 +289,9 @@ class Simulation(_BaseSimulation):
     async def _wait_until_idle(self) -> None:
         world, loop, deadline_ms = self._world, asyncio.get_running_loop(), self._deadline_ms()
         world.test_thread_id = threading.get_ident()
-        quiet_turns = 0
-        while quiet_turns < QUIET_TURNS:
-            deliveries = world.deliveries
+        idle_turns = 0
+        while idle_turns < IDLE_LOOP_TURNS:
+            deliveries = world.delivery_count
             await asyncio.sleep(0)
             while self._threads_are_busy():
                 self._check_stall(deadline_ms)
@@ -293,7 +300,7 @@ class Simulation(_BaseSimulation):
             if is_idle(loop):
                 return
             self._check_stall(deadline_ms)
-            quiet_turns = quiet_turns + 1 if world.deliveries == deliveries else 0
+            idle_turns = idle_turns + 1 if world.delivery_count == deliveries else 0
 
 
 class SyncSimulation(_BaseSimulation):
@@ -371,7 +378,7 @@ class SyncSimulation(_BaseSimulation):
         Raises:
             holdfast.NotHeld: The lock is not held.
         """
-        self._inject(self._world.expire, name)
+        self._inject_fault(self._world.expire, name)
 
     def steal(self, name: str) -> holdfast.sync.Lock:
         """Make another client steal a lock immediately.
@@ -386,28 +393,28 @@ class SyncSimulation(_BaseSimulation):
         thief = holdfast.sync.connect(lazy=True)
         self.heal(thief)
         lock = thief.steal(name, now=True, reason=STEAL_REASON)
-        self._stolen.append(lock)
+        self._stolen_locks.append(lock)
         self._wait_until_idle()
         return lock
 
     def cut_off(self, target: Target = None) -> None:
         """Disconnect the clients in ``target`` until :meth:`heal`. Without a target, new clients cannot connect
         either."""
-        self._inject(self._cut_off, target)
+        self._inject_fault(self._cut_off, target)
 
     def heal(self, target: Target = None) -> None:
         """Reconnect the clients in ``target`` after :meth:`cut_off`."""
-        self._inject(self._heal, target)
+        self._inject_fault(self._heal, target)
 
     def pause(self, target: Target = None) -> None:
         """Suspend the clients in ``target`` until :meth:`resume`. They send and receive nothing, and run no timers."""
-        self._inject(self._pause, target)
+        self._inject_fault(self._pause, target)
 
     def resume(self, target: Target = None) -> None:
         """Resume the clients in ``target`` after :meth:`pause`."""
-        self._inject(self._resume, target)
+        self._inject_fault(self._resume, target)
 
-    def _inject(self, fault: Callable[[T], None], target: T) -> None:
+    def _inject_fault(self, fault: Callable[[T], None], target: T) -> None:
         self._wait_until_idle()
         with self._world:
             fault(target)

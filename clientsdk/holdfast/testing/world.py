@@ -34,7 +34,7 @@ class World:
     def __init__(self, unix_ms: float, stall_s: float) -> None:
         self.now_ms = START_MS
         self._unix_ahead_ms = unix_ms - START_MS
-        self.stall_s = stall_s
+        self.stall_timeout_s = stall_s
         self.transports: list[SimulatedTransport] = []
         self.is_down = False
         """Whether new clients are cut off from the start."""
@@ -47,10 +47,10 @@ class World:
         self.clock_skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
         """For each thread, a function that advances the clock while the thread's call waits, and returns whether it
         could."""
-        self.deliveries = 0
+        self.delivery_count = 0
         self._last_activity_ms = boottime_ms()
         self.mutex = threading.RLock()
-        self._depth = 0
+        self._nesting_depth = 0
         self.service = EmbeddedService(lambda: self.now_ms, TOKENS_UNIX_S, _deliver)
 
     def clock_ms(self) -> float:
@@ -61,14 +61,14 @@ class World:
 
     def __enter__(self) -> None:
         self.mutex.acquire()
-        self._depth += 1
+        self._nesting_depth += 1
 
     def __exit__(self, *error: object) -> None:
         try:
-            if self._depth == 1:
-                self._drain()
+            if self._nesting_depth == 1:
+                self._deliver_pending()
         finally:
-            self._depth -= 1
+            self._nesting_depth -= 1
             self.mutex.release()
 
     def schedule_due_work(self) -> None:
@@ -76,10 +76,10 @@ class World:
         with self:
             pass  # Leaving the block schedules them.
 
-    def _drain(self) -> None:
+    def _deliver_pending(self) -> None:
         before = -1
-        while before != self.deliveries:
-            before = self.deliveries
+        while before != self.delivery_count:
+            before = self.delivery_count
             self.service.advance()
             for transport in self.transports:
                 if transport.has_work:
@@ -110,11 +110,12 @@ class World:
     @property
     def stalls_in_s(self) -> float:
         """The real seconds until waiting calls fail, unless the simulation makes progress."""
-        return self.stall_s - (boottime_ms() - self._last_activity_ms) / 1000
+        return self.stall_timeout_s - (boottime_ms() - self._last_activity_ms) / 1000
 
     def stall_error(self) -> Stalled:
         return Stalled(
-            f"a call has waited for {self.stall_s:g} real seconds while the simulated clock stood still: make it "
+            f"a call has waited for {self.stall_timeout_s:g} real seconds while the simulated clock stood still: make "
+            "it "
             "within skipping(), call advance(), or heal() or resume() its client"
         )
 
@@ -147,7 +148,7 @@ class SimulatedTransport(Transport):
         """Whether the service has a connection from this client. The client's core finds out later, through
         ``pending_deliveries``."""
         self._is_started = False
-        self._unsent: list[tuple[int, int, int, bytes]] = []
+        self._unsent_messages: list[tuple[int, int, int, bytes]] = []
         self.releases_at_exit = self.core.may_defer = False
         self.core.stalls = None
         self.send = self._send
@@ -180,7 +181,7 @@ class SimulatedTransport(Transport):
         )
 
     def run_pending(self) -> None:
-        self.world.deliveries += 1
+        self.world.delivery_count += 1
         while self.has_work:
             if self.due_ms <= self.world.now_ms:
                 self.advance()
@@ -200,7 +201,7 @@ class SimulatedTransport(Transport):
         with self.world:
             self.world.note_activity()
             if self._is_online and self.is_paused:
-                self._unsent.append((kind, group, request, body))
+                self._unsent_messages.append((kind, group, request, body))
             elif self._is_online:
                 self.world.service.receive(self, kind, group, request, body)
 
@@ -233,7 +234,7 @@ class SimulatedTransport(Transport):
 
     def _hang_up(self) -> None:
         self._is_online = False
-        self._unsent.clear()
+        self._unsent_messages.clear()
         self.world.service.disconnect(self)
 
     def drop(self, reason: str) -> None:
@@ -265,7 +266,7 @@ class SimulatedTransport(Transport):
 
     def resume(self) -> None:
         self.is_paused = False
-        unsent, self._unsent = self._unsent, []
+        unsent, self._unsent_messages = self._unsent_messages, []
         for message in unsent:
             self._send(*message)
 

@@ -35,7 +35,7 @@ from ..meta.snapshots import Snapshots
 from ..peers import Peers
 from .backups import BackupAdmin
 from .cluster import ClusterAdmin
-from .locks import LockAdmin, State, StateBefore, merge_states
+from .locks import LockAdmin, PriorStateReader, State, merge_states
 from .service import Administration
 from .usage import Handovers, UsageAdmin
 
@@ -104,10 +104,10 @@ class Auditor:
         self._internal = InternalClient(submit, asyncio.get_running_loop().time)
         self._metadata = MetadataClient(self._internal, directory, random_bytes, roles)
         self.admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
-        self._state_before = StateBefore(self._internal, self._lock_groups, directory.locate)
+        self._prior_state_reader = PriorStateReader(self._internal, self._lock_groups, directory.locate)
         scan_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         lock_admin = LockAdmin(
-            self._internal, self._metadata, self._state_before, self._lock_groups, directory.locate, scan_limiter
+            self._internal, self._metadata, self._prior_state_reader, self._lock_groups, directory.locate, scan_limiter
         )
         self._reporter = KeyReporter(self._internal, directory, random_bytes(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._lock_groups, roles, handovers, peers)
@@ -145,7 +145,7 @@ class Auditor:
             call = decode_call(body)
             if is_change := not isinstance(call.request, READ_REQUESTS):
                 caller.admin_changes += 1
-            with self._directory.meters.administration(caller.principal, caller.host):
+            with self._directory.meters.count_admin_request(caller.principal, caller.host):
                 result = await self._execute(caller.principal, call, caller.connection.peer)
         except DECODE_ERRORS as error:
             _reply(caller, request_id, Msg.REFUSED, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
@@ -177,7 +177,7 @@ class Auditor:
         self.admin_limiter.check(principal.tenant)
         try:
             async with asyncio.timeout(AUDIT_TIMEOUT_S):
-                before = {} if action == "lock.flush" else await self._state_before.lock(principal.tenant, name)
+                before = {} if action == "lock.flush" else await self._prior_state_reader.lock(principal.tenant, name)
                 note = Note(principal.tenant, action, name, {"reason": reason}, before=before)
                 return await self._metadata.write_audit(principal, address, note)
         except (HoldfastError, TimeoutError) as error:
@@ -235,9 +235,9 @@ class Auditor:
             if target in states:
                 continue
             if operations.kinds[index] == Kind.END:
-                states[target] = self._state_before.session(tenant, operations.options[index].session)
+                states[target] = self._prior_state_reader.session(tenant, operations.options[index].session)
             else:
-                states[target] = self._state_before.lock(tenant, operations.names[index])
+                states[target] = self._prior_state_reader.lock(tenant, operations.names[index])
         return merge_states(dict(zip(states, await asyncio.gather(*states.values()), strict=True)))
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:

@@ -14,7 +14,7 @@ from holdfast.protocol.admin.requests import AdminResult, Done
 from holdfast.protocol.changes import Action, Changed
 from holdfast.protocol.errors import Conflict, InvalidArgument, Unavailable
 from holdfast.protocol.layout import check_replica_count
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.security.join_tokens import new_join_token
@@ -75,8 +75,8 @@ class ClusterAdmin:
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         if level is None:
             raise Unavailable("the meta group has no leader: try again")
-        if level < HARDENED:
-            raise Conflict(f"nodes and replicas can be changed from level {HARDENED} on: run 'holdfast upgrade'")
+        if level < HARDENED_LEVEL:
+            raise Conflict(f"nodes and replicas can be changed from level {HARDENED_LEVEL} on: run 'holdfast upgrade'")
         return await self._metadata.apply(operator, address, action, request_id=request_id)
 
 

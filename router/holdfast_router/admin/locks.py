@@ -75,7 +75,7 @@ from holdfast.protocol.text.metadata import metadata_fields
 
 from ..admission.limiter import AdminLimiter
 from ..conversions import Conversions
-from ..meta.client import NO_SLOT, InternalClient, Locate, MetadataClient, detail_of, has_left, read_lock
+from ..meta.client import NO_SLOT, InternalClient, Locate, MetadataClient, detail_of, has_moved_from, read_lock
 from ._fan_out import call_each
 from .ordering import ordered_locks, ordered_sessions
 
@@ -101,7 +101,7 @@ class LockAdmin:
         self,
         internal: InternalClient,
         metadata: MetadataClient,
-        state_before: StateBefore,
+        prior_state_reader: PriorStateReader,
         groups: Callable[[], list[int]],
         locate: Locate,
         scan_limiter: AdminLimiter,
@@ -110,7 +110,7 @@ class LockAdmin:
         self._conversions = Conversions()
         self._internal = internal
         self._metadata = metadata
-        self._state_before = state_before
+        self._prior_state_reader = prior_state_reader
         self._groups = groups
         self._locate = locate
 
@@ -316,10 +316,12 @@ class LockAdmin:
         """
         group, _ = self._locate(note.tenant, note.target)
         new_clients = {group: await self._register(group, note.tenant)}
-        note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=new_clients)
-        first_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
+        note = replace(note, before=await self._prior_state_reader.lock(note.tenant, note.target), under=new_clients)
+        original_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
-            yield partial(self._execute_on_name, note, first_clients, is_first=first_clients == new_clients)
+            yield partial(
+                self._execute_on_name, note, original_clients, is_first_attempt=original_clients == new_clients
+            )
         except HoldfastError as error:
             record_outcome(str(error))
             raise
@@ -329,21 +331,29 @@ class LockAdmin:
         record_outcome("done")
 
     async def _execute_on_name(
-        self, note: Note, first_clients: dict[int, int], kind: Kind, options: Options, token: int, *, is_first: bool
+        self,
+        note: Note,
+        original_clients: dict[int, int],
+        kind: Kind,
+        options: Options,
+        token: int,
+        *,
+        is_first_attempt: bool,
     ) -> int:
-        """Execute an action as the client in ``first_clients``, which the first attempt of the request has registered.
+        """Execute an action as the client in ``original_clients``, which the first attempt of the request has
+        registered.
 
         Only that attempt follows the name to another group. The new group could not recognize a retry as a duplicate.
         """
         tenant, name = note.tenant, note.target
         owner, _ = self._locate(tenant, name)
-        group = owner if owner in first_clients else min(first_clients)
-        client = first_clients[group]
+        group = owner if owner in original_clients else min(original_clients)
+        client = original_clients[group]
         while True:
             try:
                 return await self._execute(group, tenant, client, kind, options, name, token)
             except Moved:
-                if not is_first:
+                if not is_first_attempt:
                     raise OutcomeUnknown(
                         "the name has moved to another group since the first attempt of this request, whose outcome is "
                         "unknown: check the lock, then send a new request"
@@ -363,12 +373,14 @@ class LockAdmin:
         options = Options(session=_parse_session_id(request.session), reason=request.reason)
         _check_reason(request.reason)
         new_clients, register_error = await self._register_everywhere(tenant.number)
-        before = await self._state_before.session(tenant.number, options.session)
+        before = await self._prior_state_reader.session(tenant.number, options.session)
         detail = {"reason": request.reason}
         note = Note(tenant.number, "session.end", request.session, detail, before=before, under=new_clients)
-        first_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
+        original_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
-            if not await self._end_everywhere(tenant.number, options, {**new_clients, **first_clients}, register_error):
+            if not await self._end_everywhere(
+                tenant.number, options, {**new_clients, **original_clients}, register_error
+            ):
                 raise NotFound(f"there is no session {request.session}")
         except HoldfastError as error:
             record_outcome(str(error))
@@ -427,7 +439,7 @@ class LockAdmin:
             group, tenant, kind, wait_s=GROUP_TIMEOUT_S, slot=self._locate(tenant, name)[1] if name else NO_SLOT,
             client=client,
             name=name, token=token, options=options,
-            has_moved=lambda: bool(name) and has_left(self._locate, tenant, name, group),
+            has_moved=lambda: bool(name) and has_moved_from(self._locate, tenant, name, group),
         )  # fmt: skip
         status = answers.statuses[0]
         if status == Status.UNREGISTERED:
@@ -546,7 +558,7 @@ HOLDERS_MAX: Final = 4
 State = dict[str, str]
 
 
-class StateBefore:
+class PriorStateReader:
     """Reads the state of a lock or session for the audit log, before an administrator breaks or ends it.
 
     ``groups`` and ``locate`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be

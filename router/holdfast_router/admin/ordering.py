@@ -38,7 +38,7 @@ _BAD_CURSOR: Final = "invalid cursor: pass the cursor that the previous page in 
 class _RankedLock(NamedTuple):
     rank: Any
     """The lock's name or :data:`Grant`, by which it is sorted within its group."""
-    overall: Any
+    merge_key: Any
     """The lock's name or the time of its grant on the router's clock, by which the groups are merged."""
     group: int
     view: LockView
@@ -53,7 +53,7 @@ async def ordered_locks(
         groups, lambda group: _first_locks(read, group, Ranking(limit + 1, by_age, after_grants.get(group, after_name)))
     )
     incomplete = [group for group in groups if group not in results or not results[group][1]]
-    rows = list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.overall), limit + 1))
+    rows = list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.merge_key), limit + 1))
     page = rows[:limit]
     if len(rows) <= limit:
         cursor = ""

@@ -40,9 +40,9 @@ from ..meta.client import MetadataClient
 from ..meta.directory import Directory
 from .cluster import ClusterAdmin
 from .locks import LockAdmin
-from .usage import UsageAdmin, is_key_shown
+from .usage import UsageAdmin, key_visibility_filter
 
-FIRST_KEY: Final = "first"
+FIRST_KEY_NAME: Final = "first"
 BURST_PER_RATE: Final = 2
 """The ratio of burst to rate in every plan."""
 REQUESTS_MAX: Final = 1024
@@ -143,7 +143,7 @@ class Administration:
         _require_operator(call)
         plan = _find_plan(request.plan)
         weight = plan.weight if request.weight is None else request.weight
-        key, key_string = new_key(FIRST_KEY, KeyRole.ADMIN, "", _now_ms())
+        key, key_string = new_key(FIRST_KEY_NAME, KeyRole.ADMIN, "", _now_ms())
         action = changes.CreateTenant(
             request.id, request.display or request.id, request.plan, weight, _plan_quotas(plan, request.quotas), key
         )
@@ -213,29 +213,29 @@ class Administration:
         if call.principal.tenant == OPERATOR and not request.tenant:
             tenants = (tenant for tenant in self._directory.tenants_after(request.cursor) if tenant.number != OPERATOR)
         else:
-            tenants = [self._lock_tenant(request.tenant, call)]
+            tenants = [self._non_operator_tenant(request.tenant, call)]
         page, cursor = _tenant_page(tenants, request.cursor, _check_limit(request.limit, TENANTS_PER_READ_MAX))
         return admin.UsageList(await self._usage_admin.tenants(page), cursor)
 
     async def _list_key_usage(self, request: admin.ListKeyUsage, call: _CallContext) -> admin.KeyUsageList:
         tenant = self._visible_tenant(request.tenant, call)
-        is_shown = is_key_shown(tenant, call.principal)
+        is_shown = key_visibility_filter(tenant, call.principal)
         return admin.KeyUsageList([each for each in await self._usage_admin.keys(tenant) if is_shown(each.key)])
 
     # Locks and sessions.
 
     async def _list_locks(self, request: admin.ListLocks, call: _CallContext) -> admin.LockList:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.prefix)
         return await self._lock_admin.locks(tenant, request, charged=call.principal.tenant != OPERATOR)
 
     async def _show_lock(self, request: admin.ShowLock, call: _CallContext) -> admin.LockDetail:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.name)
         return await self._lock_admin.lock(tenant, request)
 
     async def _show_history(self, request: admin.ShowHistory, call: _CallContext) -> admin.LockHistory:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.name)
         _check_limit(request.limit, HISTORY_MAX)
         self._usage_admin.check_level("history")
@@ -244,34 +244,34 @@ class Administration:
         )
 
     async def _list_contended(self, request: admin.ListContended, call: _CallContext) -> admin.ContendedList:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.prefix)
         _check_limit(request.limit, CONTENDED_SHOWN_MAX)
         self._usage_admin.check_level("contention samples")
         return await self._lock_admin.contended(tenant, request, charged=call.principal.tenant != OPERATOR)
 
     async def _list_deadlocks(self, request: admin.ListDeadlocks, call: _CallContext) -> admin.DeadlockList:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         return admin.DeadlockList(tenant.id, self._deadlocks(tenant.number, call.principal.prefix))
 
     async def _unmark(self, request: admin.UnmarkLock, call: _CallContext) -> Done:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.ADMIN, request.name)
         self._usage_admin.check_level("marks")
         return await self._lock_admin.unmark(call.principal, call.address, tenant, request, call.request_id)
 
     async def _break_lock(self, request: admin.BreakLock, call: _CallContext) -> Done:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.ADMIN, request.name)
         return await self._lock_admin.break_lock(call.principal, call.address, tenant, request, call.request_id)
 
     async def _list_sessions(self, request: admin.ListSessions, call: _CallContext) -> admin.SessionList:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, "")
         return await self._lock_admin.sessions(tenant, request, charged=call.principal.tenant != OPERATOR)
 
     async def _end_session(self, request: admin.EndSession, call: _CallContext) -> Done:
-        tenant = self._lock_tenant(request.tenant, call)
+        tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.ADMIN, "")
         return await self._lock_admin.end_session(call.principal, call.address, tenant, request, call.request_id)
 
@@ -341,7 +341,7 @@ class Administration:
             )
         return result
 
-    def _lock_tenant(self, tenant_id: str, call: _CallContext) -> Tenant:
+    def _non_operator_tenant(self, tenant_id: str, call: _CallContext) -> Tenant:
         """Look up a tenant like :meth:`_visible_tenant`, but reject the operator, which has no locks or sessions."""
         tenant = self._visible_tenant(tenant_id, call)
         if tenant.number == OPERATOR:

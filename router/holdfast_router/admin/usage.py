@@ -13,7 +13,7 @@ import msgspec
 from holdfast.protocol.admin.requests import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
 from holdfast.protocol.errors import Conflict, HoldfastError, Unavailable
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.tenants import KeyRole, Principal, Tenant
 from holdfast.protocol.usage import (
@@ -22,7 +22,7 @@ from holdfast.protocol.usage import (
     GROUP_REFUSALS,
     LIMIT_REFUSALS,
     NO_COUNTS,
-    ROUTER_CAUSES,
+    ROUTER_FAILURE_CAUSES,
     WITH_KEYS,
     Failures,
     GroupUsage,
@@ -91,8 +91,10 @@ class UsageAdmin:
     def check_level(self, data_name: str) -> None:
         """Raise :class:`Conflict` if the cluster has not been upgraded to the level that stores the requested data.
         ``data_name`` describes that data."""
-        if any(role.level < COORDINATING for role in self._roles()):
-            raise Conflict(f"a cluster below level {COORDINATING} does not store {data_name}: run 'holdfast upgrade'")
+        if any(role.level < COORDINATING_LEVEL for role in self._roles()):
+            raise Conflict(
+                f"a cluster below level {COORDINATING_LEVEL} does not store {data_name}: run 'holdfast upgrade'"
+            )
 
     async def tenants(self, tenants: Sequence[Tenant]) -> list[TenantUsage]:
         """Return the usage of each tenant.
@@ -104,12 +106,12 @@ class UsageAdmin:
             return []
         numbers = [tenant.number for tenant in tenants]
         (reported, routers), groups, (handovers, has_all_nodes) = await asyncio.gather(
-            self._read_reported(numbers),
+            self._read_router_usage(numbers),
             asyncio.gather(*(self._read(group, numbers, GroupUsage) for group in self._groups())),
             self._handovers(numbers),
         )
         incomplete = [*(() if _have_reported(routers) else _ROUTER_FIELDS), *(() if has_all_nodes else ("handover",))]
-        if any(role.level < HARDENED for role in self._roles()):
+        if any(role.level < HARDENED_LEVEL for role in self._roles()):
             incomplete += _LEVEL_5_FIELDS
         return [
             _tenant_usage(
@@ -121,7 +123,7 @@ class UsageAdmin:
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:
         """Return the usage of all valid API keys, followed by that of the revoked keys that are still recorded."""
         self.check_level("API key usage")
-        (reported,), _ = await self._read_reported([tenant.number], WITH_KEYS)
+        (reported,), _ = await self._read_router_usage([tenant.number], WITH_KEYS)
         usage_by_key = {each.key: each for each in reported.keys}
         valid = [_key_usage(key.id, usage_by_key.pop(key.id, None), revoked=False) for key in tenant.keys]
         return valid + [_key_usage(key, each, revoked=True) for key, each in usage_by_key.items()]
@@ -131,10 +133,10 @@ class UsageAdmin:
 
         Each of the first two is None if a group does not respond or does not store usage.
         """
-        if any(role.level < COORDINATING for role in self._roles()):
+        if any(role.level < COORDINATING_LEVEL for role in self._roles()):
             return None, None, False
         meta_result, *group_results = await asyncio.gather(
-            _none_if_unavailable(self._read_reported([tenant], WITH_KEYS)),
+            _none_if_unavailable(self._read_router_usage([tenant], WITH_KEYS)),
             *(_none_if_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups()),
         )
         groups = [each[0] for each in group_results if each is not None]
@@ -144,7 +146,9 @@ class UsageAdmin:
         (reported,), routers = meta_result
         return reported, complete_groups, _have_reported(routers)
 
-    async def _read_reported(self, tenants: list[int], flags: int = 0) -> tuple[list[ReportedUsage], Gathered[bool]]:
+    async def _read_router_usage(
+        self, tenants: list[int], flags: int = 0
+    ) -> tuple[list[ReportedUsage], Gathered[bool]]:
         """Make all routers report, so that callers see their latest requests, and then read the sum of all reports."""
         routers = await self._peers.gather(_REPORT, tenants, ATTEMPT_TIMEOUT_S)
         if not next(iter(routers.responses.values())):
@@ -176,7 +180,7 @@ async def _none_if_unavailable(reading: Awaitable[Any]) -> Any:
         return None
 
 
-def is_key_shown(tenant: Tenant, viewer: Principal) -> Callable[[str], bool]:
+def key_visibility_filter(tenant: Tenant, viewer: Principal) -> Callable[[str], bool]:
     """Return a function that says whether the caller may see the usage of the API key with a given id."""
     # The prefix of a revoked key is unknown, so the key is treated as valid for all names.
     prefixes = {key.id: key.prefix for key in tenant.keys}
@@ -188,7 +192,7 @@ def is_key_shown(tenant: Tenant, viewer: Principal) -> Callable[[str], bool]:
 def router_refusals(reported: ReportedUsage) -> dict[str, int]:
     """Return the number of a tenant's operations that routers have failed, by cause."""
     _, _, _, *key_refusals = reported.counts
-    return dict(zip(ROUTER_CAUSES, column_sums([key_refusals, reported.refusals]), strict=True))
+    return dict(zip(ROUTER_FAILURE_CAUSES, column_sums([key_refusals, reported.refusals]), strict=True))
 
 
 def group_sums(groups: list[GroupUsage]) -> GroupSums:

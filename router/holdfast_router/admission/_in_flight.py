@@ -32,7 +32,7 @@ class InFlightClaims:
         self._peers = peers
         self._clock = clock
         self._call_later = call_later
-        self.receivers = 0
+        self.peer_count = 0
         """The number of other routers that take part."""
         self._timer: asyncio.TimerHandle | None = None
         self._claims: dict[int, dict[str, float]] = {}
@@ -44,20 +44,20 @@ class InFlightClaims:
 
         The routers that claim more divide the quota equally, except for the shares of routers that cannot take part.
         """
-        if not self.receivers:
+        if not self.peer_count:
             return 0
         now = self._clock()
-        if now - self._claims.get(tenant, {}).get(self._peers.me.identity, -inf) >= CLAIM_S / 2:
+        if now - self._claims.get(tenant, {}).get(self._peers.own_record.identity, -inf) >= CLAIM_S / 2:
             self._send(tenant)
         claimants = sum(now - claimed_at < CLAIM_S for claimed_at in self._claims[tenant].values())
-        return quotas.in_flight * (self.receivers + 1) // (self._local.routers * claimants)
+        return quotas.in_flight * (self.peer_count + 1) // (self._local.routers * claimants)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
     def _send(self, tenant: int) -> None:
-        self._record(self._peers.me.identity, tenant)
+        self._record(self._peers.own_record.identity, tenant)
         self._peers.publish(CLAIM, tenant)
 
     def _record(self, router: str, tenant: int) -> None:

@@ -15,7 +15,7 @@ SMALL_BYTES: Final = 4096
 BYTES_PER_OPERATION: Final = 2048
 """The factor that converts a tenant's rate and burst quotas from operations to bytes read. The resulting limits apply
 at each router."""
-TRANSLATED_WEIGHT: Final = 4
+HTTP_GRPC_COST_FACTOR: Final = 4
 """The cost factor for bytes that are read over HTTP or gRPC, which the router has to decode and encode again."""
 RATE_MIN: Final = 100
 BURST_MIN: Final = 512

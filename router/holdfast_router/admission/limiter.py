@@ -25,7 +25,7 @@ RETRY_S_MIN: Final = 0.01
 _SMOOTHING: Final = 8
 NO_GROUP: Final = 0
 """The lane of requests that wait for no lock group. A lock group's lane is its number."""
-FIRST_SPARE_LANE: Final = 1 << 16
+FIRST_MULTI_GROUP_LANE: Final = 1 << 16
 """The first lane after those of the lock groups. The spare lanes are for requests that use several groups."""
 _LANES: Final = 1 << 17
 
@@ -76,7 +76,7 @@ class RateLimiter:
     def __init__(self, quotas: Mapping[int, Quotas], local: LocalLimiter, shared: SharedLimiter | None = None) -> None:
         self._quotas = quotas
         self._local = local
-        self._shared = shared
+        self._redis_limiter = shared
         self._backend: _RateBackend = local if shared is None else shared
         self._in_flight: dict[int, int] = {}
         """The number of operations in flight, by ``tenant * _LANES + lane``."""
@@ -85,19 +85,19 @@ class RateLimiter:
         self.counts: dict[int, dict[str, int]] = {}
         """The number of operations since the router started, by tenant and by outcome (see ``OUTCOMES``)."""
         self._deleted_counts = dict.fromkeys(OUTCOMES, 0)
-        self._unpaid_rows: dict[int, int] = {}
+        self._uncharged_rows: dict[int, int] = {}
         """The number of rows that each tenant has scanned but not paid for, because they cost less than one
         operation."""
         local.tenants_above_share = self._tenants_above_share
 
     def start(self) -> None:
-        if self._shared is not None:
-            self._shared.start()
+        if self._redis_limiter is not None:
+            self._redis_limiter.start()
 
     async def close(self) -> None:
         """Disconnect from Redis. The local limiter decides on the batches that are still waiting."""
-        if self._shared is not None:
-            await self._shared.close()
+        if self._redis_limiter is not None:
+            await self._redis_limiter.close()
 
     def set_routers(self, routers: int) -> None:
         """Set the number of live routers, including this one."""
@@ -142,12 +142,12 @@ class RateLimiter:
             and in_flight > max(self._quotas[tenant].in_flight // self._local.routers, 1)
         }
 
-    def admit_unpaid(self, tenant: int, operations: int, lane: int, *, priority: bool) -> bool:
+    def admit_uncharged(self, tenant: int, operations: int, lane: int, *, priority: bool) -> bool:
         """Admit a batch for a stalled group without charging it, and return whether the lane had room for it.
 
         Clients repeat such batches for as long as the group is down, which must not use up the rate that the tenant
-        needs in other groups. Call :meth:`charge_unpaid` if the group responds after all. Priority operations have room
-        for one operation per lease that the tenant may have. If the result is False, call :meth:`ask`.
+        needs in other groups. Call :meth:`charge_afterwards` if the group responds after all. Priority operations have
+        room for one operation per lease that the tenant may have. If the result is False, call :meth:`ask`.
         """
         quotas = self._quotas[tenant]
         in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
@@ -157,8 +157,9 @@ class RateLimiter:
         self._count(tenant, ADMITTED, operations, lane)
         return True
 
-    def charge_unpaid(self, tenant: int, operations: int) -> None:
-        """Charge operations that :meth:`admit_unpaid` has admitted, unless the tenant was deleted in the meantime."""
+    def charge_afterwards(self, tenant: int, operations: int) -> None:
+        """Charge operations that :meth:`admit_uncharged` has admitted, unless the tenant was deleted in the
+        meantime."""
         if tenant in self._quotas:
             self.charge(tenant, operations)
 
@@ -167,10 +168,10 @@ class RateLimiter:
 
         The batch is in flight meanwhile, so that waiting batches cannot together exceed that limit.
         """
-        assert self._shared is not None, "only Redis defers decisions"
+        assert self._redis_limiter is not None, "only Redis defers decisions"
         key = tenant * _LANES + lane
         self._in_flight[key] = self._in_flight.get(key, 0) + operations
-        self._shared.wait(tenant, operations, partial(self._on_decision, tenant, operations, lane, on_decision))
+        self._redis_limiter.wait(tenant, operations, partial(self._on_decision, tenant, operations, lane, on_decision))
 
     def _on_decision(
         self, tenant: int, operations: int, lane: int, on_decision: DecisionCallback, decision: Decision
@@ -196,7 +197,9 @@ class RateLimiter:
 
         The number is known only after the reads, so the cost delays the tenant's next operations.
         """
-        operations, self._unpaid_rows[tenant] = divmod(self._unpaid_rows.get(tenant, 0) + rows, ROWS_PER_OPERATION)
+        operations, self._uncharged_rows[tenant] = divmod(
+            self._uncharged_rows.get(tenant, 0) + rows, ROWS_PER_OPERATION
+        )
         if operations:
             self.charge(tenant, operations)
 
@@ -251,7 +254,7 @@ class RateLimiter:
     def forget(self, tenants: Iterable[int]) -> None:
         """Drop the counters of deleted tenants. Their counts remain in the totals."""
         for tenant in tenants:
-            self._unpaid_rows.pop(tenant, None)
+            self._uncharged_rows.pop(tenant, None)
             for outcome, operations in self.counts.pop(tenant, {}).items():
                 self._deleted_counts[outcome] += operations
 
@@ -267,8 +270,8 @@ class RateLimiter:
             "throttled": {quota: self._sum(quota) for quota in (RATE, IN_FLIGHT)},
             "under_way": sum(self._in_flight.values()),
         }
-        if self._shared is not None:
-            status.update(self._shared.status())
+        if self._redis_limiter is not None:
+            status.update(self._redis_limiter.status())
         return status
 
     def _sum(self, outcome: str) -> int:
@@ -303,15 +306,15 @@ class LocalLimiter:
         self._cleanup_at = clock() + FORGET_EVERY_S
 
     @property
-    def fraction(self) -> float:
+    def quota_fraction(self) -> float:
         """The part of each quota that this router and its partners have."""
         return (self.partners + 1) / self.routers
 
     def set_routers(self, routers: int, partners: int = 0) -> None:
         """Set the numbers of live routers and of partners, and resize all buckets."""
-        before = self.fraction
+        before = self.quota_fraction
         self.routers, self.partners = routers, partners
-        if self.fraction != before:
+        if self.quota_fraction != before:
             now = self._clock()
             for tenant, quotas in self._quotas.items():
                 self._buckets[tenant].resize(*self._rate_and_burst(quotas), now)
@@ -405,14 +408,14 @@ class TokenBucket:
     ``rate`` is positive, ``burst`` is at least 1, and ``tokens`` never exceeds ``burst``.
     """
 
-    __slots__ = ("_booked_until", "_refilled_at", "burst", "rate", "tokens")
+    __slots__ = ("_refilled_at", "_retries_booked_until", "burst", "rate", "tokens")
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self.rate = rate
         self.burst = burst
         self.tokens = burst
         self._refilled_at = now
-        self._booked_until = now
+        self._retries_booked_until = now
 
     def resize(self, rate: float, burst: float, now: float) -> None:
         """Change the rate and the burst. The bucket keeps its tokens, up to the new burst."""
@@ -455,8 +458,8 @@ class TokenBucket:
         """Reserve like :meth:`book_retry_after_s`, under a second limit that admits ``rate`` after ``wait_s``."""
         self.refill(now)
         free_at = now + max((1.0 - self.tokens) / self.rate, wait_s)
-        retry_at = max(self._booked_until, free_at)
-        self._booked_until = min(retry_at + operations / rate, free_at + BOOKED_S_MAX)
+        retry_at = max(self._retries_booked_until, free_at)
+        self._retries_booked_until = min(retry_at + operations / rate, free_at + BOOKED_S_MAX)
         return retry_at - now
 
     def full_after_s(self, now: float) -> float:

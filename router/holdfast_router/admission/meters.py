@@ -13,10 +13,10 @@ from holdfast.protocol.messages import Refusal, refusal_of
 from holdfast.protocol.tenants import Principal
 from holdfast.protocol.usage import (
     ADDRESSES_MAX,
-    NO_CAUSES,
     NO_COUNTS,
-    ROUTER_CAUSES,
+    ROUTER_FAILURE_CAUSES,
     ROUTER_REFUSALS,
+    ZERO_CAUSE_COUNTS,
     FullTenantReport,
     KeyCounts,
 )
@@ -30,13 +30,13 @@ _CAUSES: dict[int, str] = {
 
 
 class TenantRefusals:
-    """The number of a tenant's operations that this router has failed, by cause (see ``ROUTER_CAUSES``)."""
+    """The number of a tenant's operations that this router has failed, by cause (see ``ROUTER_FAILURE_CAUSES``)."""
 
     __slots__ = ("all", "unreported")
 
     def __init__(self) -> None:
-        self.all = dict.fromkeys(ROUTER_CAUSES, 0)
-        self.unreported = dict.fromkeys(ROUTER_CAUSES, 0)
+        self.all = dict.fromkeys(ROUTER_FAILURE_CAUSES, 0)
+        self.unreported = dict.fromkeys(ROUTER_FAILURE_CAUSES, 0)
         """Those since the last report that are not counted for a key."""
 
     def add(self, cause: str, operations: int) -> None:
@@ -45,7 +45,7 @@ class TenantRefusals:
         self.unreported[cause] += operations
 
     def take_unreported(self) -> tuple[int, ...]:
-        counts, self.unreported = self.unreported, dict.fromkeys(ROUTER_CAUSES, 0)
+        counts, self.unreported = self.unreported, dict.fromkeys(ROUTER_FAILURE_CAUSES, 0)
         return tuple(counts.values())
 
 
@@ -78,13 +78,13 @@ class KeyMeter:
         return self.count(_CAUSES.get(refusal.code, refusal.quota), operations)
 
     def count(self, cause: str, operations: int) -> bool:
-        """Count failed operations if ``cause`` is one of ``ROUTER_CAUSES``. Return whether it is."""
+        """Count failed operations if ``cause`` is one of ``ROUTER_FAILURE_CAUSES``. Return whether it is."""
         if cause in self.refusals:
             self.refusals[cause] += operations
             self._tenant_refusals.all[cause] += operations
-        elif cause in ROUTER_CAUSES:
+        elif cause in ROUTER_FAILURE_CAUSES:
             self._tenant_refusals.add(cause, operations)
-        return cause in ROUTER_CAUSES
+        return cause in ROUTER_FAILURE_CAUSES
 
     def take_unreported(self, key: str, unix_offset_s: float) -> KeyCounts:
         """Return the counts and the client addresses that were added since the last call."""
@@ -141,10 +141,10 @@ class Meters:
     def refusals(self, tenant_number: int) -> dict[str, int]:
         """Return the number of the tenant's operations that this router has failed, by cause."""
         tenant = self.tenants.get(tenant_number)
-        return dict.fromkeys(ROUTER_CAUSES, 0) if tenant is None else tenant.refusals.all.copy()
+        return dict.fromkeys(ROUTER_FAILURE_CAUSES, 0) if tenant is None else tenant.refusals.all.copy()
 
     @contextmanager
-    def administration(self, principal: Principal, host: str) -> Iterator[None]:
+    def count_admin_request(self, principal: Principal, host: str) -> Iterator[None]:
         """Count the administrative request that runs in the ``with`` block, as either executed or rejected."""
         refusal: Refusal | None = None
         try:
@@ -167,7 +167,7 @@ class Meters:
             return None
         used_keys = [key for key, meter in tenant.keys.items() if meter.addresses][:keys_max]
         refusals = tenant.refusals.take_unreported()
-        if not used_keys and refusals == NO_CAUSES:
+        if not used_keys and refusals == ZERO_CAUSE_COUNTS:
             return None
         since, operations = tenant.samples[0]
         rate = round((tenant.operations - operations) / max(now - since, 1.0))

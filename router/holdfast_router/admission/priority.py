@@ -44,7 +44,7 @@ This is in addition to twice the number of leases that the tenant's quotas allow
 """
 EXCESS_DECAY_DIVISOR: Final = 10
 """The excess operations recorded for a sender are forgotten at the bucket's refill rate divided by this number."""
-TURNOVER_PER_RATE: Final = 3
+REFUNDS_PER_RATE: Final = 3
 """The number of needed (free) operations that one acquire can lead to: the first renewal, a withdrawal and the
 release."""
 
@@ -88,7 +88,7 @@ class PriorityRequest:
     """The time at which the request is rejected if it is still waiting."""
     on_decision: Callable[[Overloaded | None], None]
     """The callback that ends a wait. It is called once, with None if the request is admitted or else with the error."""
-    is_vital: bool = False
+    is_needed_for_renewal: bool = False
     """Whether keeping a lease may depend on this request, even though the request itself renews none."""
     # The budget sets the remaining fields.
     arrived_at: float = 0.0
@@ -96,9 +96,9 @@ class PriorityRequest:
     cost: int = 0
     has_renewal: bool = False
     """Whether the request renews a lease that is due for renewal or is unknown to the router."""
-    only_repeats: bool = False
+    only_renews_early: bool = False
     """Whether every operation of the request renews a lease that is not yet due for renewal."""
-    changes_at: float = inf
+    cost_changes_at: float = inf
     """The next time at which one of the request's leases becomes due for renewal, which changes the request's cost."""
     due_leases: dict[int, _Lease] | None = None
     """The previous state of the leases that were due for renewal when the request was admitted. None until the request
@@ -123,7 +123,7 @@ class _Budget:
     def __init__(self, now: float) -> None:
         self.quotas: Quotas | None = None
         self.bucket = TokenBucket(1.0, inf, now)
-        self._turnover = TokenBucket(1.0, inf, now)
+        self._refund_bucket = TokenBucket(1.0, inf, now)
         """The bucket that limits refunds for leases that start or end.
 
         A limit is necessary because a client can repeat a successful operation, for example with the same sequence
@@ -136,7 +136,7 @@ class _Budget:
         self.waiting: dict[PriorityRequest, None] = {}
         self.waiting_bytes = 0
         self.cleanup_at = now + FORGET_EVERY_S
-        self.least_needed = inf
+        self.min_tokens_needed = inf
         """The number of tokens that the bucket must hold to admit the next waiting request, as of the last check."""
 
     def set_quotas(self, quotas: Quotas, groups: int, now: float) -> None:
@@ -145,23 +145,23 @@ class _Budget:
         self._leases_max = max(self._leases_max, quotas.held + quotas.waiters + quotas.sessions * groups, 1)
         rate = max(quotas.rate, RATE_MIN)
         self.bucket.resize(EXCESS_PER_RATE * rate, OPERATIONS_PER_BATCH_MAX + quotas.burst, now)
-        self._turnover.resize(TURNOVER_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
+        self._refund_bucket.resize(REFUNDS_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
 
     def update_cost(self, request: PriorityRequest, now: float) -> None:
         """Compute the current cost of the request, and store it in the request."""
         due_count = unknown_count = 0
-        request.changes_at = inf
+        request.cost_changes_at = inf
         for key in set(request.leases) - {NO_LEASE}:
             lease = self._leases.get(key)
             if lease is None:
                 unknown_count += 1
             elif lease[0] <= now:
                 due_count += 1
-            elif lease[0] < request.changes_at:
-                request.changes_at = lease[0]
+            elif lease[0] < request.cost_changes_at:
+                request.cost_changes_at = lease[0]
         request.cost = _cost_of(len(request.leases) - due_count)
         request.has_renewal = bool(due_count or unknown_count)
-        request.only_repeats = not request.has_renewal and NO_LEASE not in request.leases
+        request.only_renews_early = not request.has_renewal and NO_LEASE not in request.leases
 
     def tokens_needed(self, request: PriorityRequest, now: float) -> float:
         """Return the number of tokens that the bucket must hold to admit the request. The number is negative if the
@@ -174,13 +174,13 @@ class _Budget:
                 max(sender.excess_ends_at - now, 0.0) * self._excess_decay_per_s,
                 float(sender.cost_in_flight),
             )
-        if request.only_repeats and (excess or prepaid):
+        if request.only_renews_early and (excess or prepaid):
             return request.cost
         # Requests in flight count half, because a well-behaved sender may have renewals of all its leases in flight to
         # a group that has no leader.
         trust = max(1.0 - (excess + prepaid / 2) / self._leases_max, 0.0) ** 2
         overdraft = trust * (2 * self._leases_max + RESERVE_BATCHES * OPERATIONS_PER_BATCH_MAX)
-        if request.has_renewal or request.is_vital:
+        if request.has_renewal or request.is_needed_for_renewal:
             # Allow extra overdraft, because an agent's connection can carry one process's flood together with the
             # renewals of other processes.
             overdraft += self._leases_max / 2
@@ -206,8 +206,8 @@ class _Budget:
     def count_excess(self, request: PriorityRequest, results: Sequence[int], now: float) -> int:
         """Return the number of excess operations in the request, and remember the leases that it renewed."""
         assert request.due_leases is not None
-        self._turnover.refill(now)
-        excess = turnover = 0
+        self._refund_bucket.refill(now)
+        excess = started_or_ended = 0
         for key, result in zip(request.leases, results, strict=True):
             was_due = request.due_leases.pop(key, None) is not None
             lease = self._leases.pop(key, None)
@@ -218,19 +218,19 @@ class _Budget:
                     # An early renewal does not postpone the next needed renewal.
                     due_at = max(due_at, lease[0] - lease[1] + interval_s) if was_due else min(due_at, lease[0])
                 self._leases[key] = due_at, interval_s
-                turnover += lease is None
+                started_or_ended += lease is None
                 excess += lease is not None and not was_due
             elif result == ENDED:
-                turnover += 1
+                started_or_ended += 1
             else:
                 excess += not was_due
         while len(self._leases) > 2 * self._leases_max:
             self._leases.popitem(last=False)
-        refunded = min(turnover, int(self._turnover.tokens))
-        self._turnover.tokens -= refunded
-        return excess + turnover - refunded
+        refunded = min(started_or_ended, int(self._refund_bucket.tokens))
+        self._refund_bucket.tokens -= refunded
+        return excess + started_or_ended - refunded
 
-    def settle(self, request: PriorityRequest, cost: int, now: float, *, is_refunded: bool = False) -> None:
+    def charge_actual_cost(self, request: PriorityRequest, cost: int, now: float, *, is_refunded: bool = False) -> None:
         """Replace what the request paid in advance with its real cost."""
         assert request.due_leases is not None
         # Holders resend renewals that got no response. The resent renewals are free only if the original request cannot
@@ -281,7 +281,7 @@ class PriorityBudgets:
         call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
     ) -> None:
         self._quotas = quotas
-        self._groups = groups
+        self._group_count = groups
         self._clock = clock
         self._call_later = call_later
         self._budgets: dict[int, _Budget] = {}
@@ -300,7 +300,7 @@ class PriorityBudgets:
         if budget is None:
             budget = self._budgets[tenant] = _Budget(now)
         if budget.quotas is not quotas:
-            budget.set_quotas(quotas, self._groups(), now)
+            budget.set_quotas(quotas, self._group_count(), now)
         if now >= budget.cleanup_at:
             budget.drop_expired(now)
         bucket = budget.bucket
@@ -319,7 +319,7 @@ class PriorityBudgets:
         needed = request.needed = budget.tokens_needed(request, now)
         if needed > budget.bucket.tokens:
             return (needed - budget.bucket.tokens) / budget.bucket.rate
-        if needed > budget.least_needed - 1:
+        if needed > budget.min_tokens_needed - 1:
             return CHECK_EVERY_S  # Waiting requests go first unless they need more tokens.
         budget.admit(request, now)
         return 0.0
@@ -334,16 +334,16 @@ class PriorityBudgets:
         if self._timer is None:
             self._timer = self._call_later(CHECK_EVERY_S, self._check_waiting)
         while self._waiting_bytes > ALL_WAITING_BYTES_MAX:
-            self._refuse_last(max(self._backlogged, key=lambda each: each.waiting_bytes))
+            self._refuse_costliest(max(self._backlogged, key=lambda each: each.waiting_bytes))
         while len(budget.waiting) > WAITING_MAX or budget.waiting_bytes > WAITING_BYTES_MAX:
-            self._refuse_last(budget)
+            self._refuse_costliest(budget)
 
     def on_response(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
         """Refund the cost of a completed request's needed operations. ``more_excess`` is an extra charge for the rows
         that the request scanned."""
         budget, now = self._budgets.get(request.tenant), self._clock()
         if budget is not None:
-            budget.settle(request, _cost_of(budget.count_excess(request, results, now) + more_excess), now)
+            budget.charge_actual_cost(request, _cost_of(budget.count_excess(request, results, now) + more_excess), now)
 
     def on_no_response(self, request: PriorityRequest, *, was_sent: bool) -> None:
         """End a request that was rejected or whose caller disconnected.
@@ -356,7 +356,7 @@ class PriorityBudgets:
         if request.due_leases is not None:
             now = self._clock()
             is_refunded = not was_sent or now - request.admitted_at >= OUTAGE_S
-            budget.settle(request, 0 if is_refunded else request.cost, now, is_refunded=is_refunded)
+            budget.charge_actual_cost(request, 0 if is_refunded else request.cost, now, is_refunded=is_refunded)
         elif request in budget.waiting:
             self._dequeue(budget, request)
 
@@ -375,7 +375,7 @@ class PriorityBudgets:
         now = self._clock()
         for budget in list(self._backlogged):
             for request in budget.waiting:
-                if request.changes_at <= now:
+                if request.cost_changes_at <= now:
                     budget.update_cost(request, now)
                 request.needed = budget.tokens_needed(request, now)
             self._admit_waiting(budget, now)
@@ -389,8 +389,8 @@ class PriorityBudgets:
         budget.bucket.refill(now)
         while budget.waiting:
             request = min(budget.waiting, key=lambda each: budget.tokens_needed(each, now))
-            budget.least_needed = budget.tokens_needed(request, now)
-            if budget.least_needed > budget.bucket.tokens:
+            budget.min_tokens_needed = budget.tokens_needed(request, now)
+            if budget.min_tokens_needed > budget.bucket.tokens:
                 return
             # Another request may have renewed the same leases since this request was assessed.
             budget.update_cost(request, now)
@@ -399,7 +399,7 @@ class PriorityBudgets:
                 budget.admit(request, now)
                 request.on_decision(None)
 
-    def _refuse_last(self, budget: _Budget) -> None:
+    def _refuse_costliest(self, budget: _Budget) -> None:
         self._refuse(budget, max(reversed(budget.waiting), key=attrgetter("needed")))
 
     def _refuse(self, budget: _Budget, request: PriorityRequest) -> None:
@@ -417,5 +417,5 @@ class PriorityBudgets:
         budget.waiting_bytes -= request.size_bytes
         self._waiting_bytes -= request.size_bytes
         if not budget.waiting:
-            budget.least_needed = inf
+            budget.min_tokens_needed = inf
             del self._backlogged[budget]

@@ -49,27 +49,27 @@ class Row:
 @dataclass(frozen=True, slots=True)
 class Granted:
     tokens: int
-    left: float
+    tokens_left: float
     booked_s: float
 
 
 class _Account:
     __slots__ = (
-        "booked_until",
-        "cached",
-        "called_at",
-        "ceiling",
-        "demand",
+        "cached_tokens",
+        "demand_per_s",
         "empty_until",
-        "exempt",
-        "free_at",
+        "last_synced_at",
         "limit",
         "measured_at",
+        "next_token_at",
+        "priority_operations",
         "quotas",
         "rate",
         "refused",
         "requested",
         "requested_at",
+        "retries_booked_until",
+        "token_cap",
         "waiting",
         "waiting_since",
     )  # fmt: skip
@@ -78,50 +78,50 @@ class _Account:
         self.quotas = quotas
         self.limit = quotas.rate
         self.rate = max(float(quotas.rate), RATE_MIN)
-        self.cached = 0
+        self.cached_tokens = 0
         """The number of cached tokens. It is negative if batches have taken more tokens than were cached."""
-        self.exempt = 0
+        self.priority_operations = 0
         self.refused = 0
-        """The operation counts since the last Redis call: ``exempt`` counts priority operations, and ``refused`` counts
-        rejected ones."""
-        self.ceiling = -1.0
+        """The operation counts since the last Redis call: ``priority_operations`` counts priority operations, and
+        ``refused`` counts rejected ones."""
+        self.token_cap = -1.0
         self.waiting: deque[tuple[int, DecisionCallback]] = deque()
         self.waiting_since = 0.0
         self.requested = 0
-        self.requested_at = self.called_at = self.measured_at = now
-        self.demand = 0.0
+        self.requested_at = self.last_synced_at = self.measured_at = now
+        self.demand_per_s = 0.0
         """The smoothed number of operations that the tenant requests per second."""
         self.empty_until = now
-        self.free_at = now
-        self.booked_until = now
+        self.next_token_at = now
+        self.retries_booked_until = now
 
     def update_demand(self, now: float) -> None:
         elapsed = now - self.measured_at
         if elapsed >= PAUSE_S:
-            self.demand += (self.requested / elapsed - self.demand) * min(elapsed / PREFETCH_S, 1.0)
+            self.demand_per_s += (self.requested / elapsed - self.demand_per_s) * min(elapsed / PREFETCH_S, 1.0)
             self.requested = 0
             self.measured_at = now
 
     @property
     def prefetch_count(self) -> int:
-        return int(min(self.demand, self.rate) * PREFETCH_S)
+        return int(min(self.demand_per_s, self.rate) * PREFETCH_S)
 
     def deny(self, operations: int, now: float) -> Denied:
         self.refused += operations
-        retry_at = max(self.booked_until, self.free_at, now)
-        self.booked_until = min(retry_at + operations / self.rate, max(self.free_at, now) + BOOKED_S_MAX)
+        retry_at = max(self.retries_booked_until, self.next_token_at, now)
+        self.retries_booked_until = min(retry_at + operations / self.rate, max(self.next_token_at, now) + BOOKED_S_MAX)
         return Denied(RATE, self.limit, retry_at - now)
 
-    def serve(self, now: float, *, has_more: bool) -> None:
+    def decide_waiting(self, now: float, *, has_more: bool) -> None:
         """Admit waiting batches for as long as there are cached tokens.
 
         If the shared bucket has more tokens (``has_more``), the remaining batches arrived during the Redis call, and
         they wait for the next call. Otherwise they are rejected.
         """
-        waiting, self.waiting, self.waiting_since = self.waiting, deque(), self.called_at
+        waiting, self.waiting, self.waiting_since = self.waiting, deque(), self.last_synced_at
         for operations, on_decision in waiting:
-            if self.cached > 0:
-                self.cached -= operations
+            if self.cached_tokens > 0:
+                self.cached_tokens -= operations
                 on_decision(None)
             elif has_more:
                 self.waiting.append((operations, on_decision))
@@ -151,7 +151,7 @@ class RateTokenCache:
         self._on_tokens_left = on_tokens_left
         self._wake = wake
         self._accounts: dict[int, _Account] = {}
-        self._urgent: dict[int, None] = {}
+        self._tenants_to_sync: dict[int, None] = {}
         """The tenants that need a Redis call now, because batches are waiting or their tokens are low or overdrawn."""
 
     # Admission.
@@ -172,9 +172,11 @@ class RateTokenCache:
         account = self._account(tenant, quotas, now)
         account.requested += operations
         account.requested_at = now
-        if account.cached > 0 and not account.waiting:
-            account.cached -= operations
-            if account.cached < 0 or (2 * account.cached <= account.prefetch_count and now >= account.empty_until):
+        if account.cached_tokens > 0 and not account.waiting:
+            account.cached_tokens -= operations
+            if account.cached_tokens < 0 or (
+                2 * account.cached_tokens <= account.prefetch_count and now >= account.empty_until
+            ):
                 self._request_sync(tenant)
             return None
         if now < account.empty_until or len(account.waiting) >= WAITING_MAX:
@@ -190,14 +192,14 @@ class RateTokenCache:
         self._request_sync(tenant)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
-        self._account(tenant, quotas, self._clock()).exempt += operations
+        self._account(tenant, quotas, self._clock()).priority_operations += operations
 
     def cached(self, tenant: int) -> int:
         account = self._accounts.get(tenant)
-        return account.cached if account is not None else 0
+        return account.cached_tokens if account is not None else 0
 
     def _request_sync(self, tenant: int) -> None:
-        self._urgent[tenant] = None
+        self._tenants_to_sync[tenant] = None
         self._wake()
 
     # Redis calls.
@@ -221,9 +223,9 @@ class RateTokenCache:
         now = self._clock()
         if all_tenants:
             self._drop_idle(now)
-        tenants = list(self._accounts) if all_tenants else list(self._urgent)
+        tenants = list(self._accounts) if all_tenants else list(self._tenants_to_sync)
         rows: list[Row] = []
-        self._urgent.clear()
+        self._tenants_to_sync.clear()
         for tenant in tenants:
             row = self._take_row(tenant, self._accounts[tenant], now)
             if row is not None:
@@ -235,34 +237,35 @@ class RateTokenCache:
         is_idle = now - account.requested_at >= IDLE_S
         want = sum(operations for operations, _ in account.waiting)
         if now >= account.empty_until and not is_idle:
-            want = max(want + account.prefetch_count - max(account.cached, 0), 0)
-        spent = -account.cached if account.cached < 0 or is_idle else 0
-        if not (want or spent or account.exempt or account.refused or account.ceiling >= 0):
+            want = max(want + account.prefetch_count - max(account.cached_tokens, 0), 0)
+        spent = -account.cached_tokens if account.cached_tokens < 0 or is_idle else 0
+        if not (want or spent or account.priority_operations or account.refused or account.token_cap >= 0):
             return None
         quotas = account.quotas
         start = self._estimate(tenant, quotas)
         row = Row(
-            tenant, account.rate, max(quotas.burst, 1), start, account.ceiling, spent, account.exempt, account.refused,
+            tenant, account.rate, max(quotas.burst, 1), start, account.token_cap, spent, account.priority_operations,
+            account.refused,
             want,
         )  # fmt: skip
-        account.called_at = now
-        account.cached += spent
-        account.exempt = account.refused = 0
-        account.ceiling = -1.0
+        account.last_synced_at = now
+        account.cached_tokens += spent
+        account.priority_operations = account.refused = 0
+        account.token_cap = -1.0
         return row
 
     def on_response(self, rows: list[Row], grants: list[Granted]) -> None:
         now = self._clock()
         for row, granted in zip(rows, grants, strict=True):
             account = self._accounts[row.tenant]
-            account.cached += granted.tokens
-            account.free_at = now + max(1.0 - granted.left, 0.0) / account.rate
-            account.booked_until = now + granted.booked_s
+            account.cached_tokens += granted.tokens
+            account.next_token_at = now + max(1.0 - granted.tokens_left, 0.0) / account.rate
+            account.retries_booked_until = now + granted.booked_s
             if granted.tokens < row.want:
-                account.empty_until = min(max(account.free_at, now + PAUSE_S), now + PAUSE_S_MAX)
-            self._on_tokens_left(row.tenant, account.quotas, granted.left)
-            account.serve(now, has_more=granted.tokens >= row.want and granted.left >= 1)
-            if account.cached < 0:
+                account.empty_until = min(max(account.next_token_at, now + PAUSE_S), now + PAUSE_S_MAX)
+            self._on_tokens_left(row.tenant, account.quotas, granted.tokens_left)
+            account.decide_waiting(now, has_more=granted.tokens >= row.want and granted.tokens_left >= 1)
+            if account.cached_tokens < 0:
                 self._request_sync(row.tenant)
 
     # Redis outages.
@@ -275,7 +278,7 @@ class RateTokenCache:
             for operations, on_decision in account.waiting
         ]
         self._accounts.clear()
-        self._urgent.clear()
+        self._tenants_to_sync.clear()
         return waiting
 
     def reopen(self, ceilings: list[tuple[int, Quotas, float]]) -> None:
@@ -283,14 +286,18 @@ class RateTokenCache:
         because the tenant kept using its quota during the outage."""
         now = self._clock()
         for tenant, quotas, tokens in ceilings:
-            self._account(tenant, quotas, now).ceiling = max(tokens, 0.0)
+            self._account(tenant, quotas, now).token_cap = max(tokens, 0.0)
 
     def _drop_idle(self, now: float) -> None:
         """Drop the accounts of idle tenants that have nothing to request from Redis or report to it. No information is
         lost, because a new account starts in the same state."""
         for tenant, account in list(self._accounts.items()):
             is_synced = not (
-                account.cached or account.exempt or account.refused or account.waiting or account.ceiling >= 0
+                account.cached_tokens
+                or account.priority_operations
+                or account.refused
+                or account.waiting
+                or account.token_cap >= 0
             )
-            if is_synced and now - account.requested_at >= 2 * IDLE_S and now >= account.booked_until:
+            if is_synced and now - account.requested_at >= 2 * IDLE_S and now >= account.retries_booked_until:
                 del self._accounts[tenant]

@@ -22,7 +22,7 @@ RESPONSE_S_MAX: Final = 0.1
 """The maximum time for which a batch waits for Redis before the local limiter decides instead."""
 RESPONSE_S_MIN: Final = 0.02
 """The minimum timeout of a Redis call, even if a batch was already waiting before the call."""
-PROBE_PART: Final = 0.4
+PROBE_TIMEOUT_FRACTION: Final = 0.4
 """The part of :data:`RESPONSE_S_MAX` within which Redis must respond before a router uses it. A batch may wait for two
 calls, so a more distant Redis would delay batches and then time out, again and again."""
 REPORT_EVERY_S: Final = 0.05
@@ -100,7 +100,7 @@ class RedisBuckets:
         status = self._local.rate_limit_status(tenant, quotas)
         if not self._uses_redis:
             return status
-        remaining = int(status.remaining / self._local.fraction) + max(self._cache.cached(tenant), 0)
+        remaining = int(status.remaining / self._local.quota_fraction) + max(self._cache.cached(tenant), 0)
         return RateLimitStatus(quotas.rate, quotas.burst, min(remaining, quotas.burst), status.reset_s)
 
     def status(self) -> dict[str, object]:
@@ -113,12 +113,12 @@ class RedisBuckets:
     # The local limiter mirrors its part of each Redis bucket, so that it can take over during an outage.
 
     def _estimate_tokens(self, tenant: int, quotas: Quotas) -> float:
-        return min(self._local.tokens(tenant, quotas) / self._local.fraction, float(quotas.burst))
+        return min(self._local.tokens(tenant, quotas) / self._local.quota_fraction, float(quotas.burst))
 
     def _mirror_tokens(self, tenant: int, quotas: Quotas, tokens: float) -> None:
         if self._uses_redis:
             now = self._clock()
-            self._local.bucket(tenant, quotas, now).set(tokens * self._local.fraction, now)
+            self._local.bucket(tenant, quotas, now).set(tokens * self._local.quota_fraction, now)
 
     # Redis calls.
 
@@ -138,7 +138,7 @@ class RedisBuckets:
         """Connect to Redis and exchange tokens with it until a call fails."""
         async with asyncio.timeout(CONNECT_S_MAX):
             await self._call([_PROBE])
-        async with asyncio.timeout(PROBE_PART * RESPONSE_S_MAX):
+        async with asyncio.timeout(PROBE_TIMEOUT_FRACTION * RESPONSE_S_MAX):
             await self._call([_PROBE])
         self._start_sharing()
         report_at = self._clock()
@@ -223,7 +223,7 @@ class RedisBuckets:
         if failure not in self._logged_failures:
             # Log each cause once, so that a second cause still appears after the first is fixed.
             self._logged_failures.add(failure)
-            limit_s = RESPONSE_S_MAX if self.shared else PROBE_PART * RESPONSE_S_MAX
+            limit_s = RESPONSE_S_MAX if self.shared else PROBE_TIMEOUT_FRACTION * RESPONSE_S_MAX
             log.warning(
                 f"Redis {failure}: until it does, this router shares rates through the nodes",
                 extra={"redis": self._script.address, "why": str(error) or f"no response within {limit_s:g} s"},

@@ -53,13 +53,15 @@ class RedisScript:
             **parsed,
         }
         path = parsed.get("path")
-        self._configured: Member = (path, 0) if path else (parsed.get("host", "localhost"), parsed.get("port", 6379))
+        self._configured_member: Member = (
+            (path, 0) if path else (parsed.get("host", "localhost"), parsed.get("port", 6379))
+        )
         self._source = source
         self._sha = sha1(source.encode(), usedforsecurity=False).hexdigest()
         self._clock = clock
-        self._owner = self._configured
+        self._slot_owner = self._configured_member
         """The server that is believed to have the keys."""
-        self._members = [self._configured]
+        self._members = [self._configured_member]
         """The servers to try after a failure, least recently failed first."""
         self._refresh_at = 0.0
         self._clients: dict[Member, Redis] = {}
@@ -67,7 +69,7 @@ class RedisScript:
     @property
     def address(self) -> str:
         """The address of the server to which the next call goes."""
-        host, port = self._owner
+        host, port = self._slot_owner
         return join_address(host, port) if port else host
 
     async def run(self, keys: Sequence[str], arguments: Sequence[float]) -> Any:
@@ -76,33 +78,35 @@ class RedisScript:
         Raises ``TryAgainError`` if the slot is being moved and only some of the keys have moved, and another
         ``RedisError`` or an ``OSError`` for other failures.
         """
-        member, is_asking = self._owner, False
+        member, is_ask_redirect = self._slot_owner, False
         if self._clock() >= self._refresh_at:
             await self._refresh_members()
         for _ in range(REDIRECTS_MAX + 1):
             try:
-                return await self._run_at(member, keys, arguments, is_asking=is_asking)
+                return await self._run_at(member, keys, arguments, is_ask_redirect=is_ask_redirect)
             except AskError as redirect:
                 member = (redirect.host or _host_of(member), redirect.port)
-                is_asking = not isinstance(redirect, MovedError)
-                if not is_asking:
-                    self._owner = member
+                is_ask_redirect = not isinstance(redirect, MovedError)
+                if not is_ask_redirect:
+                    self._slot_owner = member
         raise ResponseError(f"the members of the Redis Cluster redirected a call more than {REDIRECTS_MAX} times")
 
-    async def _run_at(self, member: Member, keys: Sequence[str], arguments: Sequence[float], *, is_asking: bool) -> Any:
+    async def _run_at(
+        self, member: Member, keys: Sequence[str], arguments: Sequence[float], *, is_ask_redirect: bool
+    ) -> Any:
         client = self._client(member)
         call = ("EVALSHA", self._sha, len(keys), *keys, *arguments)
         try:
-            return await _execute(client, call, is_asking=is_asking)
+            return await _execute(client, call, is_ask_redirect=is_ask_redirect)
         except NoScriptError:
             await client.script_load(self._source)
-            return await _execute(client, call, is_asking=is_asking)
+            return await _execute(client, call, is_ask_redirect=is_ask_redirect)
 
     def _client(self, member: Member) -> Redis:
         client = self._clients.get(member)
         if client is None:
             options = dict(self._options)
-            if member != self._configured:
+            if member != self._configured_member:
                 if options.pop("path", None):
                     del options["connection_class"]
                 options["host"], options["port"] = member
@@ -112,12 +116,12 @@ class RedisScript:
     async def _refresh_members(self) -> None:
         """Fetch the addresses of all members, so that the slot's next owner can be found when this one fails."""
         try:
-            output = await _execute(self._client(self._owner), ("CLUSTER", "NODES"), is_asking=False)
+            output = await _execute(self._client(self._slot_owner), ("CLUSTER", "NODES"), is_ask_redirect=False)
         except ResponseError:  # This server is not part of a cluster, or the user may not run the command.
             self._refresh_at = float("inf")
             return
         self._refresh_at = self._clock() + MEMBERS_EVERY_S
-        members = dict.fromkeys([self._configured, *_parse_members(output)])
+        members = dict.fromkeys([self._configured_member, *_parse_members(output)])
         self._members = [member for member in dict.fromkeys([*self._members, *members]) if member in members]
 
     async def disconnect(self) -> None:
@@ -125,15 +129,15 @@ class RedisScript:
 
         The next call goes to another member of the cluster, which redirects it to the slot's current owner.
         """
-        self._members.sort(key=lambda member: member == self._owner)
-        self._owner, self._refresh_at = self._members[0], 0.0
+        self._members.sort(key=lambda member: member == self._slot_owner)
+        self._slot_owner, self._refresh_at = self._members[0], 0.0
         await asyncio.gather(*(client.connection_pool.disconnect() for client in self._clients.values()))
         self._clients.clear()
 
 
-async def _execute(client: Redis, command: tuple[Any, ...], *, is_asking: bool) -> Any:
-    """Execute a command. With ``is_asking``, a member that is still importing the slot accepts it."""
-    if not is_asking:
+async def _execute(client: Redis, command: tuple[Any, ...], *, is_ask_redirect: bool) -> Any:
+    """Execute a command. With ``is_ask_redirect``, a member that is still importing the slot accepts it."""
+    if not is_ask_redirect:
         return await client.execute_command(*command)  # type: ignore[no-untyped-call]  # redis-py has no types for it
     pipeline = client.pipeline(transaction=False)
     pipeline.execute_command("ASKING")

@@ -25,7 +25,7 @@ from .limiter import LocalLimiter, TokenBucket
 
 REPORT_S: Final = 1.0
 """The interval of the regular reports. They are sent even if they are empty, so that the sender remains a partner."""
-UNREPORTED_S: Final = 0.1
+UNREPORTED_USAGE_S: Final = 0.1
 """A router reports early once a tenant has used an equal share of what it earns in this time."""
 GAP_S: Final = 0.01
 GAP_S_MAX: Final = 0.2
@@ -86,7 +86,7 @@ class Sharing:
         self._peers = peers
         self._clock = clock
         self._call_later = call_later
-        self._claims = InFlightClaims(local, peers, clock, call_later)
+        self._in_flight_claims = InFlightClaims(local, peers, clock, call_later)
         self._meta_router_count = 1
         self._running_routers: set[str] = set()
         """The other routers that the nodes list as running."""
@@ -96,9 +96,9 @@ class Sharing:
         self._balances: dict[int, Balance] = {}
         self._unreported: dict[int, float] = {}
         self._entry_budget = TokenBucket(ENTRIES_PER_S, ENTRIES_PER_S, clock())
-        self._gap_s = GAP_S
+        self._report_gap_s = GAP_S
         self._sent_at = -inf
-        self._early_timer: asyncio.TimerHandle | None = None
+        self._early_report_timer: asyncio.TimerHandle | None = None
         self._regular_timer = call_later(REPORT_S, self._tick)
         local.sharing = self
         peers.listen(REPORT, self._on_report)
@@ -107,7 +107,7 @@ class Sharing:
 
     def close(self) -> None:
         self._local.sharing = None
-        self._claims.close()
+        self._in_flight_claims.close()
         self._regular_timer.cancel()
         self._send_report()
 
@@ -127,14 +127,14 @@ class Sharing:
             # A new router's first report is still on its way.
             self._partners.setdefault(router, now + REPORT_S)
         receivers = sum(each.is_peer for each in running)
-        if receivers > self._claims.receivers:
+        if receivers > self._in_flight_claims.peer_count:
             self.report_early(now)
-        self._claims.receivers = receivers
+        self._in_flight_claims.peer_count = receivers
         # Nodes of 0.4.0 list no routers, and the leader does not count a router that reaches only other nodes.
         routers = max(self._meta_router_count, len(running) + 1)
         partners = min(len(self._partners), routers - 1 - len(self._running_routers - self._partners.keys()))
         self._local.set_routers(routers, partners)
-        self._gap_s = min(GAP_S * partners, GAP_S_MAX)
+        self._report_gap_s = min(GAP_S * partners, GAP_S_MAX)
         entries = ENTRIES_PER_S / max(partners, 1)
         self._entry_budget.resize(entries, entries, now)
         self._without_redis &= self._partners.keys()
@@ -163,25 +163,27 @@ class Sharing:
         )
 
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int:
-        return self._claims.claim(tenant, quotas)
+        return self._in_flight_claims.claim(tenant, quotas)
 
     def _balance(self, tenant: int, local_bucket: TokenBucket, now: float) -> Balance:
         balance = self._balances.get(tenant)
         if balance is None:
             balance = self._balances[tenant] = Balance(local_bucket, now)
-        balance.update(local_bucket, self._local.partners + 1, UNREPORTED_S + self._gap_s + TRANSIT_S, now)
+        balance.update(local_bucket, self._local.partners + 1, UNREPORTED_USAGE_S + self._report_gap_s + TRANSIT_S, now)
         return balance
 
     # Reports.
 
     def _add_unreported(self, tenant: int, local_bucket: TokenBucket, operations: float, now: float) -> None:
         unreported = self._unreported[tenant] = self._unreported.get(tenant, 0) + operations
-        if unreported * (self._local.partners + 1) >= local_bucket.rate * UNREPORTED_S:
+        if unreported * (self._local.partners + 1) >= local_bucket.rate * UNREPORTED_USAGE_S:
             self.report_early(now)
 
     def report_early(self, now: float) -> None:
-        if self._early_timer is None:
-            self._early_timer = self._call_later(max(self._sent_at + self._gap_s - now, 0.0), self._send_report)
+        if self._early_report_timer is None:
+            self._early_report_timer = self._call_later(
+                max(self._sent_at + self._report_gap_s - now, 0.0), self._send_report
+            )
 
     def _tick(self) -> None:
         self._regular_timer = self._call_later(REPORT_S, self._tick)
@@ -194,9 +196,9 @@ class Sharing:
 
     def _send_report(self) -> None:
         """Send a report. If not all tenants fit, prefer those that have used the largest part of their rates."""
-        if self._early_timer is not None:
-            self._early_timer.cancel()
-            self._early_timer = None
+        if self._early_report_timer is not None:
+            self._early_report_timer.cancel()
+            self._early_report_timer = None
         now = self._sent_at = self._clock()
         self._entry_budget.refill(now)
         unreported, balances = self._unreported, self._balances
@@ -226,7 +228,7 @@ class Sharing:
         for tenant, wanted in request.tokens.items():
             if (quotas := self._quotas.get(tenant)) is not None and not local.has_redis:
                 status = local.rate_limit_status(tenant, quotas)
-                reserve = min(status.burst // 2, ceil(status.limit * UNREPORTED_S))
+                reserve = min(status.burst // 2, ceil(status.limit * UNREPORTED_USAGE_S))
                 spare = ceil(max(status.remaining - reserve, 0) / (local.partners + 1))
                 tokens = min(ceil(wanted), spare)
                 local.charge(tenant, quotas, tokens)

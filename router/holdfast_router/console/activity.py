@@ -23,9 +23,9 @@ TENANTS_KEPT: Final = 512
 being viewed in the console."""
 UNTRACKED_PER_SAMPLE: Final = 500
 """The number of tenants with no stored samples that are checked for new activity each time a sample is taken."""
-WATCHED_SAMPLES: Final = 15
+VIEWED_FOR_SAMPLES: Final = 15
 """The number of samples for which a tenant counts as being viewed after a console request."""
-WATCHED_MAX: Final = 1000
+VIEWED_TENANTS_MAX: Final = 1000
 FULL_QUERY_EVERY: Final = 5
 """The interval, in samples, at which the nodes are queried for the quota usage of all tenants with stored samples."""
 
@@ -51,13 +51,13 @@ class Activity:
         """The sequence number of the latest sample."""
         self.on_sample: Callable[[], None] = lambda: None
         self._previous_counts: dict[int, Counts] = {}
-        self._unchecked: Iterator[int] = iter(())
+        self._unchecked_tenants: Iterator[int] = iter(())
         """The tenants that remain to be checked for activity. Some of them are checked each time a sample is taken."""
-        self._samples: dict[int, History] = {}
+        self._histories: dict[int, History] = {}
         """The samples of each tenant, starting with the tenant that has been idle the longest."""
-        self._dropped_at = 0
+        self._last_dropped_sample = 0
         """The latest sample at which the operations of some tenant were discarded for lack of room."""
-        self._watched_until: dict[int, int] = {}
+        self._viewed_until: dict[int, int] = {}
         """The tenants that are being viewed in the console, each with the sample number at which it stops counting as
         viewed. The earliest comes first."""
         self._quota_usage: dict[int, Amounts] = {}
@@ -80,25 +80,25 @@ class Activity:
 
     def watch(self, tenants: Iterable[int]) -> None:
         """Mark these tenants as being viewed."""
-        for tenant in islice(tenants, WATCHED_MAX):
-            self._watched_until.pop(tenant, None)
-            self._watched_until[tenant] = self.sample_number + WATCHED_SAMPLES
-        while len(self._watched_until) > WATCHED_MAX:
-            del self._watched_until[next(iter(self._watched_until))]
+        for tenant in islice(tenants, VIEWED_TENANTS_MAX):
+            self._viewed_until.pop(tenant, None)
+            self._viewed_until[tenant] = self.sample_number + VIEWED_FOR_SAMPLES
+        while len(self._viewed_until) > VIEWED_TENANTS_MAX:
+            del self._viewed_until[next(iter(self._viewed_until))]
 
-    async def watch_usage(self, tenants: list[int]) -> None:
+    async def view_usage(self, tenants: list[int]) -> None:
         """Mark these tenants as being viewed, and fetch the quota usage of those for which it may not be current."""
         new = [
             tenant
-            for tenant in tenants[:WATCHED_MAX]
-            if tenant not in self._watched_until or tenant not in self._quota_usage
+            for tenant in tenants[:VIEWED_TENANTS_MAX]
+            if tenant not in self._viewed_until or tenant not in self._quota_usage
         ]
         self.watch(tenants)
         if new:
             await self._refresh_usage(new)
 
     def history(self, tenant: int) -> History:
-        return self._samples.get(tenant) or History(self._dropped_at)
+        return self._histories.get(tenant) or History(self._last_dropped_sample)
 
     def used(self, tenant: int) -> Amounts | None:
         return self._quota_usage.get(tenant)
@@ -110,17 +110,19 @@ class Activity:
     def sample(self) -> None:
         self.sample_number += 1
         self.on_sample()
-        for tenant in [tenant for tenant, until in self._watched_until.items() if until <= self.sample_number]:
-            del self._watched_until[tenant]
-            if tenant not in self._samples:
+        for tenant in [tenant for tenant, until in self._viewed_until.items() if until <= self.sample_number]:
+            del self._viewed_until[tenant]
+            if tenant not in self._histories:
                 self._forget_usage(tenant)
-        tracked = set(self._samples)
+        tracked = set(self._histories)
         for tenant, counts in self._changes().items():
             self._record_sample(tenant, counts)
         self._new_failures.clear()
         if self._usage_task is None or self._usage_task.done():
-            tenants = self._watched_until.keys() | (
-                self._samples.keys() if self.sample_number % FULL_QUERY_EVERY == 0 else self._samples.keys() - tracked
+            tenants = self._viewed_until.keys() | (
+                self._histories.keys()
+                if self.sample_number % FULL_QUERY_EVERY == 0
+                else self._histories.keys() - tracked
             )
             if tenants:
                 self._usage_task = asyncio.create_task(self._refresh_usage(list(tenants)), name="tenants' usage")
@@ -130,8 +132,8 @@ class Activity:
         active = set(self._counts)
         self._forget_deleted(active)
         changes: dict[int, Counts] = {}
-        for tenant in self._samples.keys() | self._watched_until.keys():
-            history = self._samples.get(tenant)
+        for tenant in self._histories.keys() | self._viewed_until.keys():
+            history = self._histories.get(tenant)
             if history is None or history.used != self._quota_usage.get(tenant) or tenant in self._new_failures:
                 changes[tenant] = {}
             if counts := self._take_counts(tenant):
@@ -140,9 +142,9 @@ class Activity:
         if len(active) <= UNTRACKED_PER_SAMPLE:
             changes |= {tenant: counts for tenant in active if (counts := self._take_counts(tenant))}
         else:
-            others = list(islice(self._unchecked, UNTRACKED_PER_SAMPLE))
+            others = list(islice(self._unchecked_tenants, UNTRACKED_PER_SAMPLE))
             if not others:
-                self._unchecked = iter(active)
+                self._unchecked_tenants = iter(active)
             # It is unknown when these tenants sent their requests, so record no counts.
             changes |= {tenant: {} for tenant in others if self._take_counts(tenant)}
         return changes
@@ -161,7 +163,7 @@ class Activity:
     def _forget_deleted(self, active: set[int]) -> None:
         for deleted in self._previous_counts.keys() - active:
             del self._previous_counts[deleted]
-            self._samples.pop(deleted, None)
+            self._histories.pop(deleted, None)
             self._forget_usage(deleted)
 
     def _forget_usage(self, tenant: int) -> None:
@@ -169,19 +171,19 @@ class Activity:
         self._failure_totals.pop(tenant, None)
 
     def _record_sample(self, tenant: int, counts: Counts) -> None:
-        history = self._samples.pop(tenant, None)
+        history = self._histories.pop(tenant, None)
         if history is None:
-            history = History(self._dropped_at)
-            if len(self._samples) >= TENANTS_KEPT:
-                self._dropped_at = self.sample_number
-                idlest = next(iter(self._samples))
-                if self._samples[idlest].last >= self.sample_number - 1 and tenant not in self._watched_until:
+            history = History(self._last_dropped_sample)
+            if len(self._histories) >= TENANTS_KEPT:
+                self._last_dropped_sample = self.sample_number
+                idlest = next(iter(self._histories))
+                if self._histories[idlest].last_sample >= self.sample_number - 1 and tenant not in self._viewed_until:
                     return  # All tracked tenants are active, so evicting one would only cause churn.
-                del self._samples[idlest]
-                if idlest not in self._watched_until:
+                del self._histories[idlest]
+                if idlest not in self._viewed_until:
                     self._forget_usage(idlest)
         history.add(self.sample_number, counts, self._new_failures.get(tenant, {}), self._quota_usage.get(tenant))
-        self._samples[tenant] = history
+        self._histories[tenant] = history
 
     async def _refresh_usage(self, tenants: list[int]) -> None:
         stats = await self._fetch_usage(tenants)

@@ -78,20 +78,20 @@ class ClusterActivity:
     def __init__(self, routers: Routers, activity: Activity) -> None:
         self._routers = routers
         self._activity = activity
-        self._others: set[str] = set()
-        self._last_departure = 0
+        self._other_routers: set[str] = set()
+        self._last_router_loss_sample = 0
         activity.on_sample = self._check_departures
         routers.peers.serve(_ACTIVITY, self._on_query)
 
     def _check_departures(self) -> None:
         """Note whether a router has stopped or failed since the previous sample."""
         running = {each.identity for each in self._routers.peers.others() if each.state is RouterState.UP}
-        if self._others - running:
-            self._last_departure = self._activity.sample_number
-        self._others = running
+        if self._other_routers - running:
+            self._last_router_loss_sample = self._activity.sample_number
+        self._other_routers = running
 
     async def stats(self, tenants: list[int], range_name: RangeName | None, *, operator: bool) -> ActivityStats:
-        await self._activity.watch_usage(tenants)
+        await self._activity.view_usage(tenants)
         gathered = await self._routers.peers.gather(_ACTIVITY, _Request(tenants, range_name))
         responses = gathered.responses.values()
         recent = [_combine_recent(rates) for rates in zip(*(each.recent for each in responses), strict=True)]
@@ -106,13 +106,13 @@ class ClusterActivity:
         if request.range is not None:
             history = activity.history(request.tenants[0])
             points = history.points(request.range, RANGES[request.range].points)
-            series = Series(activity.sample_number, history.since, self._last_departure, points)
+            series = Series(activity.sample_number, history.complete_after, self._last_router_loss_sample, points)
         return _Response([self._recent_rates(tenant) for tenant in request.tenants], series)
 
     def _recent_rates(self, tenant: int) -> _Recent:
         now, history = self._activity.sample_number, self._activity.history(tenant)
         points = [point for point in history.points("5m", RECENT_SAMPLES) if point.at > now - RECENT_SAMPLES]
-        samples = min(max(now - history.since, 1), RECENT_SAMPLES)
+        samples = min(max(now - history.complete_after, 1), RECENT_SAMPLES)
         counts, failures = _sum(each.counts for each in points), _sum(each.failures for each in points)
         return _Recent(_per_second(counts, samples), _per_second(failures, samples))
 
@@ -138,9 +138,9 @@ def combine(routers: list[Series], range_name: RangeName) -> Chart:
                 rates[position] = _sum([rates[position] or {}, _per_second(counts, samples)])
                 used[position] = max_usage(used[position], point.peak)
                 totals.update(counts)
-    ages = [each.now - lost for each in routers if (lost := max(each.since, each.left))]
-    lost_ms = int(1000 * SAMPLE_EVERY_S * min(ages)) if ages and min(ages) < step * length else None
-    return Chart(int(1000 * SAMPLE_EVERY_S * step), rates, used, dict(totals), lost_ms)
+    gap_ages = [each.now - gap_sample for each in routers if (gap_sample := max(each.since, each.left))]
+    gap_age_ms = int(1000 * SAMPLE_EVERY_S * min(gap_ages)) if gap_ages and min(gap_ages) < step * length else None
+    return Chart(int(1000 * SAMPLE_EVERY_S * step), rates, used, dict(totals), gap_age_ms)
 
 
 def _fill_gaps(series: Series, range_name: RangeName) -> Iterator[tuple[Point, int]]:

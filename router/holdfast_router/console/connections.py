@@ -109,7 +109,7 @@ class ClusterConnections:
         return _SearchResult(_sort_and_limit(matches, search.query), len(matches), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:
-        tenants, router = self._tenants(), name_of(self._routers.peers.me, search.operator)
+        tenants, router = self._tenants(), name_of(self._routers.peers.own_record, search.operator)
         key_names: dict[str, str] = {}
 
         def owner(principal: Principal | None) -> tuple[str, str, str] | None:
@@ -131,7 +131,7 @@ class ClusterConnections:
             if names := owner(sdk.principal):
                 yield ConnectionView(
                     sdk.connection.peer, *names, "SDK", str(unpack_process(sdk.process) or sdk.agent), router,
-                    int(1000 * (now_s - sdk.since_s)), sdk.connection.received, sdk.outstanding, sdk.paused,
+                    int(1000 * (now_s - sdk.connected_at_s)), sdk.connection.received, sdk.outstanding, sdk.paused,
                 )  # fmt: skip
         for caller in self._recent_callers.listed(now_ms):
             if names := owner(caller.principal):

@@ -48,17 +48,17 @@ def point_number(sample: int, range_name: RangeName) -> int:
 
 
 class History:
-    """The points of all ranges. ``since`` is the last sample whose operations the history may lack."""
+    """The points of all ranges. ``complete_after`` is the last sample whose operations the history may lack."""
 
-    def __init__(self, since: int) -> None:
-        self.since = self.last = since
+    def __init__(self, complete_after: int) -> None:
+        self.complete_after = self.last_sample = complete_after
         self.used: Amounts | None = None
         # An encoded point takes a fraction of the memory of a decoded one.
         self._closed_points = {range_name: deque[bytes](maxlen=each.points) for range_name, each in RANGES.items()}
         self._open_points: dict[RangeName, Point] = {}
 
     def add(self, sample: int, counts: Mapping[str, int], failures: Mapping[str, int], used: Amounts | None) -> None:
-        self.last, self.used = sample, used
+        self.last_sample, self.used = sample, used
         for range_name in RANGES:
             number, point = point_number(sample, range_name), self._open_points.get(range_name)
             if point is not None and point.at == number:

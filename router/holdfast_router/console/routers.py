@@ -50,7 +50,7 @@ class Routers:
         self._buckets: dict[int, TokenBucket] = {}
 
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
-        missing = len(gathered.missing) + self.peers.unlisted(self._live_count())
+        missing = len(gathered.missing) + self.peers.count_unlisted(self._live_count())
         return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
 
     def charge(self, tenant: int) -> None:

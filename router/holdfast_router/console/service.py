@@ -51,7 +51,7 @@ SCAN_PAGES_MAX: Final = 10
 """The number of lock list pages that one request scans for waiters or recipes."""
 SCAN_S: Final = 8.0
 """The time after which such a scan starts no further page. The browser waits 20 s."""
-AWAITED_SHOWN: Final = 50
+MOST_AWAITED_LOCKS_MAX: Final = 50
 NEW_TENANT_S: Final = 60
 """The age up to which a tenant's charts include the failures from before this router first queried the groups."""
 SIGN_IN_BYTES_MAX: Final = 1024
@@ -222,7 +222,9 @@ class Console:
         clusters that do not sample contention."""
         caller, query = self.caller(request), read_query(request, _PrefixQuery)
         locks, cursor = await self._scan(caller, query, "")
-        top_locks = nlargest(AWAITED_SHOWN, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters)
+        top_locks = nlargest(
+            MOST_AWAITED_LOCKS_MAX, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters
+        )
         return json_of({"locks": top_locks, "looked_at": len(locks), "whole": not cursor})
 
     async def _get_recipes(self, request: Request) -> ASGIApp:
@@ -268,7 +270,7 @@ class Console:
     def _charge_caller(self, request: Request) -> Caller:
         """Return the signed-in caller, after charging its tenant for a query to all routers."""
         caller = self.caller(request)
-        with self._directory.meters.administration(caller.principal, caller.address):
+        with self._directory.meters.count_admin_request(caller.principal, caller.address):
             self._routers.charge(caller.tenant)
         return caller
 

@@ -23,7 +23,7 @@ from holdfast.protocol.deadlocks import (
 )
 from holdfast.protocol.errors import BadMessage, HoldfastError, TooLarge
 from holdfast.protocol.frames import DECODE_ERRORS, Kind, LockView, Mode, WaiterView, encode
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.messages import GroupRole, Msg, refusal_of
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.security.permissions import check_permission, check_tenant
@@ -193,7 +193,7 @@ class Deadlocks:
     async def _read_locks(self, tenant: int, names: set[str], queued: set[str]) -> dict[str, LockState]:
         """Read the locks, and the head of the queue for those in ``queued``. Omit locks that cannot be read."""
         locks: dict[str, LockState] = {}
-        upgraded_groups = {role.group for role in self._roles() if role.level >= COORDINATING}
+        upgraded_groups = {role.group for role in self._roles() if role.level >= COORDINATING_LEVEL}
         query = partial(read_lock, self._internal, self._directory.locate, tenant, wait_s=READ_S, charged=True)
 
         async def read(name: str) -> None:
@@ -210,8 +210,8 @@ class Deadlocks:
 
     def _announce(self, tenant: int, confirmed: Confirmed) -> None:
         """Record a deadlock, and notify its clients that are connected to this router."""
-        owner = self._directory.tenants.get(tenant)
-        if owner is None:
+        tenant_record = self._directory.tenants.get(tenant)
+        if tenant_record is None:
             return
         members, local_waits = set(confirmed.waits), set()
         for caller, report in self._local_reports(tenant).items():
@@ -222,7 +222,9 @@ class Deadlocks:
                 notice = DeadlockNotice(restrict_to_prefix(confirmed.info, caller.principal.prefix), victim)
                 caller.connection.send(Msg.DEADLOCK, 0, 0, encode(notice))
         if self._records[tenant].add(confirmed.info, self._clock(), is_counted=min(members) in local_waits):
-            log.warning("deadlock", extra={"tenant": owner.id, "id": confirmed.info.id, "waiters": len(members)})
+            log.warning(
+                "deadlock", extra={"tenant": tenant_record.id, "id": confirmed.info.id, "waiters": len(members)}
+            )
 
 
 def _repeated_waits(waits: list[Wait], reports: dict[int, Report], previous: _Suspicions) -> list[Wait]:

@@ -21,7 +21,7 @@ class LockState:
     """A lock as its group has reported it."""
 
     view: LockView
-    first: WaiterView | None = None
+    first_waiter: WaiterView | None = None
     """The head of the queue, if it is known. No other waiter is granted the lock before it."""
 
 
@@ -102,12 +102,12 @@ def suspected_cycles(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str
     for wait in waits.values():
         for name, _ in wait.holds:
             edges[name].append(wait.id)
-    relatives = _RelatedNames(name for name in edges if isinstance(name, str))
+    related_names = _RelatedNames(name for name in edges if isinstance(name, str))
     for wait in waits.values():
         request = _Request(wait.name, wait.mode)
         edges[wait.id].append(request)
         if request not in edges:
-            edges[request] += relatives.for_request(request)
+            edges[request] += related_names.for_request(request)
     cycles = []
     for component in cycles_in(edges):
         members = [node for node in component if isinstance(node, int)]
@@ -143,36 +143,38 @@ def _lasting_blockers(
 
     A wait that ends frees its holds, so only the requests that those holds could block are checked again.
     """
-    relatives, pinned = _RelatedNames(locks), _pinned_holds(waits.values(), locks)
+    related_names, stuck_holds = _RelatedNames(locks), _stuck_holds(waits.values(), locks)
     waits_by_request: defaultdict[_Request, list[int]] = defaultdict(list)
     for wait_id, request in requests.items():
         waits_by_request[request].append(wait_id)
     affected: defaultdict[str, list[_Request]] = defaultdict(list)
     for request in waits_by_request:
-        for name in relatives.for_request(request):
+        for name in related_names.for_request(request):
             affected[name].append(request)
     blockers: dict[_Request, list[tuple[str, int]]] = {}
     unchecked = set(waits_by_request)
     while unchecked:
         ended: set[int] = set()
         for request in unchecked:
-            blockers[request] = _blockers(request, relatives.for_request(request), locks, pinned)
+            blockers[request] = _blockers(request, related_names.for_request(request), locks, stuck_holds)
             if not blockers[request]:
                 del blockers[request]
                 ended.update(waits_by_request[request])
         freed = {name for wait_id in ended for name, _ in waits[wait_id].holds if name in locks}
         for name in freed:
-            holds = ((holder, [other for other in others if other not in ended]) for holder, others in pinned[name])
-            pinned[name] = [(holder, others) for holder, others in holds if others]
+            holds = (
+                (holder, [other for other in others if other not in ended]) for holder, others in stuck_holds[name]
+            )
+            stuck_holds[name] = [(holder, others) for holder, others in holds if others]
         unchecked = {request for name in freed for request in affected[name] if request in blockers}
     return blockers
 
 
-_Pinned = dict[str, list[tuple[HolderView, list[int]]]]
+_StuckHolds = dict[str, list[tuple[HolderView, list[int]]]]
 """The holds that cannot be released, by lock name, each with the ids of the waits that prevent its release."""
 
 
-def _pinned_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pinned:
+def _stuck_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _StuckHolds:
     waits_by_hold: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for wait in waits:
         for hold in wait.holds:
@@ -188,17 +190,19 @@ def _pinned_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pin
 
 
 def _blockers(
-    request: _Request, names: list[str], locks: Mapping[str, LockState], pinned: _Pinned
+    request: _Request, names: list[str], locks: Mapping[str, LockState], stuck_holds: _StuckHolds
 ) -> list[tuple[str, int]]:
     """Return the lock name and the wait's id for each pinned hold that keeps ``request`` from being granted."""
     state, mode = locks[request.name], _TREE_MODES.get(request.mode, request.mode)
     blockers = []
     for name in names:
-        holds = [(holder, waits) for holder, waits in pinned[name] if name == request.name or holder.tree]
+        holds = [(holder, waits) for holder, waits in stuck_holds[name] if name == request.name or holder.tree]
         holders = [holder for holder, _ in holds]
         is_blocked = not _is_grantable(mode, request.permits, holders, state.view.capacity)
-        if name == request.name and state.first is not None:
-            is_blocked |= not _is_grantable(state.first.mode, state.first.permits, holders, state.view.capacity)
+        if name == request.name and state.first_waiter is not None:
+            is_blocked |= not _is_grantable(
+                state.first_waiter.mode, state.first_waiter.permits, holders, state.view.capacity
+            )
         if is_blocked:
             blockers += [(name, other) for _, waits in holds for other in waits]
     return blockers

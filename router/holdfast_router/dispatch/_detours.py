@@ -11,7 +11,7 @@ OVERDUE_CHECKS: Final = 6
 """The number of checks without progress after which a link is unresponsive. A PONG is due every second."""
 PROGRESS_BYTES: Final = 8 << 10
 """The amount of received data that counts as progress without a PONG, which may be queued behind it."""
-OUTSIDERS_MAX: Final = 2
+NON_MEMBER_RELAYS_MAX: Final = 2
 """The number of other nodes through which a router tries to reach a group if it reaches none of its members."""
 
 
@@ -29,13 +29,13 @@ class Liveness:
     def is_responsive(self) -> bool:
         return self._silent_checks <= OVERDUE_CHECKS
 
-    def progress(self, received_bytes: int) -> None:
+    def record_progress(self, received_bytes: int) -> None:
         """Record a PONG. ``received_bytes`` is the link's total."""
         self._silent_checks, self._received_bytes = 0, received_bytes
 
     def check(self, received_bytes: int) -> None:
         if received_bytes - self._received_bytes >= PROGRESS_BYTES:
-            self.progress(received_bytes)
+            self.record_progress(received_bytes)
         self._silent_checks += 1
 
 
@@ -53,6 +53,6 @@ def choose_detours(
     detours: set[tuple[int, int]] = set()
     for group, nodes in members.items():
         if leaders.get(group) not in responsive:
-            relays = [node for node in nodes if node in forwarders] or sorted(forwarders)[:OUTSIDERS_MAX]
+            relays = [node for node in nodes if node in forwarders] or sorted(forwarders)[:NON_MEMBER_RELAYS_MAX]
             detours.update((node, via) for node in nodes if node not in responsive for via in relays)
     return detours

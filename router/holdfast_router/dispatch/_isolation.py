@@ -10,7 +10,7 @@ from typing import Final
 from ..peers import Peers, Query
 
 COMPARE_S: Final = 1.0
-SHARED_S: Final = 2.5
+SHARED_OUTAGE_S: Final = 2.5
 """The time for which an outage counts as shared after a comparison. It lasts until the next one, or until the requests
 that have waited for a leader are complete."""
 REACHED_GROUPS: Final[Query[bool, list[int]]] = Query("reached groups", bool, list[int])
@@ -28,7 +28,7 @@ class Isolation:
         self._peers = peers
         self._leaders = leaders
         self._loop = asyncio.get_running_loop()
-        self._had_others = False
+        self._had_other_routers = False
         """Whether there has been another router since this one last reached all groups."""
         self._shared_outage_until = self._loop.time()
         peers.serve(REACHED_GROUPS, lambda _: self._reached_groups())
@@ -37,7 +37,7 @@ class Isolation:
     def has_alternative(self) -> bool:
         """Return whether another router may serve a holder that this one cannot. A silent router may."""
         is_shared = self._loop.time() < self._shared_outage_until and not self.is_cut_off
-        return (self._had_others or bool(self._peers.others())) and not is_shared
+        return (self._had_other_routers or bool(self._peers.others())) and not is_shared
 
     def _reached_groups(self) -> list[int]:
         return [group for group, leader in self._leaders().items() if leader]
@@ -46,12 +46,12 @@ class Isolation:
         while True:
             others: list[list[int]] = []
             reaches_all = all(self._leaders().values())
-            self._had_others = bool(self._peers.others()) or (self._had_others and not reaches_all)
+            self._had_other_routers = bool(self._peers.others()) or (self._had_other_routers and not reaches_all)
             if not reaches_all:
                 gathered = await self._peers.gather(REACHED_GROUPS, True)
-                others = [groups for router, groups in gathered.responses.items() if router != self._peers.me]
+                others = [groups for router, groups in gathered.responses.items() if router != self._peers.own_record]
                 if others and not gathered.missing and all(map(set(self._reached_groups()).issuperset, others)):
-                    self._shared_outage_until = self._loop.time() + SHARED_S
+                    self._shared_outage_until = self._loop.time() + SHARED_OUTAGE_S
             before = self._reached_groups()
             # The pause precedes the comparison, because the others may merely have learned of a new leader sooner.
             await asyncio.sleep(COMPARE_S)

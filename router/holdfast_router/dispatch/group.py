@@ -14,7 +14,7 @@ from math import ceil, exp, inf
 from typing import Final
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import DECODE_ERRORS, DROPPED, Status, decode_raw_list, encode
+from holdfast.protocol.frames import DECODE_ERRORS, DROPPED_BATCH_ANSWERS, Status, decode_raw_list, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
 from holdfast.protocol.operations import SCANNING_KINDS
 
@@ -63,9 +63,9 @@ class GroupDispatch:
         self._resend_budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
         self._unstable_message = f"group {group} keeps losing its leader"
-        self._next_request = 1
+        self._next_request_id = 1
         self._retry_at = 0.0
-        self._probing = False
+        self._is_probing_leader = False
         """Whether the last known leader has denied being the leader, and no node has named a new leader since."""
         self._now = 0.0
         self.unanswered: dict[object, dict[PendingBatch, None]] = {}
@@ -84,7 +84,9 @@ class GroupDispatch:
     @property
     def is_stalled(self) -> bool:
         """Whether the group has no leader or has been silent for ``STALLED_S``, so that a new batch would wait."""
-        return not self.leader or self.breaker.silent_s >= STALLED_S + min(self._writes.limit.far_s, FAR_S_MAX)
+        return not self.leader or self.breaker.silent_s >= STALLED_S + min(
+            self._writes.limit.distant_rtt_s, DISTANT_RTT_S_MAX
+        )
 
     @property
     def is_down(self) -> bool:
@@ -104,7 +106,7 @@ class GroupDispatch:
             self._finish(batch, None, refusal)
             return
         if not (self.unanswered or self._in_flight):
-            self.breaker.start_waiting(batch.arrived)
+            self.breaker.start_waiting(batch.arrived_at)
         queue.push(batch)
         pending = self.unanswered.get(batch.caller)
         if pending is None:
@@ -117,20 +119,20 @@ class GroupDispatch:
     def _breaker_refusal(self, batch: PendingBatch) -> Refusal | None:
         if batch.priority:
             return None
-        retry_s = self.breaker.admits_in_s(batch.arrived)
-        return _not_responding(self.group, retry_s) if retry_s else None
+        retry_s = self.breaker.admits_in_s(batch.arrived_at)
+        return _not_responding_refusal(self.group, retry_s) if retry_s else None
 
     def refuse_stalled(self, operations: int) -> Refusal:
         """Count and return the rejection of operations for which there is no room to wait for this stalled group."""
         self.refusals[Code.UNAVAILABLE] += operations
-        return _not_responding(self.group, PROBE_S_MAX if self.breaker.open else STALLED_S)
+        return _not_responding_refusal(self.group, PROBE_S_MAX if self.breaker.open else STALLED_S)
 
     def on_role(self, sender: int, role: GroupRole) -> None:
         """Handle a node's report of the group's leader. Only the leader's own report counts, and a higher term wins."""
         if role.ready and role.node == sender and role.term >= self.term:
             if role.term > self.term or self.leader != sender:
                 self._requeue_matching(lambda in_flight: in_flight.node != sender or in_flight.term < role.term)
-                self._probing = False
+                self._is_probing_leader = False
                 self.breaker.leader_found()
             self.leader, self.term, self.level = sender, role.term, role.level
         elif self.leader == sender and not role.ready:
@@ -147,7 +149,7 @@ class GroupDispatch:
         in_flight = self._pop_failed(group_request.request)
         if in_flight is not None:
             for batch in in_flight.batches:
-                batch.copies -= 1
+                batch.unrefused_sends -= 1
             self._put_back([batch for batch in in_flight.batches if not batch.done])
         self.on_disconnect(group_request.node)
 
@@ -166,7 +168,7 @@ class GroupDispatch:
             return
         self.send_queues[in_flight.kind].finish_request(in_flight.sample, now)
         self.breaker.on_response(now)
-        self._probing = False
+        self._is_probing_leader = False
         try:
             answers = decode_raw_list(body)
         except DECODE_ERRORS:
@@ -178,7 +180,7 @@ class GroupDispatch:
             return
         for index, batch in enumerate(in_flight.batches):
             answer = bytes(answers[index])
-            if answer == DROPPED:
+            if answer == DROPPED_BATCH_ANSWERS:
                 self._reject_one(batch, self.send_queues[in_flight.kind].overdue_refusal(batch))
                 continue
             if batch.scan_kinds:
@@ -192,7 +194,7 @@ class GroupDispatch:
             return
         if refusal.code in (Code.NOT_LEADER, Code.NO_SUCH_GROUP, Code.OVERLOADED):
             for batch in in_flight.batches:
-                batch.copies -= 1
+                batch.unrefused_sends -= 1
         if refusal.code in _REDIRECT_CODES:
             self._follow_redirect(in_flight.node, refusal.leader, now)
             self._requeue(in_flight)
@@ -212,11 +214,11 @@ class GroupDispatch:
             return
         if leader not in (0, node):
             self.leader = leader
-            self._probing = False
+            self._is_probing_leader = False
         else:
             # The node will report the new leader when it knows it. Retry anyway, in case that message is lost.
             self._retry_at = now + RETRY_S
-            self._probing = True
+            self._is_probing_leader = True
 
     def _reject(self, in_flight: InFlight, refusal: Refusal) -> None:
         for batch in in_flight.batches:
@@ -225,7 +227,7 @@ class GroupDispatch:
     def _reject_one(self, batch: PendingBatch, refusal: Refusal) -> None:
         """Fail a batch that was rejected the last time it was sent. Its outcome is unknown if an earlier attempt may
         have had an effect."""
-        if batch.copies > 1:
+        if batch.unrefused_sends > 1:
             text = f"{refusal.message}; an earlier copy may have been executed"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
         else:
@@ -239,7 +241,7 @@ class GroupDispatch:
         self.is_delaying = False
         if not self.leader or not self.unanswered or now < self._retry_at:
             return
-        if self._probing:
+        if self._is_probing_leader:
             self._probe(now)
             return
         # Only writes wait for each other, because reads need no log entry.
@@ -258,8 +260,8 @@ class GroupDispatch:
                 self._send(kind, batches, now)
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
-        request_id = self._next_request
-        self._next_request = request_id % 0xFFFFFFFF + 1
+        request_id = self._next_request_id
+        self._next_request_id = request_id % 0xFFFFFFFF + 1
         operations = 0
         first_sends = 0
         traceparent = ""
@@ -269,7 +271,7 @@ class GroupDispatch:
             parts.append(batch.body)
             first_sends += not batch.sends
             batch.sends += 1
-            batch.copies += 1
+            batch.unrefused_sends += 1
             operations += batch.operations
             if batch.trace is not None:
                 batch.trace.on_sent(self.leader)
@@ -279,7 +281,7 @@ class GroupDispatch:
         self._resend_budget.count_sent(first_sends, now)
         queue = self.send_queues[kind]
         queue.requests_in_flight += 1
-        sample = queue.latest = queue.limit.on_sent(operations, now)
+        sample = queue.latest_request = queue.limit.on_sent(operations, now)
         self._in_flight[request_id] = InFlight(self.leader, self.term, kind, sample, batches)
         if traceparent:
             parts.append(encode(traceparent))
@@ -308,7 +310,7 @@ class GroupDispatch:
     def _expire(self, batch: PendingBatch, now: float) -> None:
         if batch.deadline > now:
             return
-        if batch.copies:
+        if batch.unrefused_sends:
             text = f"group {self.group} did not respond in time; {_RESEND_ADVICE}"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
         elif self.leader:
@@ -350,7 +352,7 @@ class GroupDispatch:
                 continue
             if self._resend_budget.take(self._now):
                 to_resend.append(batch)
-            elif batch.copies:
+            elif batch.unrefused_sends:
                 text = f"{self._unstable_message}; {_RESEND_ADVICE}"
                 self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text, _RETRY_AFTER_MS))
             else:
@@ -374,7 +376,7 @@ class GroupDispatch:
             self.outcomes.append(Outcome(batch, answers, refusal))
 
 
-def _not_responding(group: int, retry_s: float) -> Refusal:
+def _not_responding_refusal(group: int, retry_s: float) -> Refusal:
     return Refusal(Code.UNAVAILABLE, f"group {group} does not respond: try again later", ceil(1000 * retry_s))
 
 
@@ -394,8 +396,8 @@ def rows_scanned(kinds: bytes, answers: bytes) -> int:
 
 STALLED_S: Final = 0.25
 """The time without a response after which a group counts as stalled. It is ten times the usual latency target. A
-distant group also gets its round trip, up to ``FAR_S_MAX``."""
-FAR_S_MAX: Final = 0.6
+distant group also gets its round trip, up to ``DISTANT_RTT_S_MAX``."""
+DISTANT_RTT_S_MAX: Final = 0.6
 SILENT_S: Final = 3.0
 """The time without a response after which the breaker opens. An election takes at most half as long."""
 PROBE_S_MIN: Final = 0.25
@@ -414,7 +416,7 @@ class Breaker:
     def __init__(self) -> None:
         self.open = False
         self.silent_s = 0.0
-        self._counted_until = 0.0
+        self._silence_counted_until = 0.0
         """The time up to which silence has been counted. Silence counts only while a response is outstanding."""
         self._probe_at = 0.0
         self._pause_s = PROBE_S_MIN
@@ -431,18 +433,18 @@ class Breaker:
 
     def start_waiting(self, now: float) -> None:
         """Start counting silence. Call this when a batch arrives and no response was outstanding before."""
-        self._counted_until = now
+        self._silence_counted_until = now
 
     def on_response(self, now: float) -> None:
         self.open = False
         self.silent_s = 0.0
-        self._counted_until = now
+        self._silence_counted_until = now
 
     def update(self, now: float) -> None:
         """Add up the time without a response so far, and open the breaker if it is too long. Call this regularly while
         a response is outstanding."""
-        self.silent_s += max(now - self._counted_until, 0.0)
-        self._counted_until = now
+        self.silent_s += max(now - self._silence_counted_until, 0.0)
+        self._silence_counted_until = now
         if not self.open and self.silent_s >= SILENT_S:
             self.open = True
             self._pause_s = PROBE_S_MIN
@@ -455,18 +457,18 @@ class Breaker:
 
 RESEND_RATIO: Final = 0.1
 RESENDS_MIN: Final = 1_024
-"""The number of batches that may always be resent within ``MEMORY_S``. This is enough to resend everything that a
+"""The number of batches that may always be resent within ``RESEND_DECAY_S``. This is enough to resend everything that a
 lightly loaded group has in flight."""
-MEMORY_S: Final = 10.0
+RESEND_DECAY_S: Final = 10.0
 
 
 class ResendBudget:
     """Limits how many batches are resent after a leader is lost, so that a failure does not add load.
 
     The budget is a fraction of the recently sent batches. The counts of sent and of resent batches both decay with the
-    time constant ``MEMORY_S``. The budget does not accumulate, because all batches in flight fail at the same moment. A
-    router rejects the batches that exceed the budget, since their callers still have them. An SDK waits instead
-    (``holdfast.core.runtime``), because each of its sequence numbers must eventually get a response.
+    time constant ``RESEND_DECAY_S``. The budget does not accumulate, because all batches in flight fail at the same
+    moment. A router rejects the batches that exceed the budget, since their callers still have them. An SDK waits
+    instead (``holdfast.core.runtime``), because each of its sequence numbers must eventually get a response.
     """
 
     def __init__(self) -> None:
@@ -489,7 +491,7 @@ class ResendBudget:
 
     def _decay(self, now: float) -> None:
         if now > self._decayed_at:
-            factor = exp((self._decayed_at - now) / MEMORY_S)
+            factor = exp((self._decayed_at - now) / RESEND_DECAY_S)
             self._sent *= factor
             self._resent *= factor
             self._decayed_at = now

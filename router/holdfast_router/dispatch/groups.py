@@ -46,17 +46,17 @@ class Groups:
         """The leader of each group, as last announced to callers."""
         self._reported_roles: dict[int, dict[int, GroupRole]] = {}
         """The role that each connected node last reported, by node and group."""
-        self._announcements = 0
+        self._announcement_count = 0
         self._turn_end = turn_end()
         self._scheduled: dict[GroupDispatch, None] = {}
         """The groups to process after all messages of the current event loop iteration have been read."""
         self._expiry_timer: asyncio.TimerHandle | None = None
-        self._busy: dict[GroupDispatch, None] = {}
+        self._busy_dispatches: dict[GroupDispatch, None] = {}
         """The groups that may have a batch without an outcome. The expiry timer visits only these."""
-        self._delaying: dict[GroupDispatch, None] = {}
+        self._delaying_dispatches: dict[GroupDispatch, None] = {}
         """The groups that delay writes. All delays end with the earliest, so that a node wakes once for them."""
         self._delay_timer: asyncio.TimerHandle | None = None
-        self._delay_ends = inf
+        self._delay_ends_at = inf
         self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
         """Whether any lock group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
@@ -101,14 +101,14 @@ class Groups:
 
         The announcement makes callers ask for the state of their waiting acquires. Groups without a leader are omitted.
         """
-        self._announcements += 1
+        self._announcement_count += 1
         with_leader = [group for group in groups if self._dispatches[group].leader]
         for group in with_leader:
             dispatch = self._dispatches[group]
             # SDK 0.1.0 queries its tickets only when the term or the node has changed, so the term is raised
             # artificially.
             self._roles[group] = GroupRole(
-                group, dispatch.term + self._announcements, dispatch.leader, True, dispatch.level
+                group, dispatch.term + self._announcement_count, dispatch.leader, True, dispatch.level
             )
         return [self._roles[group] for group in with_leader]
 
@@ -121,13 +121,13 @@ class Groups:
             self._deliver(group, Outcome(batch, None, no_such_group(group)))
             return
         dispatch.submit(batch, looked=looked)
-        self._busy[dispatch] = None
+        self._busy_dispatches[dispatch] = None
         if self._expiry_timer is None:
             self._expiry_timer = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
         self._wake(dispatch)
 
     def drop_caller(self, caller: object) -> None:
-        for dispatch in self._busy:
+        for dispatch in self._busy_dispatches:
             dispatch.drop_caller(caller)
 
     # From nodes.
@@ -226,7 +226,7 @@ class Groups:
             if dispatch.unanswered:
                 dispatch.send_queued(now)
                 if dispatch.is_delaying:
-                    self._resume_later(dispatch, now)
+                    self._schedule_delay_end(dispatch, now)
             while dispatch.group_requests:
                 group_requests, dispatch.group_requests = dispatch.group_requests, []
                 for group_request in group_requests:
@@ -238,17 +238,17 @@ class Groups:
             if dispatch.outcomes:
                 self._deliver_all(dispatch)
 
-    def _resume_later(self, dispatch: GroupDispatch, now: float) -> None:
-        self._delaying[dispatch] = None
-        if dispatch.pacer.send_by < self._delay_ends:
+    def _schedule_delay_end(self, dispatch: GroupDispatch, now: float) -> None:
+        self._delaying_dispatches[dispatch] = None
+        if dispatch.pacer.send_by < self._delay_ends_at:
             if self._delay_timer is not None:
                 self._delay_timer.cancel()
-            self._delay_ends = dispatch.pacer.send_by
-            self._delay_timer = self._loop.call_later(self._delay_ends - now, self._resume)
+            self._delay_ends_at = dispatch.pacer.send_by
+            self._delay_timer = self._loop.call_later(self._delay_ends_at - now, self._end_delays)
 
-    def _resume(self) -> None:
-        self._delay_timer, self._delay_ends = None, inf
-        delaying, self._delaying = self._delaying, {}
+    def _end_delays(self) -> None:
+        self._delay_timer, self._delay_ends_at = None, inf
+        delaying, self._delaying_dispatches = self._delaying_dispatches, {}
         for dispatch in delaying:
             dispatch.pacer.end_delay()
             self._wake(dispatch)
@@ -257,14 +257,14 @@ class Groups:
         """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""
         self._expiry_timer = None
         now = self._loop.time()
-        for dispatch in list(self._busy):
+        for dispatch in list(self._busy_dispatches):
             if dispatch.busy:
                 if self._expiry_timer is None:
                     self._expiry_timer = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
                 dispatch.expire(now)
                 self._wake(dispatch)
             else:
-                del self._busy[dispatch]
+                del self._busy_dispatches[dispatch]
             self._update_stalled(dispatch)
 
     def deliver_now(self, group: int) -> None:

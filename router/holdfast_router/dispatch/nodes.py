@@ -16,13 +16,13 @@ import msgspec
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.levels import DISTRIBUTED, HARDENED, SUPPORTED_LEVELS
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
-    Beat,
     GroupRole,
     Hello,
     MetaDelta,
+    MetaHeartbeat,
     MetaRecord,
     Msg,
     Refusal,
@@ -51,7 +51,7 @@ log = logging.getLogger("holdfast.router")
 class _NodeLink:
     """The state of the connection that the router uses for a node."""
 
-    via: int
+    relay_node: int
     """The node in the middle of the tunnel, or 0 if the connection is direct."""
     tunnels: Tunnels
     """The tunnels to other nodes that this connection carries."""
@@ -74,7 +74,7 @@ class NodeConnections:
         on_up: Callable[[], None],
         on_down: Callable[[int], None],
         on_meta: Callable[[MetaRecord | MetaDelta], None],
-        on_beat: Callable[[Beat], None],
+        on_beat: Callable[[MetaHeartbeat], None],
         on_roles: Callable[[int, list[GroupRole]], None],
         on_answers: Callable[[int, int, bytes], None],
         on_times: Callable[[int, int, bytes], None],
@@ -103,14 +103,14 @@ class NodeConnections:
         self._on_watched = on_watched
         self._address_book = AddressBook(self._redial)
         self._dialers: dict[int, asyncio.Task[None]] = {}
-        self._detours: dict[tuple[int, int], asyncio.Task[None]] = {}
+        self._tunnel_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The tasks that open or keep a tunnel, by node and node in the middle."""
         self._links: dict[int, _NodeLink] = {}
         self.live: dict[int, Connection] = {}
         """The open connections, by node."""
         self.levels: dict[int, int] = {}
         """The newest level that each node supported when it last connected."""
-        self._pending: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_responses: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
         self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
@@ -122,7 +122,7 @@ class NodeConnections:
         that a node reports for itself takes precedence.
         """
         self._meta_version = version or -1
-        self._address_book.merge_logged(addresses, version)
+        self._address_book.merge_meta_addresses(addresses, version)
 
     def merge_welcome(self, address: str, welcome: Welcome) -> None:
         """Learn about the nodes from the WELCOME that one of them has sent on another connection."""
@@ -149,15 +149,17 @@ class NodeConnections:
         for node, link in self._links.items():
             link.liveness.check(self.live[node].received_bytes)
         addresses, responsive = self.addresses, self.responsive
-        wanted = {(node, link.via) for node, link in self._links.items() if link.via}
+        wanted = {(node, link.relay_node) for node, link in self._links.items() if link.relay_node}
         if not responsive.issuperset(addresses):
-            forwarders = {node for node in responsive if self.levels[node] >= DISTRIBUTED}
+            forwarders = {node for node in responsive if self.levels[node] >= DISTRIBUTED_LEVEL}
             wanted |= choose_detours(self._members(), self._leaders(), responsive, forwarders)
         wanted = {(node, via) for node, via in wanted if node in addresses}
-        for detour in sorted(self._detours.keys() - wanted):
-            self._detours.pop(detour).cancel()
-        for node, via in sorted(wanted - self._detours.keys()):
-            self._detours[node, via] = asyncio.create_task(self._dial(node, via), name=f"dial node {node} via {via}")
+        for detour in sorted(self._tunnel_tasks.keys() - wanted):
+            self._tunnel_tasks.pop(detour).cancel()
+        for node, via in sorted(wanted - self._tunnel_tasks.keys()):
+            self._tunnel_tasks[node, via] = asyncio.create_task(
+                self._dial(node, via), name=f"dial node {node} via {via}"
+            )
 
     def _members(self) -> dict[int, tuple[int, ...]]:
         """Return the nodes that may lead each group."""
@@ -186,7 +188,7 @@ class NodeConnections:
 
     def up(self) -> dict[int, bool]:
         """Return whether each node is connected directly."""
-        return {node: node in self._links and not self._links[node].via for node in self.addresses}
+        return {node: node in self._links and not self._links[node].relay_node for node in self.addresses}
 
     async def status(self, node: int, timeout_s: float, tenants: Sequence[int] = ()) -> Any:
         """Return a node's status, including the usage of ``tenants`` on that node, or None if it does not respond."""
@@ -207,20 +209,20 @@ class NodeConnections:
         self._next_request += 1
         request_id = self._next_request
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._pending[request_id] = response
+        self._pending_responses[request_id] = response
         connection.send(kind, group, request_id, body)
         try:
             async with asyncio.timeout(timeout_s):
                 return await response
         finally:
-            del self._pending[request_id]
+            del self._pending_responses[request_id]
 
     def _new_dialer(self, node: int, via: int) -> Dialer:
         """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
 
         def hello() -> Hello:
             return Hello(
-                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity,
+                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.own_record.identity,
                 levels=SUPPORTED_LEVELS,
                 to=node, meta_version=self._meta_version,
             )  # fmt: skip
@@ -228,7 +230,7 @@ class NodeConnections:
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             if via:
                 self.merge_welcome(dialer.address, welcome)
-                is_wanted = self._detours.get((node, via)) is task and node not in self.responsive
+                is_wanted = self._tunnel_tasks.get((node, via)) is task and node not in self.responsive
             else:
                 self._address_book.on_welcome(
                     node, dialer.address, welcome, partial(self._address_book.merge_from, welcome.node)
@@ -245,7 +247,7 @@ class NodeConnections:
 
         tls, joined, task = self._tls, node not in self._initial_nodes, asyncio.current_task()
         dialer: Dialer = Dialer(
-            lambda: f"node {node} via {via}" if via else self._address_book.next_attempt(node, list(self.live)),
+            lambda: f"node {node} via {via}" if via else self._address_book.next_address_to_try(node, list(self.live)),
             hello,
             tls=lambda: tls.for_node(node, self.cluster, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
@@ -272,7 +274,7 @@ class NodeConnections:
         connection.receivers[Msg.TIMES] = self._on_times
         self.live[node], self.levels[node] = connection, level
         self._links[node] = _NodeLink(via, Tunnels(connection))
-        if level >= HARDENED:
+        if level >= HARDENED_LEVEL:
             self._peers.node_up(node, connection)
         self._on_up()
 
@@ -291,7 +293,7 @@ class NodeConnections:
         elif kind == Msg.WATCHED:
             self._on_watched(node, request_id, body)
         elif kind == Msg.PONG:
-            self._links[node].liveness.progress(connection.received_bytes)
+            self._links[node].liveness.record_progress(connection.received_bytes)
         elif kind == Msg.ROLES:
             self._on_roles(node, decode_roles(body))
         elif kind == Msg.META:
@@ -311,14 +313,14 @@ class NodeConnections:
             else:
                 self._on_refused(group, request_id, refusal)
         elif kind in (Msg.STATUS, Msg.REQUIRE, Msg.RISE, Msg.BACKUP):
-            response = self._pending.get(request_id)
+            response = self._pending_responses.get(request_id)
             if response is not None and not response.done():
                 response.set_result(body)
 
     async def close(self) -> None:
         self._is_closed = True
         self._timer.cancel()
-        tasks = [*self._detours.values(), *self._dialers.values()]
+        tasks = [*self._tunnel_tasks.values(), *self._dialers.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -6,7 +6,7 @@ from math import inf
 from typing import Final
 
 DELAY_S_MAX: Final = 0.006
-DELAY_PART: Final = 1 / 8
+DELAY_FRACTION: Final = 1 / 8
 """The longest delay of a write, as a fraction of the usual interval between the writes of its connection."""
 ROUND_TRIPS_MIN: Final = 6
 """A connection with fewer round trips than this between its writes is limited by the round trip, and is not delayed."""
@@ -50,7 +50,7 @@ class Pacer:
         """
         self._arrivals.add(now)
         may_delay = interval_s >= ROUND_TRIPS_MIN * round_trip_s
-        delay_s = min(interval_s * DELAY_PART, DELAY_S_MAX) if may_delay else 0.0
+        delay_s = min(interval_s * DELAY_FRACTION, DELAY_S_MAX) if may_delay else 0.0
         if is_first or now + delay_s < self.send_by:
             self.send_by = now + delay_s
 

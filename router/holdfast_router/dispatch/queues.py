@@ -10,7 +10,7 @@ from heapq import heappop, heappush, heapreplace
 from math import ceil, inf
 from typing import Final
 
-from holdfast.protocol._distance import DISTANT_ROUND_TRIP_S, SPREAD_MAX, Distance
+from holdfast.protocol._distance import DISTANT_ROUND_TRIP_S, SPREAD_MAX, RoundTripEstimator
 from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
@@ -29,12 +29,12 @@ WAIT_S_MAX: Final = 0.1
 
 Queues exist to absorb bursts. Under sustained overload any queue fills up, and a longer queue only adds latency.
 """
-MARGIN: Final = 2.0
+WAIT_SAFETY_FACTOR: Final = 2.0
 """The safety factor for wait estimates. A batch that completes after its deadline still costs the group work."""
 RETRY_MS_MIN: Final = 10
 SMALL_REQUEST_OPERATIONS: Final = 128
 """With fewer operations than this queued and in flight, a further log entry costs more than all of its operations."""
-NEAR_S: Final = 0.0025
+NEARBY_RTT_S_MAX: Final = 0.0025
 """The longest unloaded round trip for which small requests wait for each other. The clock counts milliseconds."""
 COLLECT_S_MAX: Final = 0.02
 """The age from which a request in flight no longer holds back the next one, because it may be stuck."""
@@ -49,13 +49,13 @@ class SendQueue:
         self._busy_message = f"group {group} is too busy to respond in time"
         self._priority = FairQueue()
         self._ordinary = FairQueue()
-        self._priority_lead = 0
+        self._priority_excess = 0
         """The number of operations that priority batches have sent beyond their share, counted since both queues became
         non-empty."""
         self.limit = ConcurrencyLimit()
         self.pacer = Pacer()
         self.requests_in_flight = 0
-        self.latest: Sample | None = None
+        self.latest_request: Sample | None = None
         """The latest request, until it ends. Only this request holds back the next one."""
 
     @property
@@ -73,18 +73,22 @@ class SendQueue:
         if not (self._ordinary.waiting or self._priority.waiting):
             return None
         if not self._queue_for(batch).has_room(batch):
-            return self._overload_refusal(f"the queue for group {self._group} is full", self._wait_s(batch) / 2)
+            return self._overload_refusal(
+                f"the queue for group {self._group} is full", self._estimate_wait_s(batch) / 2
+            )
         # Never reject a batch that would not wait, because only a new request can show that the group is fast again.
-        if batch.priority or not (wait_s := self._wait_s(batch)):
+        if batch.priority or not (wait_s := self._estimate_wait_s(batch)):
             return None
-        late_s = self._late_s(batch, wait_s)
+        late_s = self._lateness_s(batch, wait_s)
         # Other clients retry too, so ask this client to wait until half of the queue has drained.
         return self._overload_refusal(self._busy_message, max(late_s, wait_s / 2)) if late_s > 0 else None
 
     def push(self, batch: PendingBatch) -> None:
         """Queue a batch. Call :meth:`refusal` first, because this method enforces no limit."""
-        interval_s = min(batch.interval_s, batch.deadline - batch.arrived)  # A short deadline also limits the delay.
-        self.pacer.on_queued(batch.arrived, interval_s, self.limit.round_trip_s, is_first=not self.operations)
+        interval_s = min(
+            batch.write_interval_s, batch.deadline - batch.arrived_at
+        )  # A short deadline also limits the delay.
+        self.pacer.on_queued(batch.arrived_at, interval_s, self.limit.round_trip_s, is_first=not self.operations)
         self._queue_for(batch).push(batch)
 
     def put_back(self, batch: PendingBatch) -> None:
@@ -97,30 +101,32 @@ class SendQueue:
 
     def overdue_refusal(self, batch: PendingBatch) -> Refusal:
         """Return the rejection for a batch that waited in the queue until its deadline."""
-        return self._overload_refusal(self._busy_message, self._wait_s(batch))
+        return self._overload_refusal(self._busy_message, self._estimate_wait_s(batch))
 
     def _overload_refusal(self, text: str, retry_s: float) -> Refusal:
         return Refusal(Code.OVERLOADED, text, max(ceil(1000 * retry_s), RETRY_MS_MIN))
 
-    def _wait_s(self, batch: PendingBatch) -> float:
+    def _estimate_wait_s(self, batch: PendingBatch) -> float:
         """Return the estimated time until ``batch`` would be sent."""
         ahead = self._queue_for(batch).operations_ahead(batch.tenant, batch.weight)
         return (ahead + (0 if batch.priority else self._priority.operations)) / self.limit.rate
 
-    def _late_s(self, batch: PendingBatch, wait_s: float) -> float:
+    def _lateness_s(self, batch: PendingBatch, wait_s: float) -> float:
         """Return the seconds by which the batch would miss its deadline or exceed the maximum wait."""
-        time_left_s = batch.deadline - batch.arrived
-        return wait_s - min((time_left_s - self.limit.round_trip_s) / MARGIN, WAIT_S_MAX + 2 * self.limit.far_s)
+        time_left_s = batch.deadline - batch.arrived_at
+        return wait_s - min(
+            (time_left_s - self.limit.round_trip_s) / WAIT_SAFETY_FACTOR, WAIT_S_MAX + 2 * self.limit.distant_rtt_s
+        )
 
     # Dequeueing.
 
     def is_collecting(self, now: float) -> bool:
         """Return whether the queued batches should wait for the response to the request in flight (ADR 8)."""
-        limit, latest = self.limit, self.latest
+        limit, latest = self.limit, self.latest_request
         return (
             latest is not None
             and limit.in_flight + self.operations < SMALL_REQUEST_OPERATIONS
-            and limit.unloaded_s <= NEAR_S
+            and limit.unloaded_rtt_s <= NEARBY_RTT_S_MAX
             and now - latest.sent_at < COLLECT_S_MAX
             and not limit.distance.round_trip_s
         )
@@ -129,7 +135,7 @@ class SendQueue:
         """Return whether the queued batches should wait for further batches, until ``pacer.send_by`` (ADR 8)."""
         limit = self.limit
         return (
-            self.pacer.is_delaying(now, limit.round_trip_s - limit.unloaded_s)
+            self.pacer.is_delaying(now, limit.round_trip_s - limit.unloaded_rtt_s)
             and 0 < self.operations < SMALL_REQUEST_OPERATIONS - limit.in_flight
         )
 
@@ -137,12 +143,16 @@ class SendQueue:
         """Return whether a request may exceed ``REQUESTS_IN_FLIGHT_MAX`` now, because the group is distant."""
         limit = self.limit
         # The estimate takes a high rate for load, but the unloaded round trip can show that nothing is queueing.
-        far_s = limit.far_s if limit.round_trip_s < SPREAD_MAX * limit.far_s else limit.distance.round_trip_s
-        gap_s = far_s / REQUESTS_PER_ROUND_TRIP
+        distant_rtt_s = (
+            limit.distant_rtt_s
+            if limit.round_trip_s < SPREAD_MAX * limit.distant_rtt_s
+            else limit.distance.round_trip_s
+        )
+        gap_s = distant_rtt_s / REQUESTS_PER_ROUND_TRIP
         return (
             gap_s > 0
             and self.requests_in_flight < PIPELINED_REQUESTS_MAX
-            and (self.latest is None or now - self.latest.sent_at >= gap_s)
+            and (self.latest_request is None or now - self.latest_request.sent_at >= gap_s)
         )
 
     def take_batches(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX, now: float = 0.0) -> list[PendingBatch]:
@@ -155,7 +165,7 @@ class SendQueue:
         if not room:
             return batches
         if waiting == 1:  # A single batch needs no scheduling.
-            self._priority_lead = 0
+            self._priority_excess = 0
             return [(self._ordinary if self._ordinary.waiting else self._priority).pop()]
         size = operations = 0
         while len(batches) < batches_max and (queue := self._next_queue()) is not None:
@@ -172,22 +182,22 @@ class SendQueue:
     def _next_queue(self) -> FairQueue | None:
         if not self._ordinary.waiting:
             return self._priority if self._priority.waiting else None
-        return self._priority if self._priority.waiting and self._priority_lead <= 0 else self._ordinary
+        return self._priority if self._priority.waiting and self._priority_excess <= 0 else self._ordinary
 
     def _pop(self, queue: FairQueue) -> None:
         batch = queue.pop()
         if not self._priority.waiting or not self._ordinary.waiting:
-            self._priority_lead = 0
+            self._priority_excess = 0
         elif batch.priority:
-            self._priority_lead += batch.operations
+            self._priority_excess += batch.operations
         else:
-            self._priority_lead -= batch.operations * PRIORITY_SHARE
+            self._priority_excess -= batch.operations * PRIORITY_SHARE
 
     def finish_request(self, sample: Sample, answered_at: float | None) -> None:
         """Record that a group request has ended. ``answered_at`` is the time of the response, or None if it failed."""
         self.requests_in_flight -= 1
-        if sample is self.latest:
-            self.latest = None
+        if sample is self.latest_request:
+            self.latest_request = None
         if answered_at is None:
             self.limit.on_failure(sample)
         else:
@@ -215,17 +225,17 @@ QUEUE_BYTES_MAX: Final = 64 << 20
 QUEUE_BATCHES_MAX: Final = 65_536
 
 
-class _Flow:
+class _TenantFlow:
     """The waiting batches of one tenant, in order of arrival."""
 
-    __slots__ = ("batches", "bytes", "in_heap", "operations", "order", "tag", "weight")
+    __slots__ = ("batches", "bytes", "in_heap", "operations", "order", "virtual_start", "weight")
 
     def __init__(self, tag: float) -> None:
         self.batches: OrderedDict[PendingBatch, None] = OrderedDict()
         self.bytes = 0
         self.operations = 0
         self.weight = 1
-        self.tag = tag
+        self.virtual_start = tag
         """The tenant's fair queueing tag: the start tag of its first waiting batch or, if none is waiting, the finish
         tag of its last sent batch."""
         self.order = 0
@@ -245,7 +255,7 @@ class FairQueue:
     """
 
     def __init__(self) -> None:
-        self._flows: dict[int, _Flow] = {}
+        self._flows: dict[int, _TenantFlow] = {}
         """The flow of each tenant that has used the queue since the last call of :meth:`reset`."""
         self._heap: list[tuple[float, int, int]] = []
         """A heap with one entry (start tag, order, tenant) for each tenant that has waiting batches.
@@ -256,7 +266,7 @@ class FairQueue:
         """The batches that were sent and have to be resent. They have already had their turn, so they go first."""
         self._virtual_time = 0.0
         self._order = 0
-        self._weight = 0
+        self._total_weight = 0
         """The sum of the weights of all tenants that have waiting batches."""
         self.waiting = 0
         self.bytes = 0
@@ -284,23 +294,23 @@ class FairQueue:
         flow = self._flows.get(tenant)
         if flow is None or not flow.batches:
             return 0.0
-        return min(self.operations, flow.operations * self._weight / weight)
+        return min(self.operations, flow.operations * self._total_weight / weight)
 
     def push(self, batch: PendingBatch) -> None:
         self.is_reset = False
         flow = self._flows.get(batch.tenant)
         if flow is None:
-            flow = self._flows[batch.tenant] = _Flow(self._virtual_time)
+            flow = self._flows[batch.tenant] = _TenantFlow(self._virtual_time)
         if not flow.batches:
-            if flow.tag < self._virtual_time:
-                flow.tag = self._virtual_time
+            if flow.virtual_start < self._virtual_time:
+                flow.virtual_start = self._virtual_time
             flow.weight = batch.weight
-            self._weight += batch.weight
+            self._total_weight += batch.weight
             self._order += 1
             flow.order = self._order
             if not flow.in_heap:
                 flow.in_heap = True
-                heappush(self._heap, (flow.tag, flow.order, batch.tenant))
+                heappush(self._heap, (flow.virtual_start, flow.order, batch.tenant))
         flow.batches[batch] = None
         size, operations = len(batch.body), batch.operations
         flow.bytes += size
@@ -332,28 +342,28 @@ class FairQueue:
         flow = self._next_flow()
         assert flow is not None, "the queue is empty"
         batch = next(iter(flow.batches))
-        self._virtual_time = flow.tag
-        flow.tag += batch.operations / batch.weight
+        self._virtual_time = flow.virtual_start
+        flow.virtual_start += batch.operations / batch.weight
         self._order += 1
         flow.order = self._order
         self._remove_from_flow(flow, batch)
         if flow.batches:
-            heapreplace(self._heap, (flow.tag, flow.order, batch.tenant))
+            heapreplace(self._heap, (flow.virtual_start, flow.order, batch.tenant))
         else:
             heappop(self._heap)
             flow.in_heap = False
         return batch
 
-    def _next_flow(self) -> _Flow | None:
+    def _next_flow(self) -> _TenantFlow | None:
         """Return the flow of the tenant whose turn it is, and repair stale heap entries along the way."""
         while self._heap:
-            tag, order, tenant = self._heap[0]
+            virtual_start, order, tenant = self._heap[0]
             flow = self._flows[tenant]
             if not flow.batches:
                 heappop(self._heap)
                 flow.in_heap = False
-            elif (tag, order) != (flow.tag, flow.order):
-                heapreplace(self._heap, (flow.tag, flow.order, tenant))
+            elif (virtual_start, order) != (flow.virtual_start, flow.order):
+                heapreplace(self._heap, (flow.virtual_start, flow.order, tenant))
             else:
                 return flow
         return None
@@ -368,13 +378,13 @@ class FairQueue:
         if flow is not None and batch in flow.batches:
             self._remove_from_flow(flow, batch)
 
-    def _remove_from_flow(self, flow: _Flow, batch: PendingBatch) -> None:
+    def _remove_from_flow(self, flow: _TenantFlow, batch: PendingBatch) -> None:
         del flow.batches[batch]
         size, operations = len(batch.body), batch.operations
         flow.bytes -= size
         flow.operations -= operations
         if not flow.batches:
-            self._weight -= flow.weight
+            self._total_weight -= flow.weight
         self.waiting -= 1
         self.bytes -= size
         self.operations -= operations
@@ -442,23 +452,23 @@ class ConcurrencyLimit:
         """
         self.target_s = TARGET_S_MIN
         """The longest round trip time at which the limit still grows."""
-        self.unloaded_s = inf
+        self.unloaded_rtt_s = inf
         """The shortest recent round trip time with few operations in flight."""
-        self.distance = Distance()
+        self.distance = RoundTripEstimator()
         self._remeasure_at = -inf
         """The earliest time at which a longer distance may cause another probe."""
-        self._base_s = inf
-        """The shortest unloaded round trip time in the current window. ``_previous_base_s`` holds the last such
+        self._base_rtt_s = inf
+        """The shortest unloaded round trip time in the current window. ``_previous_base_rtt_s`` holds the last such
         measurement from an earlier window."""
-        self._previous_base_s = inf
+        self._previous_base_rtt_s = inf
         self._window_ends = -inf
         self._probing_since = inf
         self._lowered_at = -inf
 
     @property
-    def far_s(self) -> float:
+    def distant_rtt_s(self) -> float:
         """The unloaded round trip time if the group is distant, and otherwise 0. Load does not change it."""
-        return self.unloaded_s if DISTANT_ROUND_TRIP_S <= self.unloaded_s < inf else 0.0
+        return self.unloaded_rtt_s if DISTANT_ROUND_TRIP_S <= self.unloaded_rtt_s < inf else 0.0
 
     def room(self, waiting: int) -> int:
         """Return how many of the ``waiting`` operations the next group request may contain.
@@ -493,7 +503,7 @@ class ConcurrencyLimit:
         target_s = self.target_s
         if took_s <= target_s:
             if sample.in_flight * 2 >= self.limit:
-                increase = INCREASE * max(self.far_s / TARGET_S_MIN, 1.0)
+                increase = INCREASE * max(self.distant_rtt_s / TARGET_S_MIN, 1.0)
                 self._set_limit(self.limit + increase * sample.operations / self.limit)
         elif sample.sent_at >= self._lowered_at:
             self._lower(1 - DECREASE * (took_s - target_s) / took_s, now)
@@ -508,27 +518,31 @@ class ConcurrencyLimit:
 
     def _update_baseline(self, sample: Sample, took_s: float, now: float) -> None:
         if now >= self._window_ends:
-            if self._base_s < inf:
-                self._previous_base_s, self._base_s = self._base_s, inf
+            if self._base_rtt_s < inf:
+                self._previous_base_rtt_s, self._base_rtt_s = self._base_rtt_s, inf
             elif self._window_ends > -inf:
                 self._probing_since = min(self._probing_since, now)
             self._window_ends = now + BASE_WINDOW_S
         self.distance.add(now, took_s, sample.in_flight)
         if took_s > self.target_s and self.distance.round_trip_s > self.target_s and now >= self._remeasure_at:
             # The leader has moved or a link has slowed down. If steady load is the cause, the probe will show it.
-            self._previous_base_s, self._base_s = self.distance.round_trip_s, inf
+            self._previous_base_rtt_s, self._base_rtt_s = self.distance.round_trip_s, inf
             self._probing_since = min(self._probing_since, now)
             self._window_ends = now + BASE_WINDOW_S
             if sample.in_flight > UNLOADED_IN_FLIGHT:
                 self._remeasure_at = self._window_ends
-        elif took_s < SPREAD_MAX * self.far_s and self._probing_since == inf and sample.in_flight > UNLOADED_IN_FLIGHT:
+        elif (
+            took_s < SPREAD_MAX * self.distant_rtt_s
+            and self._probing_since == inf
+            and sample.in_flight > UNLOADED_IN_FLIGHT
+        ):
             # A distant group has many operations in flight even if none of them waits. It needs no probe then.
-            self._base_s = min(self.unloaded_s, took_s)
+            self._base_rtt_s = min(self.unloaded_rtt_s, took_s)
         is_lone_probe = sample.in_flight == sample.operations and sample.sent_at >= self._probing_since
         if sample.in_flight <= UNLOADED_IN_FLIGHT or is_lone_probe:
-            self._base_s = min(self._base_s, took_s)
+            self._base_rtt_s = min(self._base_rtt_s, took_s)
             self._probing_since = inf
-        base_s = self.unloaded_s = min(self._base_s, self._previous_base_s)
+        base_s = self.unloaded_rtt_s = min(self._base_rtt_s, self._previous_base_rtt_s)
         self.target_s = TARGET_S_MIN if base_s == inf else max(TARGET_S_MIN, TARGET_FACTOR * base_s)
 
     def _lower(self, factor: float, now: float) -> None:

@@ -47,12 +47,12 @@ class PendingBatch:
 
         Such batches are sent first and are not rejected because of load.
         """
-        self.arrived = arrived
-        self.interval_s = 0.0
+        self.arrived_at = arrived
+        self.write_interval_s = 0.0
         """The usual interval between the caller's writes, or 0 if the batch must not be delayed (:mod:`.pacing`)."""
         self.sends = 0
         """The number of times that the batch was sent."""
-        self.copies = 0
+        self.unrefused_sends = 0
         """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
         effect."""
         self.done = False
@@ -62,7 +62,7 @@ class PendingBatch:
         self.started_s = 0.0
         """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
         self.trace: BatchObserver | None = None
-        self.is_unpaid = False
+        self.is_charge_deferred = False
         """Whether the batch was admitted while its group was stalled. The tenant pays only if the group responds to
         it."""
 
@@ -72,11 +72,11 @@ class PendingBatch:
             caller, self.request, self.kind, self.body, deadline, self.client, self.operations, self.tenant,
             self.weight, self.priority, arrived,
         )  # fmt: skip
-        copy.scan_kinds, copy.started_s, copy.trace, copy.is_unpaid = (
+        copy.scan_kinds, copy.started_s, copy.trace, copy.is_charge_deferred = (
             self.scan_kinds,
             self.started_s,
             self.trace,
-            self.is_unpaid,
+            self.is_charge_deferred,
         )
         return copy
 

@@ -25,7 +25,7 @@ CONNECTED_PAUSE_S: Final = 5.0
 log = logging.getLogger("holdfast.router")
 
 
-class Seeker:
+class NodeSeeker:
     """Asks the nodes at some addresses for the addresses of all nodes.
 
     It does so for as long as the router has no connection to any node, or ``is_lost`` returns true.
@@ -42,14 +42,14 @@ class Seeker:
         self._formation = formation
         self._tls = tls
         self._node_connections = node_connections
-        self._is_lost = is_lost
+        self._has_lost_meta = is_lost
         self._log_throttle = LogThrottle()
         self._tasks = [asyncio.create_task(self._search_loop(each), name=f"seek nodes at {each}") for each in addresses]
 
     async def _search_loop(self, address: str) -> None:
         loop, next_at = asyncio.get_running_loop(), 0.0
         while True:
-            if self._node_connections.is_isolated or (self._is_lost() and loop.time() >= next_at):
+            if self._node_connections.is_isolated or (self._has_lost_meta() and loop.time() >= next_at):
                 await self._search(address)
                 next_at = loop.time() + CONNECTED_PAUSE_S
             await asyncio.sleep(CHECK_S)

@@ -37,7 +37,7 @@ READ_RPC_PREFIXES: Final = ("Get", "List", "Check", "Watch", "Observe")
 """The name prefixes of read-only RPCs."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End", "Done")
 """The RPCs that holders need in order to keep or release their locks."""
-_RESERVE_RPCS: Final = (*PRIORITY_RPCS, "Attach", "Batch")
+_RESERVE_ELIGIBLE_RPCS: Final = (*PRIORITY_RPCS, "Attach", "Batch")
 """The RPCs that may use reserved call slots. Whether the last two have priority depends on their messages."""
 PREEMPTING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 """The RPCs that can take a lock away from its holder."""
@@ -98,7 +98,7 @@ class CallRunner:
         self._rejected_calls = address_limit
         self._in_flight: dict[str, dict[asyncio.Task[Any], None]] = {}
         self._cancel_errors: dict[asyncio.Task[Any], HoldfastError] = {}
-        self._writing: set[asyncio.Task[Any]] = set()
+        self._writing_tasks: set[asyncio.Task[Any]] = set()
         directory.on_keys_invalid(self._on_keys_invalid)
 
     def _on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:
@@ -107,7 +107,7 @@ class CallRunner:
                 self._cancel_errors[task] = error
                 # If a call is cancelled during a write, grpcio ends it without sending the error. So delay the
                 # cancellation, which then only affects callers that have stopped reading.
-                if task in self._writing:
+                if task in self._writing_tasks:
                     asyncio.get_running_loop().call_later(UNREAD_S, task.cancel)
                 else:
                     task.cancel()
@@ -149,7 +149,7 @@ class CallRunner:
                     message = await read_message(context, MESSAGE_S)
                     if names_field:
                         name_count = len(getattr(message, names_field))
-                        await self._turns.take(caller.tenant, min(name_count, BATCH_OPERATIONS_MAX))
+                        await self._turns.wait_for_turn(caller.tenant, min(name_count, BATCH_OPERATIONS_MAX))
                     response = await run(slot.restrict(caller).with_arrival_now(), message)
                     # A caller whose deadline has passed gets no response, even if grpcio has not noticed yet.
                     caller.record_delivery(context.time_remaining() != 0)
@@ -183,11 +183,11 @@ class CallRunner:
                         else await read_message(context, MESSAGE_S)
                     )
                     async for message in run(slot.restrict(caller).with_arrival_now(), request):
-                        self._writing.add(task)
+                        self._writing_tasks.add(task)
                         try:
                             yield message
                         finally:
-                            self._writing.discard(task)
+                            self._writing_tasks.discard(task)
                         if task in self._cancel_errors:
                             raise _CancelledByRouter(self._cancel_errors[task])
             except GeneratorExit:
@@ -210,7 +210,7 @@ class CallRunner:
         task = asyncio.current_task()
         assert task is not None
         key = caller.principal.key
-        priority, is_stream = method.name in _RESERVE_RPCS, method.server_streaming
+        priority, is_stream = method.name in _RESERVE_ELIGIBLE_RPCS, method.server_streaming
         self._in_flight.setdefault(key, {})[task] = None
         try:
             recent_caller = self._operations.recent_callers.record("gRPC", caller)

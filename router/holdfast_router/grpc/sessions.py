@@ -109,13 +109,13 @@ class _AttachedSession:
         self._failover_at: float | None = None
         """The event loop's time at which the stream ends unless the current renewal has succeeded."""
         self._expires_in_ms = session.expires_in_ms
-        self._counted_from_ms = caller.arrived_ms
-        self._seen = session.seen
+        self._expiry_origin_ms = caller.arrived_ms
+        self._seen_changes = session.seen
         self._unreported_renewal = session if isinstance(session, SessionKept) else None
         """The keepalive result that the next response must report."""
 
     def _response(self) -> pb.AttachResponse:
-        since_ms = self._caller.arrived_ms - self._counted_from_ms
+        since_ms = self._caller.arrived_ms - self._expiry_origin_ms
         expires_in = duration_of(max(int(self._expires_in_ms - since_ms), 0))
         lock_fields = (
             translation.session_lock_fields(self._unreported_renewal) if self._unreported_renewal is not None else {}
@@ -181,7 +181,7 @@ class _AttachedSession:
             timeout_s = renewal_timeout_s(self._until_ms - started_ms, self._ttl_ms)
             self._failover_at = asyncio.get_running_loop().time() + timeout_s
         try:
-            request = translation.keep_session(self._session, self._seen, allow_partial=self._allow_partial)
+            request = translation.keep_session(self._session, self._seen_changes, allow_partial=self._allow_partial)
             async with renewal_timeout(self._failover_at, self._operations.has_alternative):
                 renewal = await self._operations.keep_session(self._caller, request)
         except TimeoutError:
@@ -194,6 +194,6 @@ class _AttachedSession:
                 raise
             return False
         self._until_ms, self._failover_at = started_ms + self._ttl_ms, None
-        self._expires_in_ms, self._counted_from_ms = renewal.expires_in_ms, self._caller.arrived_ms
-        self._seen, self._unreported_renewal, self._is_partial = renewal.seen, renewal, renewal.partial
+        self._expires_in_ms, self._expiry_origin_ms = renewal.expires_in_ms, self._caller.arrived_ms
+        self._seen_changes, self._unreported_renewal, self._is_partial = renewal.seen, renewal, renewal.partial
         return True

@@ -363,7 +363,9 @@ class Application:
     ) -> HttpResponse | _EventStreamResponse:
         operation: Struct | None = None
         is_retry = False
-        take_turn = partial(self._turns.take, caller.tenant) if endpoint.request_type in _MULTI_NAME_REQUESTS else None
+        take_turn = (
+            partial(self._turns.wait_for_turn, caller.tenant) if endpoint.request_type in _MULTI_NAME_REQUESTS else None
+        )
         try:
             if request.exchange.request_complete:
                 operation = await read_request(endpoint, request, take_turn)

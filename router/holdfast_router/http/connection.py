@@ -64,14 +64,14 @@ class HttpConnection(asyncio.Protocol):
         self._client: tuple[str, int] | None = None
         self._parser = _new_parser(self)
         self._is_reading = True
-        self.drained: asyncio.Future[None] | None = None
+        self.drain_waiter: asyncio.Future[None] | None = None
         """A future that completes when the write buffer has drained, or None while writing is not paused."""
-        self.stopping = False
+        self.closes_after_response = False
         """True if the connection must close after the next response."""
         self._exchanges: deque[Exchange] = deque()
         """The requests that await a response, oldest first. Only the first one is being handled."""
         self._task: asyncio.Task[None] | None = None
-        self._incoming: Exchange | None = None
+        self._incoming_exchange: Exchange | None = None
         """The request whose body is being read, or was read last."""
         self._url = self._request_id = b""
         self._headers: list[tuple[bytes, bytes]] = []
@@ -92,7 +92,7 @@ class HttpConnection(asyncio.Protocol):
         """The number of the request that the ``_request_timer`` timer applies to."""
         self._stall_timer: asyncio.TimerHandle | None = None
         """The timer that runs while the write buffer is full, to detect a client that has stopped reading."""
-        self._is_dropped = False
+        self._was_closed_by_router = False
         """True if the router, not the client, closed the connection while a request was in progress."""
         self._idle_timer: asyncio.TimerHandle | None = None
         self._idle_since = 0.0
@@ -120,7 +120,7 @@ class HttpConnection(asyncio.Protocol):
             try:
                 self._limit.assign(self._counted_address, self._tenant, tenant)
             except Overloaded:
-                self.stopping = True
+                self.closes_after_response = True
                 raise
             self._tenant = tenant
 
@@ -141,12 +141,12 @@ class HttpConnection(asyncio.Protocol):
         self.resume_writing()
         exchanges, self._exchanges = self._exchanges, deque()
         # A timeout or an unreachable host is not a hang-up: the client may still be running.
-        hung_up = not self._is_dropped and (exc is None or isinstance(exc, ConnectionError))
+        hung_up = not self._was_closed_by_router and (exc is None or isinstance(exc, ConnectionError))
         for exchange in exchanges:
             exchange.on_disconnect(hung_up=hung_up)
         # Break the reference cycle with the parser, because the garbage collector rarely scans old objects.
         del self._parser
-        self._incoming = None
+        self._incoming_exchange = None
 
     # Reading requests.
 
@@ -239,7 +239,7 @@ class HttpConnection(asyncio.Protocol):
             "server": None,
             "state": {},
         }
-        exchange = self._incoming = Exchange(
+        exchange = self._incoming_exchange = Exchange(
             self,
             scope,
             self._request_id or b"%016x" % getrandbits(64),  # A counter would reveal other tenants' request rates.
@@ -254,15 +254,15 @@ class HttpConnection(asyncio.Protocol):
             self.pause_reading()
 
     def on_body(self, body: bytes) -> None:
-        assert self._incoming is not None, "the parser reports the headers before the body"
-        self._incoming.feed(body)
+        assert self._incoming_exchange is not None, "the parser reports the headers before the body"
+        self._incoming_exchange.feed(body)
 
     def on_message_complete(self) -> None:
         if not self._in_synthetic_head and self._parser.should_upgrade():
             return  # The parser reports the end too early: the body is still to come.
         self._in_message = False
-        assert self._incoming is not None, "the parser reports the headers before the end of a request"
-        self._incoming.end()
+        assert self._incoming_exchange is not None, "the parser reports the headers before the end of a request"
+        self._incoming_exchange.end()
 
     def pause_reading(self) -> None:
         if self._is_reading and not self.transport.is_closing():
@@ -330,7 +330,7 @@ class HttpConnection(asyncio.Protocol):
             self._in_body and len(self._exchanges) == 1 and not self._exchanges[0].response_started
         ):
             self.transport.write(response)
-        self._is_dropped = True
+        self._was_closed_by_router = True
         self.transport.close()
 
     # Timeout for incomplete requests.
@@ -359,17 +359,17 @@ class HttpConnection(asyncio.Protocol):
         if not self._is_reading:
             self._update_request_timer()
         elif not self.transport.is_closing():
-            self._is_dropped = True
+            self._was_closed_by_router = True
             self.transport.close()
 
     # Timeout for clients that stop reading.
 
     def pause_writing(self) -> None:
-        self.drained = self.loop.create_future()
+        self.drain_waiter = self.loop.create_future()
         self._start_stall_timer(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
-        drained, self.drained = self.drained, None
+        drained, self.drain_waiter = self.drain_waiter, None
         if drained is not None:
             drained.set_result(None)
         if self._stall_timer is not None:
@@ -382,7 +382,7 @@ class HttpConnection(asyncio.Protocol):
     def _abort_if_stalled(self, before_bytes: int) -> None:
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes >= before_bytes:
-            self._is_dropped = True
+            self._was_closed_by_router = True
             self.transport.abort()
         else:
             self._start_stall_timer(unsent_bytes)
@@ -589,10 +589,10 @@ class Exchange:
     # Writing the response.
 
     async def send(self, message: Message) -> None:
-        if self._connection.drained is not None:
+        if self._connection.drain_waiter is not None:
             # Awaiting the future directly would cancel it together with this task, which may still need to send a final
             # event.
-            await asyncio.wait((self._connection.drained,))
+            await asyncio.wait((self._connection.drain_waiter,))
         if self.disconnected:
             return
         if message["type"] == "http.response.start":
@@ -628,7 +628,7 @@ class Exchange:
             else:
                 self.is_chunked = True
                 lines.append(b"transfer-encoding: chunked\r\n")
-        if self._connection.stopping:
+        if self._connection.closes_after_response:
             self._keeps_alive = False
         if not self._keeps_alive:
             lines.append(b"connection: close\r\n")

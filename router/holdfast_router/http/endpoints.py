@@ -184,7 +184,7 @@ _RECIPE_ERRORS: Final[tuple[Error, ...]] = (
     errors.VersionMismatch,
 )
 _RECIPE_GRANT: Final = {**_GRANT, "secret": ""}
-OBSERVED: Final[dict[str, object]] = {"leader": {"value": "10.0.0.1:80", "value_base64": "", "token": 42}}
+OBSERVED_EXAMPLE: Final[dict[str, object]] = {"leader": {"value": "10.0.0.1:80", "value_base64": "", "token": 42}}
 
 RECIPES: Final[tuple[Endpoint, ...]] = (
     Endpoint(
@@ -227,7 +227,7 @@ RECIPES: Final[tuple[Endpoint, ...]] = (
     Endpoint(
         "getElection", "GET", "/v1/election", "Get the leader and the candidates of an election", recipe.GetElection,
         recipe.ElectionState, Operations.election, query=recipe.GetElection, errors=(errors.VersionMismatch,),
-        example_result={**OBSERVED, "candidates": [{"value": "10.0.0.2:80", "value_base64": ""}]},
+        example_result={**OBSERVED_EXAMPLE, "candidates": [{"value": "10.0.0.2:80", "value_base64": ""}]},
     ),
     Endpoint(
         "passGate", "POST", "/v1/gate", "Present a fencing token to a gate", recipe.PassGate, op.Done,

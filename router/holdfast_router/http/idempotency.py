@@ -45,13 +45,13 @@ CACHED_BYTES_PER_TENANT_MAX: Final = 20 << 20
 ANSWER_BYTES_MAX: Final = CACHED_BYTES_PER_TENANT_MAX // 4
 """The size limit of one cached response. A larger response is not cached, because it would evict too many others."""
 _ENTRY_BYTES: Final = 1024
-_DECODED_FACTOR: Final = 4
+_MEMORY_PER_ENCODED_BYTE: Final = 4
 """The ratio of a response's size in memory to its encoded size. A fixed overhead of ``_ENTRY_BYTES`` is added for each
 response."""
 LARGE_ANSWER_BYTES: Final = 256 << 10
-LARGE_COPIES_AT_ONCE: Final = 2
+LARGE_REPLAY_BURST: Final = 2
 LARGE_COPY_EVERY_MS: Final = 1000
-"""The least time between two attempts that get a large response, after the first ``LARGE_COPIES_AT_ONCE``.
+"""The least time between two attempts that get a large response, after the first ``LARGE_REPLAY_BURST``.
 
 Retries do not count against any quota, but the router encodes the response for each of them.
 """
@@ -110,7 +110,7 @@ class _Entry:
     def admit_response(self, result: Struct) -> bool:
         """Count an attempt that gets the response and return True, or return False if a large one was just sent."""
         now_ms = 1000 * asyncio.get_running_loop().time()
-        is_early = self.response_count >= LARGE_COPIES_AT_ONCE and now_ms < self.last_response_ms + LARGE_COPY_EVERY_MS
+        is_early = self.response_count >= LARGE_REPLAY_BURST and now_ms < self.last_response_ms + LARGE_COPY_EVERY_MS
         if is_early and self.size_of(result) > LARGE_ANSWER_BYTES:
             return False
         self.response_count += 1
@@ -321,7 +321,7 @@ def _is_cacheable(error: HoldfastError | None) -> bool:
 
 def _size_of(outcome: _Outcome) -> int:
     size = len(str(outcome)) if isinstance(outcome, HoldfastError) else len(msgspec.json.encode(outcome))
-    return _ENTRY_BYTES + _DECODED_FACTOR * size
+    return _ENTRY_BYTES + _MEMORY_PER_ENCODED_BYTE * size
 
 
 async def _capture_outcome(execute: Callable[[], Awaitable[Struct]]) -> _Outcome:

@@ -17,7 +17,7 @@ from ..operations.recipe_requests import Observe, Observed
 from ..operations.requests import LockState
 from . import event_stream, responses
 from .connection import HEAD_TOO_LARGE
-from .endpoints import COMMON_ERRORS, ENDPOINTS, LOCK_STATE, OBSERVED, RECIPES, AdminAnswer, Endpoint
+from .endpoints import COMMON_ERRORS, ENDPOINTS, LOCK_STATE, OBSERVED_EXAMPLE, RECIPES, AdminAnswer, Endpoint
 from .idempotency import KEY_CHARS_MAX, KEY_PATTERN
 from .problem_details import MEDIA_TYPE, ProblemDetails
 
@@ -67,7 +67,7 @@ def document(server: str = "/") -> dict[str, Any]:
     error_responses = _error_responses(COMMON_ERRORS, types)
     paths[event_stream.PATH] = event_stream.watch_path_item(types.references[LockState], LOCK_STATE, error_responses)
     paths[event_stream.OBSERVE_PATH] = event_stream.observe_path_item(
-        types.schema_of(Observe)["properties"]["name"], types.references[Observed], OBSERVED, error_responses
+        types.schema_of(Observe)["properties"]["name"], types.references[Observed], OBSERVED_EXAMPLE, error_responses
     )
     for path, condition in (
         ("/healthz", "the process is alive"),
@@ -127,7 +127,7 @@ def _allow_null(schemas: dict[str, Any], paths: dict[str, Any]) -> None:
 
 def _add_header_references(operation: dict[str, Any], *, is_charged: bool) -> None:
     """Add references to the applicable headers to each response of an operation."""
-    is_idempotent = _IDEMPOTENCY in operation.get("parameters", ())
+    is_idempotent = _IDEMPOTENCY_PARAM in operation.get("parameters", ())
     for status, response in operation["responses"].items():
         header_names = ["X-Request-Id"]
         if is_charged and status < "300":
@@ -179,11 +179,13 @@ def _operation(endpoint: Endpoint, types: _SchemaRegistry) -> dict[str, Any]:
         "responses": _responses(endpoint, types),
     }
     if endpoint.replays:
-        operation["parameters"].append(_IDEMPOTENCY)
+        operation["parameters"].append(_IDEMPOTENCY_PARAM)
     if endpoint.id == "hold":
-        operation["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})
+        operation["parameters"].append(
+            _IDEMPOTENCY_PARAM | {"description": "With `resumable`, a retry gets the same grant."}
+        )
     if endpoint.waits or endpoint.id in ("createSession", "batch"):
-        operation["parameters"].append(_PROCESS)
+        operation["parameters"].append(_PROCESS_PARAM)
     if endpoint.id == "getLock":
         operation["parameters"].append(_IF_NONE_MATCH)
         operation["responses"]["304"] = {"description": "Nothing has changed except elapsed and remaining times"}
@@ -214,12 +216,12 @@ def _is_body_required(endpoint: Endpoint) -> bool:
     return any(field.required for field in msgspec.structs.fields(endpoint.body))
 
 
-_IDEMPOTENCY = {
+_IDEMPOTENCY_PARAM = {
     "name": "Idempotency-Key", "in": "header", "required": False,
     "description": "Send the same key with every retry. The request runs once, and retries get the first response.",
     "schema": {"type": "string", "minLength": 1, "maxLength": KEY_CHARS_MAX, "pattern": f"^({KEY_PATTERN})$"},
 }  # fmt: skip
-_PROCESS = {
+_PROCESS_PARAM = {
     "name": HEADER, "in": "header", "required": False,
     "description": "The host, process id and program that others see for the locks and sessions of this request.",
     "schema": {"type": "string", "pattern": LIST_PATTERN, "examples": ["host=web-1,pid=4711,program=billing"]},

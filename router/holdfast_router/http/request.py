@@ -243,13 +243,13 @@ async def _receive_body(receive: Receive, bytes_max: int) -> bytes:
 
 
 _OPERATION: Final = r"\$(?:\.operations\[(\d+)\])?"
-_MISSING: Final = re.compile(r"Object missing required field `\w+`")
+_MISSING_FIELD_ERROR: Final = re.compile(r"Object missing required field `\w+`")
 # The patterns match only short words, because searching for a close match to a long word is slow.
-_UNKNOWN: Final = re.compile(rf"Object contains unknown field `([\w.-]{{1,64}})`(?: - at `{_OPERATION}`)?")
-_INVALID: Final = re.compile(rf"Invalid (?:enum )?value '([\w.-]{{1,64}})' - at `{_OPERATION}\.(\w+)`")
-_NUMBER: Final = re.compile(rf"Expected `int`[^-]* - at `{_OPERATION}\.(\w+_ms)`")
+_UNKNOWN_FIELD_ERROR: Final = re.compile(rf"Object contains unknown field `([\w.-]{{1,64}})`(?: - at `{_OPERATION}`)?")
+_INVALID_VALUE_ERROR: Final = re.compile(rf"Invalid (?:enum )?value '([\w.-]{{1,64}})' - at `{_OPERATION}\.(\w+)`")
+_BAD_DURATION_ERROR: Final = re.compile(rf"Expected `int`[^-]* - at `{_OPERATION}\.(\w+_ms)`")
 
-_UNIT: Final = re.compile(r"(ms|milli\w*|s|sec\w*)$")
+_UNIT_SUFFIX: Final = re.compile(r"(ms|milli\w*|s|sec\w*)$")
 
 
 def hint(error: str, payload: Any, request_type: Any, place: str) -> str:
@@ -257,7 +257,7 @@ def hint(error: str, payload: Any, request_type: Any, place: str) -> str:
 
     ``payload`` is the value that failed to decode as ``request_type``, and ``place`` is "query" or "body".
     """
-    if _MISSING.fullmatch(error):
+    if _MISSING_FIELD_ERROR.fullmatch(error):
         return f"; it belongs in the {place}"
     try:
         return _hint(error, payload, request_type)
@@ -267,17 +267,17 @@ def hint(error: str, payload: Any, request_type: Any, place: str) -> str:
 
 
 def _hint(error: str, payload: Any, request_type: Any) -> str:
-    if match := _UNKNOWN.fullmatch(error):
+    if match := _UNKNOWN_FIELD_ERROR.fullmatch(error):
         struct_type = _select_union_member(*_error_location(payload, request_type, match[2]))
         return _suggest_spelling(match[1], struct_type.__struct_fields__) if struct_type else ""
-    if match := _INVALID.fullmatch(error):
+    if match := _INVALID_VALUE_ERROR.fullmatch(error):
         part, part_type = _error_location(payload, request_type, match[2])
         struct_type = _select_union_member(part, part_type)
         if struct_type is None:
             return _suggest_spelling(match[1], [member.__struct_config__.tag for member in get_args(part_type)])
         values = get_type_hints(struct_type)[match[3]]
         return _suggest_spelling(match[1], list(values) if isinstance(values, EnumMeta) else get_args(values))
-    if match := _NUMBER.fullmatch(error):
+    if match := _BAD_DURATION_ERROR.fullmatch(error):
         value = _error_location(payload, request_type, match[1])[0][match[2]]
         is_seconds = isinstance(value, int | float) and 0 < value < 100
         return "; the unit is milliseconds" + (f": for {value:g} s, pass {value * 1000:.0f}" if is_seconds else "")
@@ -313,4 +313,4 @@ def _suggest_spelling(word: str, choices: Iterable[str]) -> str:
 
 
 def _stem(word: str) -> str:
-    return _UNIT.sub("", re.sub(r"[_-]", "", word.lower()))
+    return _UNIT_SUFFIX.sub("", re.sub(r"[_-]", "", word.lower()))

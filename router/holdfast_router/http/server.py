@@ -19,7 +19,7 @@ from ..traces.tracer import Tracer
 from .application import Application, ConsoleRoutes, TenantPage
 from .connection import HttpConnection
 
-FAREWELL_S: Final = 1.0
+SHUTDOWN_GRACE_S: Final = 1.0
 """The time that requests in flight get to finish at shutdown. Cancelled requests get the same time again to send their
 errors."""
 LINGER_S: Final = 0.1
@@ -76,11 +76,14 @@ class HttpServer:
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     async def finish(self) -> None:
-        """Reject new requests, and wait up to ``FAREWELL_S`` for those in flight. Event streams are not awaited."""
+        """Reject new requests, and wait up to ``SHUTDOWN_GRACE_S`` for those in flight.
+
+        Event streams are not awaited.
+        """
         self._acceptor.close()
         self._application.stopping = True
         for connection in self._connections:
-            connection.stopping = True
+            connection.closes_after_response = True
         if self._connections:
             await asyncio.sleep(LINGER_S)
         await self._wait_while(self._is_busy)
@@ -89,8 +92,8 @@ class HttpServer:
         return any(connection.is_busy for connection in self._connections)
 
     async def _wait_while(self, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition`` is false, but no longer than ``FAREWELL_S``."""
-        deadline = asyncio.get_running_loop().time() + FAREWELL_S
+        """Wait until ``condition`` is false, but no longer than ``SHUTDOWN_GRACE_S``."""
+        deadline = asyncio.get_running_loop().time() + SHUTDOWN_GRACE_S
         while condition():
             if asyncio.get_running_loop().time() >= deadline:
                 break

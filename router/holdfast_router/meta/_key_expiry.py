@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry
-from holdfast.protocol.messages import Beat
+from holdfast.protocol.messages import MetaHeartbeat
 
 EXPIRY_METRIC_TEXT: Final = "Unix time at which a valid `key` of a `tenant` expires; `replaced` marks a rotated key"
 CLOCK_TOLERANCE_MS: Final = 5000
@@ -28,7 +28,7 @@ class ClusterClock:
         self._offsets_ms: list[float] = []
         """The two times of the last heartbeat, minus the monotonic time of its arrival."""
 
-    def follow(self, beat: Beat) -> None:
+    def follow(self, beat: MetaHeartbeat) -> None:
         if beat.wall_ms:
             arrived_ms = self._monotonic() * 1000
             self._offsets_ms = [beat.wall_ms - arrived_ms, beat.median_wall_ms - arrived_ms]
@@ -46,8 +46,8 @@ class ExpirySchedule:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._by_key: dict[str, KeyExpiry] = {}
-        self._ordered: list[tuple[int, str]] = []
-        self._taken_ms = 0
+        self._by_expiry: list[tuple[int, str]] = []
+        self._checked_until_ms = 0
         """The time up to which :meth:`take_expired` has returned the expired keys."""
 
     def of(self, key: str) -> KeyExpiry:
@@ -56,30 +56,30 @@ class ExpirySchedule:
     def add(self, key: str, expiry: KeyExpiry) -> None:
         self._by_key[key] = expiry
         if expiry.expires_ms is not None:
-            insort(self._ordered, (expiry.expires_ms, key))
+            insort(self._by_expiry, (expiry.expires_ms, key))
 
     def discard(self, key: str) -> None:
         expires_ms = self._by_key.pop(key, NO_EXPIRY).expires_ms
         if expires_ms is not None:
-            del self._ordered[bisect_left(self._ordered, (expires_ms, key))]
+            del self._by_expiry[bisect_left(self._by_expiry, (expires_ms, key))]
 
     def has_expired(self, key: str) -> bool:
         if key not in self._by_key:
             return False
         now_ms = self._now_ms()
         # A key that is accepted again after the clock was set back must expire again too.
-        self._taken_ms = min(self._taken_ms, now_ms)
+        self._checked_until_ms = min(self._checked_until_ms, now_ms)
         return self._by_key[key].has_passed(now_ms)
 
     def take_expired(self) -> list[str]:
         """Return the keys that have expired since the last call."""
-        start = self._first_after(self._taken_ms)
-        self._taken_ms = self._now_ms()
-        return [key for _, key in self._ordered[start : self._first_after(self._taken_ms)]]
+        start = self._first_after(self._checked_until_ms)
+        self._checked_until_ms = self._now_ms()
+        return [key for _, key in self._by_expiry[start : self._first_after(self._checked_until_ms)]]
 
     def upcoming(self, limit: int) -> list[tuple[int, str]]:
         """Return the expiry time and id of the valid keys that expire next. Any thread may call this."""
-        ordered = self._ordered.copy()
+        ordered = self._by_expiry.copy()
         start = bisect_left(ordered, (self._now_ms() + 1,))
         return ordered[start : start + limit]
 
@@ -88,13 +88,13 @@ class ExpirySchedule:
 
     @property
     def is_empty(self) -> bool:
-        return not self._ordered
+        return not self._by_expiry
 
     @property
     def next_in_s(self) -> float:
         """The time from the last :meth:`take_expired` to the next expiry."""
-        at = self._first_after(self._taken_ms)
-        return (self._ordered[at][0] - self._taken_ms) / 1000 if at < len(self._ordered) else math.inf
+        at = self._first_after(self._checked_until_ms)
+        return (self._by_expiry[at][0] - self._checked_until_ms) / 1000 if at < len(self._by_expiry) else math.inf
 
     def _first_after(self, when_ms: int) -> int:
-        return bisect_left(self._ordered, (when_ms + 1,))
+        return bisect_left(self._by_expiry, (when_ms + 1,))

@@ -35,7 +35,7 @@ from holdfast.protocol.errors import (
 )
 from holdfast.protocol.frames import (
     DECODE_ERRORS,
-    FIRST_READ,
+    FIRST_READ_KIND,
     Answers,
     Kind,
     OperationBatch,
@@ -45,7 +45,7 @@ from holdfast.protocol.frames import (
     decode_answers,
     encode,
 )
-from holdfast.protocol.levels import DISTRIBUTED, HARDENED
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
@@ -81,7 +81,7 @@ class MetadataClient:
         roles: Callable[[], list[GroupRole]] = list,
     ) -> None:
         self._roles = roles
-        self._internal = internal
+        self._internal_client = internal
         self._directory = directory
         self._random_bytes = random_bytes
         self._ending: set[asyncio.Task[None]] = set()
@@ -117,7 +117,7 @@ class MetadataClient:
             wait_s = min(max(deadline - loop.time(), PAUSE_S), ATTEMPT_TIMEOUT_S)
             try:
                 self._check_level(change.action)
-                answers = await self._internal.ask(META_GROUP, 0, Kind.CHANGE, wait_s=wait_s, options=options)
+                answers = await self._internal_client.ask(META_GROUP, 0, Kind.CHANGE, wait_s=wait_s, options=options)
                 return _decode_change_result(answers)
             except (OutcomeUnknown, Unavailable) as error:
                 if isinstance(error, OutcomeUnknown):
@@ -132,9 +132,9 @@ class MetadataClient:
         if isinstance(action, ExpiryAction):
             if level is None:
                 raise Unavailable("the meta group has no leader: try again")
-            if level < DISTRIBUTED:
-                raise Conflict(f"keys can expire or overlap from level {DISTRIBUTED} on: run 'holdfast upgrade'")
-        if level is not None and level >= HARDENED:
+            if level < DISTRIBUTED_LEVEL:
+                raise Conflict(f"keys can expire or overlap from level {DISTRIBUTED_LEVEL} on: run 'holdfast upgrade'")
+        if level is not None and level >= HARDENED_LEVEL:
             return
         try:
             check_portable_labels(action)
@@ -206,7 +206,7 @@ class MetadataClient:
     async def page(self, tenant: int, cursor: int, limit: int, audit_filter: AuditFilter) -> AuditPage:
         """Return one page of the audit records that ``tenant`` is allowed to see."""
         options = audit_options(encode(audit_filter), limit=limit)
-        answers = await self._internal.ask(
+        answers = await self._internal_client.ask(
             META_GROUP, 0, Kind.AUDIT, wait_s=ATTEMPT_TIMEOUT_S, lease=tenant, token=cursor, options=options
         )
         if answers.statuses != bytes([Status.OK]):
@@ -319,7 +319,7 @@ class InternalClient:
     ) -> Answers:
         kind = operations.kinds[0]
         body = encode(Stamped(tenant, slot.to_bytes(2, "little") * len(operations.kinds), operations))
-        message = Msg.READ if kind >= FIRST_READ else Msg.OPS
+        message = Msg.READ if kind >= FIRST_READ_KIND else Msg.OPS
         # Internal batches get priority. They are few and small, and must not wait behind a tenant's load.
         batch = PendingBatch(None, 0, message, body, 0.0, operations.client, tenant=tenant, priority=True)
         batch.scan_kinds = operations.kinds if charged else b""
@@ -346,11 +346,11 @@ async def read_lock(
         with suppress(Moved):
             return await internal.ask(
                 group, tenant, kind, wait_s=wait_s, slot=slot, name=name, charged=charged,
-                has_moved=partial(has_left, locate, tenant, name, group),
+                has_moved=partial(has_moved_from, locate, tenant, name, group),
             )  # fmt: skip
 
 
-def has_left(locate: Locate, tenant: int, name: str, group: int) -> bool:
+def has_moved_from(locate: Locate, tenant: int, name: str, group: int) -> bool:
     """Return whether a lock name no longer belongs to ``group``."""
     return locate(tenant, name)[0] != group
 

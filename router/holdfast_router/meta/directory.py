@@ -30,7 +30,7 @@ from holdfast.protocol.errors import (
     Unavailable,
 )
 from holdfast.protocol.limits import FAILED_LOGINS_BURST, KEYS_MAX, META_SILENCE_S
-from holdfast.protocol.messages import NO_NEW_WORK, Beat, MetaDelta, MetaRecord
+from holdfast.protocol.messages import NO_NEW_WORK, MetaDelta, MetaHeartbeat, MetaRecord
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
@@ -48,7 +48,7 @@ _ZERO_QUOTAS = Quotas(
 _NO_SECRET = "-" * SECRET_CHARS
 _EXPIRY_CHECK_S = 1.0
 """The longest time between two checks for expired keys. A longer timer would miss a step of the wall clock."""
-_NOT_REACHED = "this router has not reached the meta group yet: try another router"
+_META_NOT_REACHED_TEXT = "this router has not reached the meta group yet: try another router"
 
 InvalidKeys = Mapping[str, HoldfastError]
 """A mapping from the id of each API key that has become invalid to the reason."""
@@ -75,7 +75,7 @@ class Directory:
         heartbeat arrives first."""
         self.is_confirmed = False
         """Whether the copy has come from a leader of the meta group, or from a replica that has followed one."""
-        self._replica_until = -math.inf
+        self._replica_live_until = -math.inf
         """The time until which a replica of the meta group counts as connected, so that new keys would arrive."""
         self.record: MetaRecord | None = None
         """The meta group's latest state, without the tenants."""
@@ -124,10 +124,10 @@ class Directory:
         )
         return True
 
-    def on_beat(self, beat: Beat) -> None:
+    def on_beat(self, beat: MetaHeartbeat) -> None:
         self.cluster_clock.follow(beat)
         if self._confirm(beat.version):
-            self.fresh_until = self._replica_until
+            self.fresh_until = self._replica_live_until
             self.routers = max(beat.routers, 1)
 
     def _confirm(self, version: int) -> bool:
@@ -135,7 +135,7 @@ class Directory:
         if self.record is None or self.record.version < version:
             return False
         self.is_confirmed = True
-        self._replica_until = self._clock() + self.silence_s
+        self._replica_live_until = self._clock() + self.silence_s
         return True
 
     def _store(
@@ -289,7 +289,7 @@ class Directory:
         if entry is None or not is_correct:
             if address:
                 self._count_failed_login(address)
-            if parts is not None and self._clock() >= self._replica_until and key_id not in self._revoked:
+            if parts is not None and self._clock() >= self._replica_live_until and key_id not in self._revoked:
                 raise Unavailable("this router has lost the meta group and cannot verify this key: try another router")
             raise Unauthenticated("this API key is unknown: set HOLDFAST_API_KEY to a key of this cluster")
         principal = self.principal(key_id)
@@ -312,7 +312,7 @@ class Directory:
         tenant, key = entry
         # The operator needs the status and the metrics most when no node has found a leader.
         if not self.is_confirmed and tenant.number != OPERATOR:
-            raise Unavailable(_NOT_REACHED)
+            raise Unavailable(_META_NOT_REACHED_TEXT)
         expiry = self.expiries.of(key_id)
         if self.expiries.has_expired(key_id):
             raise expiry.error()
@@ -347,7 +347,7 @@ class Directory:
 
     def _require_record(self) -> None:
         if self.record is None:
-            raise Unavailable(_NOT_REACHED)
+            raise Unavailable(_META_NOT_REACHED_TEXT)
 
     def _count_failed_login(self, address: str) -> None:
         """Count a failed login, or raise :class:`Throttled` if the address has had too many."""

@@ -12,7 +12,7 @@ from typing import Final
 from holdfast.protocol.batches import command_options
 from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.frames import Kind, Status, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
 
@@ -71,8 +71,8 @@ class KeyReporter:
                     await self._send_pending()
                     parts = self._collect(remaining)
                     # Usage from before the upgrade to this level is discarded, as it is in the lock groups.
-                    if parts and level is not None and level >= COORDINATING:
-                        if level < HARDENED:
+                    if parts and level is not None and level >= COORDINATING_LEVEL:
+                        if level < HARDENED_LEVEL:
                             parts = [TenantReport(part.tenant, part.rate, part.keys) for part in parts]
                         self._seq += 1
                         self._pending_report = RouterReport(self._identity, self._seq, parts)

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
-from holdfast.protocol.levels import HARDENED, OLDEST
+from holdfast.protocol.levels import HARDENED_LEVEL, OLDEST
 from holdfast.protocol.messages import META_GROUP, MetaRecord, slot_owners
 from holdfast.protocol.status import ClusterStatus
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
@@ -102,7 +102,7 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaR
     """Derive a view from the status of the nodes. It counts as settled only below the level that allows changes."""
     leaders = report.leaders()
     levels = [group.level for node in report.nodes for group in node.groups if group.group == META_GROUP]
-    level = max([HARDENED if layout.version else OLDEST, *levels])
+    level = max([HARDENED_LEVEL if layout.version else OLDEST, *levels])
     waiting = tuple(
         Waiting(each.group, "no_leader", _no_leader_message(each))
         for each in layout.groups
@@ -110,7 +110,7 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaR
     )
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
-    settled, warnings = level < HARDENED and not waiting, tuple(zone_warnings(layout))
+    settled, warnings = level < HARDENED_LEVEL and not waiting, tuple(zone_warnings(layout))
     slots = Counter(slot_owners(record.table))
     return ControllerView(
         layout=layout,

@@ -19,7 +19,7 @@ from holdfast.protocol.admin.backup import (
 )
 from holdfast.protocol.errors import Conflict, Unavailable
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.messages import META_GROUP, Msg
 
 from ..dispatch.groups import Groups
@@ -62,7 +62,7 @@ class Snapshots:
         return node
 
     async def _request(self, node: int, request: NodeRequest) -> NodeResponse:
-        if node in self._node_connections.live and self._node_connections.levels[node] < HARDENED:
+        if node in self._node_connections.live and self._node_connections.levels[node] < HARDENED_LEVEL:
             raise Conflict(
                 f"node {node} runs a release without backups: install this release on every node, or stop the nodes "
                 "and use 'holdfast backup --data'"

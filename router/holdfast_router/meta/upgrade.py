@@ -12,14 +12,14 @@ from holdfast.protocol.admin.requests import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import NEWEST, OLDEST
-from holdfast.protocol.messages import META_GROUP, Msg, Refusal, decode_outcome
+from holdfast.protocol.messages import META_GROUP, Msg, Refusal, decode_optional_refusal
 
 from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 
 RESPONSE_S: Final = 2.0
 """The timeout for a node's response."""
-RISE_S: Final = 4.0
+RAISE_LEVEL_TIMEOUT_S: Final = 4.0
 """The timeout for raising the level of one group. It allows for a leader change."""
 RETRY_S: Final = 0.1
 
@@ -95,7 +95,7 @@ class Upgrade:
 
     async def _raise_level(self, group: int) -> None:
         try:
-            async with asyncio.timeout(RISE_S):
+            async with asyncio.timeout(RAISE_LEVEL_TIMEOUT_S):
                 while refusal := await self._request(self._groups.leaders[group], Msg.RISE, group):
                     if refusal.code not in (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN):
                         raise refusal.error()
@@ -105,7 +105,9 @@ class Upgrade:
 
     async def _request(self, node: int, kind: Msg, group: int) -> Refusal | None:
         try:
-            return decode_outcome(await self._node_connections.ask(node, kind, group, encode(NEWEST), RESPONSE_S))
+            return decode_optional_refusal(
+                await self._node_connections.ask(node, kind, group, encode(NEWEST), RESPONSE_S)
+            )
         except TimeoutError:
             return Refusal(Code.OUTCOME_UNKNOWN, f"node {node} does not respond")
 

@@ -15,7 +15,7 @@ from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.names import slot_of, tag_of
 from holdfast.protocol.security.lockid import parse_lock_id
 
-from ..admission.limiter import FIRST_SPARE_LANE, NO_GROUP
+from ..admission.limiter import FIRST_MULTI_GROUP_LANE, NO_GROUP
 from ..admission.priority import PriorityBudgets
 from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups
@@ -24,7 +24,7 @@ from .priority import run_within_budget
 from .recipe_requests import Claim, Finish, Offer, Withdraw
 from .request_limits import AdmissionGuard, charge_of, kind_of
 from .requests import Batch, Watch
-from .signed_text import RECEIPT, Receipt, TextSigner
+from .signed_text import RECEIPT_PREFIX, Receipt, TextSigner
 
 T = TypeVar("T")
 
@@ -37,9 +37,9 @@ available for the other groups. Priority operations are counted separately, so t
 """
 STALLED_STREAMS_MAX: Final = 900
 """The number of a gRPC connection's 1,000 streams that may wait for stalled groups."""
-HOLDER_STREAMS: Final = 50
+PRIORITY_STREAMS_RESERVE: Final = 50
 """The number of further streams that only priority operations may use."""
-_MULTI_GROUP_LANE: Final = FIRST_SPARE_LANE
+_MULTI_GROUP_LANE: Final = FIRST_MULTI_GROUP_LANE
 """The lane of batches that span groups. The lanes after it are for other requests without a group, by kind."""
 
 
@@ -116,12 +116,12 @@ class Bulkheads:
             (tenant, group, is_priority): DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX
         }
         if caller.connection:
-            limits[tenant, caller.connection] = STALLED_STREAMS_MAX + (HOLDER_STREAMS if is_priority else 0)
+            limits[tenant, caller.connection] = STALLED_STREAMS_MAX + (PRIORITY_STREAMS_RESERVE if is_priority else 0)
         if any(self._waiting[key] >= limit for key, limit in limits.items()):
             raise dispatch.refuse_stalled(len(_operations_of(request))).error()
         self._waiting.update(limits.keys())
         try:
-            if not spans_groups and self._admission.admit_unpaid(tenant, request, group):
+            if not spans_groups and self._admission.admit_uncharged(tenant, request, group):
                 return await self._admission.run_then_charge(tenant, request, execute, group)
             if dispatch.is_down:  # The cause is the outage, and not the tenant's quota.
                 raise dispatch.refuse_stalled(len(_operations_of(request))).error()
@@ -160,7 +160,7 @@ class Bulkheads:
     def _lock_name_of(self, tenant: int, operation: Struct) -> str:
         if self._groups.has_stalled and isinstance(operation, Finish):
             with suppress(InvalidArgument):  # The operation will report the error.
-                return self._signer.verify(tenant, RECEIPT, operation.receipt, Receipt).name
+                return self._signer.verify(tenant, RECEIPT_PREFIX, operation.receipt, Receipt).name
         lock_id: str = getattr(operation, "lock_id", "")
         # Verifying a LockID twice is only worth its cost while the result may be a stalled group.
         if not lock_id or not self._groups.has_stalled:

@@ -84,7 +84,7 @@ class Holding(ABC):
         self.ttl_ms = ttl_ms
         self._is_grant_sent = False
         """True once the grant may have reached the caller."""
-        self._lost: asyncio.Future[Lost] = asyncio.get_running_loop().create_future()
+        self._loss_future: asyncio.Future[Lost] = asyncio.get_running_loop().create_future()
 
     @abstractmethod
     def first_event(self) -> Grant | Renewed | Lost:
@@ -104,8 +104,8 @@ class Holding(ABC):
         """Stop renewing the lock. ``hung_up`` is true if the caller closed the connection."""
 
     def _set_lost(self, reason: str, text: str) -> None:
-        if not self._lost.done():
-            self._lost.set_result(Lost(reason=reason, text=text))
+        if not self._loss_future.done():
+            self._loss_future.set_result(Lost(reason=reason, text=text))
 
 
 class ConnectionHolding(Holding):
@@ -115,7 +115,7 @@ class ConnectionHolding(Holding):
         super().__init__(hold.ttl_ms)
         self._hold = hold
         self.lock_id = ""
-        self._until_ms = 0.0
+        self._reported_until_ms = 0.0
         """The lease deadline that was last reported to the caller."""
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -125,27 +125,27 @@ class ConnectionHolding(Holding):
     def first_event(self) -> Grant:
         hold = self._hold
         if hold.until_ms <= hold.core.clock():
-            raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
-        self._is_grant_sent, self._until_ms = True, hold.until_ms
+            raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.reason_text)
+        self._is_grant_sent, self._reported_until_ms = True, hold.until_ms
         return Grant(name=hold.name, token=hold.token, lock_id=self.lock_id, expires_in_ms=self._expires_in_ms())
 
     def _expires_in_ms(self) -> int:
         delivery_ms = min(self.ttl_ms * DELIVERY_TTL_FRACTION, DELIVERY_MS_MAX)
-        return max(int(self._until_ms - self._hold.core.clock() - delivery_ms), 1)
+        return max(int(self._reported_until_ms - self._hold.core.clock() - delivery_ms), 1)
 
     async def next_event(self) -> Renewed | Lost:
-        while not self._lost.done():
+        while not self._loss_future.done():
             until_ms = self._hold.until_ms
-            if until_ms > self._until_ms:
-                self._until_ms = until_ms
+            if until_ms > self._reported_until_ms:
+                self._reported_until_ms = until_ms
                 return Renewed(expires_in_ms=self._expires_in_ms())
-            await asyncio.wait((self._lost,), timeout=self.ttl_ms / 1000 / POLLS_PER_TTL)
-        return self._lost.result()
+            await asyncio.wait((self._loss_future,), timeout=self.ttl_ms / 1000 / POLLS_PER_TTL)
+        return self._loss_future.result()
 
     async def linger(self) -> None:
         """Wait until the lease has expired. If the caller disconnects before then, the next waiter gets the lock
         sooner."""
-        await asyncio.wait((self._ended,), timeout=(self._until_ms - self._hold.core.clock()) / 1000)
+        await asyncio.wait((self._ended,), timeout=(self._reported_until_ms - self._hold.core.clock()) / 1000)
 
     def end(self, *, hung_up: bool) -> None:
         if self._ended.done():

@@ -21,7 +21,7 @@ from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, Unavailable, VersionMismatch
 from holdfast.protocol.frames import Kind, LockView, Options, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.names import check_name
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, key_view
@@ -53,12 +53,15 @@ _GUESSED_DEADLINE: Final = -1
 
 
 class Procedure(Generic[T]):
-    """A command, script or transaction. Call :meth:`guess` if it may write, then :meth:`finish` and :meth:`result`."""
+    """A command, script or transaction.
+
+    Call :meth:`run_on_guesses` if it may write, then :meth:`finish` and :meth:`result`.
+    """
 
     def __init__(self, caller: Caller, program: Callable[[Key], T]) -> None:
         self._caller = caller
         self._program = program
-        self.steps = 0
+        self.lua_steps = 0
         """The number of Lua steps in all runs."""
         self.writes = 0
         """The number of writes that were sent."""
@@ -74,7 +77,7 @@ class Procedure(Generic[T]):
         except Exception as error:  # noqa: BLE001 - result() raises it if the state turns out to be the real one
             self._error = error
         self.has_write = key.has_write and self._error is None
-        self.steps += key.steps
+        self.lua_steps += key.lua_steps
 
     def _run_on_real_state(self, state: KeyState, name: str) -> None:
         """Run the function on the real state. It sees a revoked key only if it then deletes that key."""
@@ -84,11 +87,11 @@ class Procedure(Generic[T]):
                 return
         self._run(state, name)
 
-    def guess(self, values: Sequence[bytes]) -> None:
+    def run_on_guesses(self, values: Sequence[bytes]) -> None:
         """Run the function on strings with each of these values, until a run writes."""
         for value in values[:GUESSES_MAX] or (b"",):
             key = self.key
-            if self.has_write or key.name is None or key.steps > PRIORITY_STEPS_MAX:
+            if self.has_write or key.name is None or key.lua_steps > PRIORITY_STEPS_MAX:
                 return
             if key.initial is not FREE and not key.saw_value:
                 return  # Another value would make no difference.
@@ -96,14 +99,14 @@ class Procedure(Generic[T]):
 
     def may_be_from_holder(self) -> bool:
         """Return whether a function that creates a free key could extend an existing one. ``SET NX`` cannot."""
-        if self.key.steps > PRIORITY_STEPS_MAX:
+        if self.key.lua_steps > PRIORITY_STEPS_MAX:
             return False
         key = Key(KeyState(STRING, b"", _GUESSED_TTL_MS, _GUESSED_DEADLINE), self.key.name)
         with suppress(Exception):  # Only an error on the real state counts.
             self._program(key)
         return key.has_write or key.saw_value
 
-    def adopt(self, state: KeyState) -> None:
+    def run_on_state(self, state: KeyState) -> None:
         """Run the function on a state that was read for it."""
         self._run_on_real_state(state, self.checked_name())
 
@@ -111,7 +114,7 @@ class Procedure(Generic[T]):
     def is_holders_write(self) -> bool:
         """Whether the last run extends or deletes an existing key. Overwriting it or joining a set does not count."""
         key, before = self.key, self.key.initial
-        if not self.has_write or before.type == NONE or key.steps > PRIORITY_STEPS_MAX:
+        if not self.has_write or before.type == NONE or key.lua_steps > PRIORITY_STEPS_MAX:
             return False
         is_updated = key.saw_value and len(key.current_value) <= len(before.value)
         return not key.exists or key.current_value == before.value or is_updated
@@ -158,7 +161,7 @@ class Procedure(Generic[T]):
         check_permission(self._caller.principal, KeyRole.LOCKS, name)
         key, initial = self.key, self.key.initial
         options, ttl_ms = _write_arguments(key)
-        while (group := core.group_of(name)).level < HARDENED:
+        while (group := core.group_of(name)).level < HARDENED_LEVEL:
             await _wait_for_level(group)
         if key.wrote_value and key.exists:
             add_attribution(options, self._caller, group)
@@ -171,7 +174,7 @@ class Procedure(Generic[T]):
         else:
             status, _, detail = await self._send(core, Kind.CREATE, name, options, ttl_ms)
             if status == Status.CHANGED:
-                status, _, detail = await self._recall(core, name, options, ttl_ms, quotas)
+                status, _, detail = await self._recall_and_create(core, name, options, ttl_ms, quotas)
         if status == Status.OK:
             return None
         if status not in (Status.BUSY, Status.CHANGED):
@@ -179,7 +182,9 @@ class Procedure(Generic[T]):
         view = None if detail is None else msgspec.convert(detail, KeyView)
         return await read_state(core, name) if view is None or view.value is None else _state_from_view(core, view)
 
-    async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas) -> Answer:
+    async def _recall_and_create(
+        self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas
+    ) -> Answer:
         """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
         recall_options = Options(metadata=RECALL_METADATA[: quotas.metadata_bytes])
         add_attribution(recall_options, self._caller, core.group_of(name))
@@ -236,7 +241,7 @@ async def _wait_for_level(group: GroupClient) -> None:
     """Pause for a group whose level is too low for keys. Refuse the write if its leader has confirmed that level."""
     if group.leader_announced_ms != -inf:
         raise VersionMismatch(
-            f"keys require cluster level {HARDENED}: update the nodes and routers, then run 'holdfast upgrade'"
+            f"keys require cluster level {HARDENED_LEVEL}: update the nodes and routers, then run 'holdfast upgrade'"
         )
     await asyncio.sleep(MOVED_RETRY_MS / 1000)  # Only a leader announces the level.
 

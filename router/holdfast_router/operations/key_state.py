@@ -50,7 +50,7 @@ class Key:
         self.initial = initial
         self.name = name
         """The lock name. If it is None, the function sets it when it first touches a key."""
-        self.steps = 0
+        self.lua_steps = 0
         """The number of Lua steps that the run has taken. The function adds to it, even if it fails."""
         # Reads of these three fields are not recorded, so the function itself must use the properties.
         self.current_type = initial.type

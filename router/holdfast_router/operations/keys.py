@@ -49,7 +49,7 @@ FLUSH_MS: Final = 2_500
 """The time after which a flush starts no further page, so that its last deletions are confirmed before the deadline."""
 STEPS_PER_OPERATION: Final = 200
 """The number of Lua tokens parsed, or steps run, that cost one more operation."""
-INCLUDED_WRITES: Final = 2
+UNCHARGED_WRITES_MAX: Final = 2
 """The number of writes that a command may send before each further one costs an operation."""
 OPERATIONS_PER_COMMAND: Final = 4
 """The number of a batch's operations that take as much of a turn as one separate command."""
@@ -116,7 +116,7 @@ class KeyOperations:
         """
         procedure = Procedure(caller, program)
         if not is_read:
-            procedure.guess(guesses)
+            procedure.run_on_guesses(guesses)
         request = _equivalent_request(caller, procedure, is_read)
         needs_holder_check = isinstance(request, (Acquire, Get))
 
@@ -141,8 +141,8 @@ class KeyOperations:
         try:
             await self._run_with_deadline(caller, attempt, lambda: procedure.is_writing)
         finally:
-            extra_operations = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(
-                procedure.writes - INCLUDED_WRITES, 0
+            extra_operations = (parsed + procedure.lua_steps) // STEPS_PER_OPERATION + max(
+                procedure.writes - UNCHARGED_WRITES_MAX, 0
             )
             if extra_operations:
                 self._charge(caller.tenant, extra_operations)
@@ -151,16 +151,16 @@ class KeyOperations:
     async def _serve_holder(self, caller: Caller, procedure: Procedure[T], request: Struct) -> bool:
         """Finish a command that is not admitted as new work if a holder may need it, and return whether it did."""
         name, tenant = procedure.key.name, caller.tenant
-        if caller.principal.role == KeyRole.READ or procedure.key.steps > PRIORITY_STEPS_MAX:
+        if caller.principal.role == KeyRole.READ or procedure.key.lua_steps > PRIORITY_STEPS_MAX:
             return False
         if name is not None:
             if isinstance(request, Acquire) and not procedure.may_be_from_holder():
                 return False
             state = await self.holders.lookup_state(tenant, procedure.checked_name())
-            await self.turns.take(tenant, OPERATIONS_PER_COMMAND)
+            await self.turns.wait_for_turn(tenant, OPERATIONS_PER_COMMAND)
             if state is None or state is FREE or state.is_foreign:
                 return False
-            procedure.adopt(state)
+            procedure.run_on_state(state)
             if procedure.is_holders_write:
                 await self._admit_and_run(caller, Renew(name=name), partial(self._finish, procedure, as_holder=True))
                 return True
@@ -183,13 +183,13 @@ class KeyOperations:
         async def run_one(index: int) -> object:
             procedure = procedures[index] = Procedure(caller, partial(program, index))
             if not is_read:
-                procedure.guess(())
+                procedure.run_on_guesses(())
             effect = await self._finish(procedure, caller)
             procedure.result()  # This raises the error of the last run.
             return effect
 
         async def attempt() -> list[object]:
-            await self.turns.take(caller.tenant, len(names))
+            await self.turns.wait_for_turn(caller.tenant, len(names))
             return await self._run_batch(caller, Batch(operations=[request_type(name=name) for name in names]), run_one)
 
         effects = await self._run_with_deadline(
@@ -217,7 +217,7 @@ class KeyOperations:
                         pause_ms = min(max(error.retry_after_ms, 1), wait_left_ms)
                     await asyncio.sleep(pause_ms / 1000)
                     # The commands of a pipeline all wake up together.
-                    await self.turns.take(caller.tenant, OPERATIONS_PER_COMMAND)
+                    await self.turns.wait_for_turn(caller.tenant, OPERATIONS_PER_COMMAND)
         except TimeoutError:
             if is_writing():
                 raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None
@@ -325,7 +325,7 @@ class KeyOperations:
         pages = await asyncio.gather(
             *(_list_slots(core, group, request.prefix, slot, count) for group in core.all_groups())
         )
-        await self.turns.take(caller.tenant, sum(len(page) for _, page in pages) // ROWS_PER_OPERATION)
+        await self.turns.wait_for_turn(caller.tenant, sum(len(page) for _, page in pages) // ROWS_PER_OPERATION)
         end = min(end_slot for end_slot, _ in pages)
         # Two groups may both list a name that is moving between them.
         views = {view.name: view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end}
@@ -337,7 +337,7 @@ def _equivalent_request(caller: Caller, procedure: Procedure[T], is_read: bool) 
     key = procedure.key
     if is_read or key.name is None or caller.principal.role == KeyRole.READ:
         return Get(name=key.name or "")
-    if (procedure.has_write and key.initial is FREE) or key.steps > PRIORITY_STEPS_MAX:
+    if (procedure.has_write and key.initial is FREE) or key.lua_steps > PRIORITY_STEPS_MAX:
         return Acquire(name=key.name)
     return Release(name=key.name) if procedure.has_write and not key.exists else Renew(name=key.name)
 

@@ -35,7 +35,7 @@ TIMEOUT_MS: Final = 5_000.0
 Answer = LeaseAnswer
 Leaders = Callable[[], Mapping[int, int]]
 """A function that returns the leader of each group, or 0 for a group that has none."""
-FAREWELL_S: Final = 0.5
+CLOSE_TIMEOUT_S: Final = 0.5
 """The time that ``close`` waits for the groups to cancel waiting requests."""
 IDLE_S: Final = 20.0
 """The interval between sweeps. A transport is dropped when it has not been used for a whole interval."""
@@ -123,7 +123,7 @@ class LocalTransport:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self.core = ClientCore(self, boottime_ms, timeout_ms, SystemRandom())
-        self.core.vouched = True  # Session handles are signed, so a caller can only use its own sessions.
+        self.core.sessions_verified = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
         listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
         self.core.set_router_time(int(time.time() * 1000))
@@ -136,7 +136,7 @@ class LocalTransport:
         self.core.release_all()
         self.core.flush()
         try:
-            async with asyncio.timeout(FAREWELL_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 while self.core.busy:  # noqa: ASYNC110 - polls only once, at shutdown
                     await asyncio.sleep(0.001)
         except TimeoutError:
@@ -227,7 +227,7 @@ class LocalTransports:
         """The latest tenants that got a transport after a long absence, oldest first."""
         self._active_tenants: set[int] = set()
         """The tenants that have used their transport since the last sweep."""
-        self._dropped: OrderedDict[int, tuple[float, list[SavedGroup]]] = OrderedDict()
+        self._saved_registrations: OrderedDict[int, tuple[float, list[SavedGroup]]] = OrderedDict()
         """The time at which each tenant's transport was dropped, and its registrations, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         self._close_tasks: set[asyncio.Task[None]] = set()
@@ -249,8 +249,8 @@ class LocalTransports:
         if table is None:
             raise Unavailable("this router has not reached the meta group yet: try another one")
         transport = self._links[tenant] = LocalTransport(tenant, self._listener, table, self._roles(), self._timeout_ms)
-        if tenant in self._dropped:
-            transport.core.adopt(self._dropped.pop(tenant)[1])
+        if tenant in self._saved_registrations:
+            transport.core.adopt(self._saved_registrations.pop(tenant)[1])
         else:
             if len(self._new_tenants) >= NEW_LINKS_MAX and (oldest := self._new_tenants.popleft()) != tenant:
                 self._drop_if_idle(oldest)
@@ -271,13 +271,13 @@ class LocalTransports:
                 self._drop_if_idle(tenant)
         del idle[-DROPPED_PER_TURN:]
         expired_ms = boottime_ms() - CLIENT_IDLE_MS
-        while self._dropped and next(iter(self._dropped.values()))[0] < expired_ms:
-            self._dropped.popitem(last=False)
+        while self._saved_registrations and next(iter(self._saved_registrations.values()))[0] < expired_ms:
+            self._saved_registrations.popitem(last=False)
         loop = asyncio.get_running_loop()
         if idle:
             self._timer = loop.call_later(0.001, self._drop_idle_batch, idle)
         else:
-            self._timer = loop.call_later(IDLE_S, self._sweep) if self._links or self._dropped else None
+            self._timer = loop.call_later(IDLE_S, self._sweep) if self._links or self._saved_registrations else None
 
     def _drop_if_idle(self, tenant: int) -> None:
         transport = self._links.get(tenant)
@@ -285,9 +285,9 @@ class LocalTransports:
             transport is not None
             and tenant not in self._pins
             and not transport.core.has_background_work
-            and transport.core.is_settled
+            and transport.core.can_save
         ):
-            self._dropped[tenant] = (boottime_ms(), transport.core.registrations())
+            self._saved_registrations[tenant] = (boottime_ms(), transport.core.registrations())
             self._links.pop(tenant).disconnect()
             transport.core.discard()
 
@@ -295,7 +295,7 @@ class LocalTransports:
         """Close the transports of tenants that were deleted."""
         for tenant in tenants:
             self._drop_if_idle(tenant)
-            self._dropped.pop(tenant, None)
+            self._saved_registrations.pop(tenant, None)
             if tenant in self._links:
                 close_task = asyncio.ensure_future(self._links.pop(tenant).close())
                 self._close_tasks.add(close_task)

@@ -21,9 +21,9 @@ from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import (
-    BY_HOLDER,
-    FOR_OTHER,
     PROCESS_SEPARATOR,
+    RELEASED_BY_HOLDER,
+    RELEASED_ON_BEHALF,
     Kind,
     LockPage,
     LockView,
@@ -31,7 +31,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING, HARDENED, is_lifted
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
 from holdfast.protocol.names import check_name
 from holdfast.protocol.security.lockid import LockID, parse_lock_id
@@ -62,9 +62,9 @@ from .requests import (
     lock_state,
 )
 from .resumable import HoldSecrets, ResumableHolding, ResumableHolds
-from .session_parts import SessionParts, is_missing, session_error
-from .sessions import check_unsealed, renew_part
-from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
+from .session_parts import SessionParts, is_part_missing, session_error
+from .sessions import check_not_superseded, renew_part
+from .signed_text import CURSOR_PREFIX, SESSION_PREFIX, Cursor, SessionKey, TextSigner
 
 DRIFT_FRACTION_MAX: Final = 0.05
 """The largest fraction of a TTL that may be deducted for clock drift after waiting for a lock.
@@ -75,7 +75,7 @@ expired when it reaches the caller.
 ANNOUNCEMENTS_MAX: Final = 3
 """A part does not count as announced if it changed during the announcement. That is safe, but the part then cannot
 vouch for the home part, so the router tries again."""
-HANG_UP_MS: Final = 20
+DISCONNECT_WAIT_MS: Final = 20
 """The time that a release waits for a ``/v1/hold`` caller on this router to disconnect. It is short because some
 clients release their own lock by LockID and disconnect only after they receive the response."""
 
@@ -109,7 +109,9 @@ class LockOperations:
         """
         check_permission(caller.principal, KeyRole.ADMIN if request.now else KeyRole.LOCKS, request.name)
         check_name(request.name)
-        session = self._signer.verify(caller.tenant, SESSION, request.session, SessionKey) if request.session else None
+        session = (
+            self._signer.verify(caller.tenant, SESSION_PREFIX, request.session, SessionKey) if request.session else None
+        )
         ttl_ms = session.ttl_ms if session is not None else request.ttl_ms
         options = _acquire_options(request, caller.request, session.reference if session is not None else b"")
         core = self._core_of(caller.tenant)
@@ -135,7 +137,7 @@ class LockOperations:
         try:
             if parts is not None:
                 until_ms = await _hand_over(parts, hold)
-                await check_unsealed(parts)
+                await check_not_superseded(parts)
             drift_ms = caller.drift_ms(core.clock())
             if drift_ms > ttl_ms * DRIFT_FRACTION_MAX:
                 until_ms = await _extend(core, hold, parts.key if parts else None, min(ttl_ms + drift_ms, TTL_MS_MAX))
@@ -158,7 +160,7 @@ class LockOperations:
         if request.session:
             raise InvalidArgument("session cannot be used with /v1/hold: use /v1/acquire for a session lock")
         core = self._holding_core_of(caller.tenant)
-        if request.resumable and _level_of(core, request.name) >= HARDENED:
+        if request.resumable and _level_of(core, request.name) >= HARDENED_LEVEL:
             return await self._hold_resumably(core, caller, request)
         hold = _new_hold(caller, core, request, request.ttl_ms, _acquire_options(request, b"", b""))
         holding = ConnectionHolding(hold)
@@ -171,7 +173,7 @@ class LockOperations:
         until_ms = await acquire_for_caller(hold, InUseListener())
         token = hold.token
         holding = ResumableHolding(self._resumable_holds, core, caller, request.name, token, request.ttl_ms)
-        secret = self._secrets.make(caller.tenant, request.name, token)
+        secret = self._secrets.derive(caller.tenant, request.name, token)
         holding.set_grant(self._lock_id(caller, hold), secret, until_ms, hold.release_grant)
         return holding
 
@@ -196,7 +198,7 @@ class LockOperations:
         # A release without the secret only revokes a hold that a stream relies on. However, it does not wait for lease
         # time that was added only by ``/v1/renew`` on this router, which is how a caller continues after a ``left``
         # event.
-        release_mode = BY_HOLDER if request.secret else FOR_OTHER if is_streamed else 0
+        release_mode = RELEASED_BY_HOLDER if request.secret else RELEASED_ON_BEHALF if is_streamed else 0
         answer = await ask(core, Kind.RELEASE, name, token, lease=release_mode)
         if answer.status != Status.OK:
             raise _answer_error(answer, name, token)
@@ -204,7 +206,7 @@ class LockOperations:
         async def is_held() -> bool:
             return (await ask(core, Kind.CHECK, name, token)).status == Status.OK
 
-        await wait_until_released(is_held, HANG_UP_MS if will_hang_up else answer.detail)
+        await wait_until_released(is_held, DISCONNECT_WAIT_MS if will_hang_up else answer.detail)
         return Done()
 
     async def renew(self, caller: Caller, request: Renew) -> Renewed:
@@ -242,13 +244,13 @@ class LockOperations:
         tenant = caller.tenant
         start = Cursor("locks", request.prefix, 0, "")
         if request.cursor:
-            start = self._signer.verify(tenant, CURSOR, request.cursor, Cursor)
+            start = self._signer.verify(tenant, CURSOR_PREFIX, request.cursor, Cursor)
         if (start.what, start.prefix) != ("locks", request.prefix):
             raise InvalidArgument("this cursor belongs to a listing with a different prefix")
         views, next_cursor = await gather_page(
             self._core_of(tenant), Kind.LIST, start, request.limit, LockPage, lambda page: page.locks, self._leaders
         )
-        cursor = self._signer.sign(tenant, CURSOR, next_cursor) if next_cursor is not None else ""
+        cursor = self._signer.sign(tenant, CURSOR_PREFIX, next_cursor) if next_cursor is not None else ""
         locks = await self._conversions.convert_all(tenant, lock_state, (view for _, view in views))
         return LockList(locks=locks, cursor=cursor)
 
@@ -288,9 +290,9 @@ def _level_of(core: ClientCore, name: str) -> int:
 
 def add_attribution(options: Options, caller: Caller, group: GroupClient) -> Options:
     """Add the caller's identity to the options of an acquire, if the group can store it."""
-    if group.level >= COORDINATING:
+    if group.level >= COORDINATING_LEVEL:
         options.change = attribution(caller.principal, caller.address).encode()
-        if caller.process and group.level >= HARDENED:
+        if caller.process and group.level >= HARDENED_LEVEL:
             options.change += PROCESS_SEPARATOR.encode() + caller.process
     return options
 
@@ -322,7 +324,7 @@ async def acquire_for_caller(hold: Hold, listener: Listener | None = None) -> fl
 
 async def _acquire_in_session(parts: SessionParts, new_hold: Callable[[], Hold]) -> tuple[Hold, float]:
     """Run :func:`acquire_for_caller`, after opening the session's part in the lock's group if that is missing."""
-    await check_unsealed(parts)
+    await check_not_superseded(parts)
     opened: set[int] = set()
     while True:
         hold = new_hold()
@@ -330,7 +332,7 @@ async def _acquire_in_session(parts: SessionParts, new_hold: Callable[[], Hold])
             return hold, await acquire_for_caller(hold)
         except SessionLost:
             # The name may move to yet another group meanwhile.
-            if hold.group.number in opened or not parts.is_noted(hold.group.number):
+            if hold.group.number in opened or not parts.keeps_note_about(hold.group.number):
                 raise
         opened.add(hold.group.number)
         await parts.reopen([hold.group.number])
@@ -347,7 +349,7 @@ def check_held(hold: Hold) -> None:
     """Release a hold that was lost before the request's task resumed, and raise ``LockLost``."""
     if hold.until_ms <= hold.core.clock():
         hold.cancel_or_release()
-        raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
+        raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.reason_text)
 
 
 async def _hand_over(parts: SessionParts, hold: Hold) -> float:
@@ -355,10 +357,10 @@ async def _hand_over(parts: SessionParts, hold: Hold) -> float:
     group = hold.group.number
     move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.reference(group)))
     answer = await move()
-    if is_missing(answer) and parts.is_noted(group) and not parts.key.is_sealed:
+    if is_part_missing(answer) and parts.keeps_note_about(group) and not parts.key.is_sealed:
         await parts.reopen([group])  # The acquire had no incarnation, so it has accepted a part that is not sealed yet.
         answer = await move()
-    for _ in range(ANNOUNCEMENTS_MAX if parts.is_noted(group) else 0):
+    for _ in range(ANNOUNCEMENTS_MAX if parts.keeps_note_about(group) else 0):
         if answer.status != Status.OK or answer.detail is True:
             break
         notes = await parts.announce(hold.group)

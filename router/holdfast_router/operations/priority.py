@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from holdfast.core.runtime import settle
+from holdfast.core.runtime import complete
 from holdfast.errors import HoldfastError
 from holdfast.protocol.errors import Overloaded
 from holdfast.protocol.operations import RENEWING
@@ -51,7 +51,7 @@ async def run_within_budget(
         [_lease_hash(operation) for operation in operations],
         len(msgspec.msgpack.encode(request)),
         loop.time() + WAIT_S_MAX,
-        partial(settle, decision),
+        partial(complete, decision),
     )
     outcomes: Sequence[object] | None = None
     was_sent = False

@@ -22,7 +22,7 @@ PER_TENANT_MAX: Final = 1000
 class RecentCaller:
     """The requests of one caller. A ``with`` block counts as one request in flight."""
 
-    __slots__ = ("address", "in_flight", "last_ms", "principal", "process", "protocol", "received", "since_ms")
+    __slots__ = ("address", "in_flight", "last_request_ms", "principal", "process", "protocol", "received", "since_ms")
 
     def __init__(self, protocol: str, caller: Caller) -> None:
         self.protocol = protocol
@@ -30,11 +30,11 @@ class RecentCaller:
         self.address = caller.address
         self.process = b""
         """The latest process description that the caller has sent."""
-        self.since_ms = self.last_ms = caller.arrived_ms
+        self.since_ms = self.last_request_ms = caller.arrived_ms
         self.received = self.in_flight = 0
 
     def is_listed(self, now_ms: float) -> bool:
-        return self.in_flight > 0 or now_ms - self.last_ms < RETENTION_MS
+        return self.in_flight > 0 or now_ms - self.last_request_ms < RETENTION_MS
 
     def __enter__(self) -> None:
         self.in_flight += 1
@@ -62,7 +62,7 @@ class RecentCallers:
             if len(callers) < PER_TENANT_MAX:
                 callers[identity] = entry
         entry.received += is_new_request
-        entry.last_ms = caller.arrived_ms
+        entry.last_request_ms = caller.arrived_ms
         entry.process = caller.process or entry.process
         return entry
 

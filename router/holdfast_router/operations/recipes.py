@@ -27,7 +27,7 @@ from holdfast.core.finish import Finish, Record, WorkGrant
 from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, LockLost, NotHeld, Unavailable, after_a_change
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.names import check_name
 from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
@@ -39,7 +39,7 @@ from .local_transport import TIMEOUT_MS, trace_context
 from .locks import InUseListener, LockOperations, acquire_hold, add_attribution, check_held
 from .requests import Done, Release
 from .resumable import HoldSecrets
-from .signed_text import RECEIPT, Receipt, TextSigner
+from .signed_text import RECEIPT_PREFIX, Receipt, TextSigner
 from .streams import leader_of
 
 HISTORY_CACHE_SIZE: Final = 32
@@ -81,15 +81,15 @@ class _Acquisition(Recipe):
     """Runs the steps of one request that acquires a lock."""
 
     def __init__(self, core: ClientCore, name: str, request: op.RecipeAcquire, options: Options) -> None:
-        self._link = _Link(core)
+        self._transport = _Link(core)
         self._name, self._ttl_ms, self._wait_ms, self._options = name, request.ttl_ms, request.wait_ms, options
         self._hold = self._new_hold(name, request.wait_ms)
         # Below level 5, a holder cannot prove that a release is its own.
-        self._is_relied_on = request.resumable and any(group.level >= HARDENED for group in core.all_groups())
+        self._is_relied_on = request.resumable and any(group.level >= HARDENED_LEVEL for group in core.all_groups())
 
     @property
     def _step_transport(self) -> _Link:
-        return self._link
+        return self._transport
 
     @property
     def is_resumable(self) -> bool:
@@ -98,7 +98,7 @@ class _Acquisition(Recipe):
     async def acquire(self) -> Hold:
         """Run the steps and return the held lock. After an error or a cancellation, nothing is held or awaited."""
         try:
-            await self._run_steps(WaitLimit(self._link, self._wait_ms))
+            await self._run_steps(WaitLimit(self._transport, self._wait_ms))
         except BaseException:
             self._hold.cancel_or_release()
             raise
@@ -106,7 +106,7 @@ class _Acquisition(Recipe):
 
     async def _acquire_by_name(self, limit: WaitLimit) -> None:
         self._hold = self._new_hold(self._name, limit.left_ms)
-        self._hold.trace = self._link.trace
+        self._hold.trace = self._transport.trace
         await acquire_hold(self._hold, InUseListener() if self._is_relied_on else None)
         self._check_held()
 
@@ -133,7 +133,7 @@ class _JobStart(JobStart, _Acquisition):
     @property
     def pending_record(self) -> Record | None:
         """The record that a successful run still needs."""
-        return self._record if self._retry else None
+        return self._window_record if self._retry else None
 
     async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
         await super()._mark_if_due(window_ms, limit)
@@ -205,7 +205,7 @@ class RecipeOperations:
 
     async def finish(self, caller: Caller, request: op.Finish) -> Done:
         """Record the work as done and release its lock. Raises ``LockLost`` if the grant has ended."""
-        receipt = self._signer.verify(caller.tenant, RECEIPT, request.receipt, Receipt)
+        receipt = self._signer.verify(caller.tenant, RECEIPT_PREFIX, request.receipt, Receipt)
         transport = self._authorized_transport(caller, KeyRole.LOCKS, receipt.name)
         release = Release(name=receipt.name, token=receipt.token, secret=receipt.secret)
         if receipt.kind is None:
@@ -273,13 +273,13 @@ class RecipeOperations:
 
     async def _acquire_grant(self, caller: Caller, acquisition: _Acquisition) -> op.RecipeGrant:
         grant = await self._locks.grant_to_caller(caller, await acquisition.acquire())
-        secret = self._secrets.make(caller.tenant, grant.name, grant.token) if acquisition.is_resumable else ""
+        secret = self._secrets.derive(caller.tenant, grant.name, grant.token) if acquisition.is_resumable else ""
         return op.RecipeGrant(**asdict(grant), secret=secret)
 
     def _sign_receipt(self, caller: Caller, grant: op.RecipeGrant, record: Record | None) -> str:
         kind, value, ttl_ms = record or (None, 0, 0)
         receipt = Receipt(grant.name, grant.token, grant.secret, kind, value, ttl_ms)
-        return self._signer.sign(caller.tenant, RECEIPT, receipt)
+        return self._signer.sign(caller.tenant, RECEIPT_PREFIX, receipt)
 
 
 def _check_access(caller: Caller, role: KeyRole, *names: str) -> None:

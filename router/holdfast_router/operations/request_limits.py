@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from holdfast.protocol.errors import HoldfastError, OutcomeUnknown, Overloaded, Unavailable
-from holdfast.protocol.frames import FIRST_READ, Kind
+from holdfast.protocol.frames import FIRST_READ_KIND, Kind
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.protocol.operations import PRIORITY, is_priority
 
@@ -111,13 +111,13 @@ class AdmissionGuard:
         finally:
             self._stop_tracking(entry)
 
-    def admit_unpaid(self, tenant: int, request: Struct, lane: int) -> bool:
+    def admit_uncharged(self, tenant: int, request: Struct, lane: int) -> bool:
         """Admit a request for a stalled group if its lane has room.
 
         If the result is True, call :meth:`run_then_charge`.
         """
         operations, priority = charge_of(request)
-        return self._limiter.admit_unpaid(tenant, operations, lane, priority=priority)
+        return self._limiter.admit_uncharged(tenant, operations, lane, priority=priority)
 
     async def run_then_charge(self, tenant: int, request: Struct, execute: Callable[[], Awaitable[T]], lane: int) -> T:
         """Return the result of ``execute``, and then charge the operations to which the group has responded."""
@@ -133,7 +133,7 @@ class AdmissionGuard:
             self._stop_tracking(entry)
             outcomes = outcome if isinstance(outcome, list) else [outcome]
             if answered := sum(not isinstance(each, Unavailable | OutcomeUnknown | None) for each in outcomes):
-                self._limiter.charge_unpaid(tenant, answered)
+                self._limiter.charge_afterwards(tenant, answered)
 
     def _start_tracking(self, tenant: int, operations: int, lane: int) -> _InFlightRequest:
         loop = asyncio.get_running_loop()
@@ -183,7 +183,7 @@ def is_read(request: Struct) -> bool:
     """Return whether a request is read-only."""
     if isinstance(request, Batch):
         return all(map(is_read, request.operations))
-    return kind_of(type(request)) >= FIRST_READ
+    return kind_of(type(request)) >= FIRST_READ_KIND
 
 
 def charge_of(request: Struct) -> tuple[int, bool]:
@@ -212,7 +212,7 @@ RESERVE_DIVISOR: Final = 8
 ``holdfast.protocol.operations``)."""
 
 
-class _SlotPool:
+class _CallSlotPool:
     """A pool of slots for concurrent calls, which tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
 
     A tenant may take a slot only while it uses fewer slots than are free. A single tenant can therefore take half of
@@ -253,9 +253,9 @@ class CallLimit:
     def __init__(self, total_max: int, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
         self._on_refused = on_refused
         reserved = total_max // RESERVE_DIVISOR
-        self._general_pool = _SlotPool(total_max - reserved)
-        self._reserve = _SlotPool(reserved)
-        self._stream_reserve = _SlotPool(reserved)
+        self._general_pool = _CallSlotPool(total_max - reserved)
+        self._reserve = _CallSlotPool(reserved)
+        self._stream_reserve = _CallSlotPool(reserved)
         """Additional slots for holders' streams, which would occupy the reserve for as long as their locks are held."""
 
     def acquire_slot(self, tenant: int, *, priority: bool, is_stream: bool = False) -> CallSlot:
@@ -280,10 +280,10 @@ def too_many_calls() -> Overloaded:
 class CallSlot:
     """A context manager that frees a call's slot. It is a class because ``@contextmanager`` is three times as slow."""
 
-    __slots__ = ("_is_reserved", "_slots", "_tenant")
+    __slots__ = ("_is_reserved", "_pool", "_tenant")
 
-    def __init__(self, slots: _SlotPool, tenant: int, *, is_reserved: bool = False) -> None:
-        self._slots = slots
+    def __init__(self, slots: _CallSlotPool, tenant: int, *, is_reserved: bool = False) -> None:
+        self._pool = slots
         self._tenant = tenant
         self._is_reserved = is_reserved
 
@@ -295,4 +295,4 @@ class CallSlot:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._slots.leave(self._tenant)
+        self._pool.leave(self._tenant)

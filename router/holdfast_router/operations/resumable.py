@@ -44,12 +44,12 @@ class HoldSecrets:
     def __init__(self, cluster_secret: str) -> None:
         self._key = blake2b(cluster_secret.encode(), digest_size=32, person=b"holdfast hold").digest()
 
-    def make(self, tenant: int, name: str, token: int) -> str:
+    def derive(self, tenant: int, name: str, token: int) -> str:
         return "hfh1_" + blake2b(encode([tenant, name, token]), key=self._key, digest_size=16).hexdigest()
 
     def check(self, secret: str, tenant: int, name: str, token: int) -> None:
         """Raise ``InvalidArgument`` unless the secret belongs to this grant."""
-        if not hmac.compare_digest(secret.encode(), self.make(tenant, name, token).encode()):
+        if not hmac.compare_digest(secret.encode(), self.derive(tenant, name, token).encode()):
             raise InvalidArgument("secret does not match this grant: pass it exactly as you got it")
 
 
@@ -111,10 +111,10 @@ class ResumableHolding(Holding):
         return Reason.EXPIRED, ""
 
     def first_event(self) -> ResumableGrant | Renewed | Lost:
-        if self._lost.done():
+        if self._loss_future.done():
             if self._grant is not None:
-                raise LockLost(self.name, self.token, Reason.RELEASED, self._lost.result().text)
-            return self._lost.result()
+                raise LockLost(self.name, self.token, Reason.RELEASED, self._loss_future.result().text)
+            return self._loss_future.result()
         self._is_grant_sent = True
         self._registry.add(self)
         return self._grant or self._renewed_event()
@@ -123,7 +123,7 @@ class ResumableHolding(Holding):
         return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
 
     async def next_event(self) -> Renewed | Lost:
-        if not self._lost.done():
+        if not self._loss_future.done():
             await self._pause(self._renew_at_ms - self.core.clock())
         timeout_s = renewal_timeout_s(self._until_ms - self.core.clock(), self.ttl_ms)
         try:
@@ -134,16 +134,16 @@ class ResumableHolding(Holding):
             self._set_lost(
                 "left", "this router cannot renew the lock: resume the hold, on another router if there is one"
             )
-        return self._lost.result() if self._lost.done() else self._renewed_event()
+        return self._loss_future.result() if self._loss_future.done() else self._renewed_event()
 
     async def _renew_with_retries(self) -> None:
-        while not self._lost.done():
+        while not self._loss_future.done():
             try:
                 return await self.renew()
             except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
                 await self._pause(RETRY_MS)
             except HoldfastError:
-                if not self._lost.done():
+                if not self._loss_future.done():
                     raise
         return None
 

@@ -159,7 +159,7 @@ class Operations:
         self.keys = KeyOperations(
             tenant_core=self._key_core,
             admit_and_run=self._admit_and_run,
-            charge=limiter.charge_unpaid,
+            charge=limiter.charge_afterwards,
             audit=self._audit,
             watch=self.watch,
             quotas_of=quotas_of,
@@ -333,7 +333,7 @@ class Operations:
         request. A change that has started is completed and reported even if the call is cancelled, because the change
         itself may have revoked the caller's API key.
         """
-        with self._meters.administration(caller.principal, caller.address):
+        with self._meters.count_admin_request(caller.principal, caller.address):
             return await self._administer(caller, request)
 
     async def _administer(self, caller: Caller, request: AdminRequest) -> AdminResult:

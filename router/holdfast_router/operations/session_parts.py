@@ -35,7 +35,15 @@ from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import PROCESS_SEPARATOR, Kind, Options, Reason, Status
-from holdfast.protocol.session_notes import AS_PART, OWN_PART, Note, PartView, later_note, pack_notes, unpack_notes
+from holdfast.protocol.session_notes import (
+    OWN_PART,
+    PART_VIEW_FLAG,
+    Note,
+    PartView,
+    later_note,
+    pack_notes,
+    unpack_notes,
+)
 
 from .local_transport import Answer, Leaders, ask
 from .signed_text import SessionKey
@@ -65,13 +73,13 @@ class Responses:
         self.unreachable: dict[int, HoldfastError] = {}
         """The errors of the groups that did not respond."""
 
-    def require(self, groups: Iterable[int]) -> None:
+    def raise_if_unreachable(self, groups: Iterable[int]) -> None:
         """Raise the error of the first of these groups that did not respond."""
         for group_id in groups:
             if group_id in self.unreachable:
                 raise self.unreachable[group_id]
 
-    def check(self, *accepted: Status) -> None:
+    def raise_unless_status(self, *accepted: Status) -> None:
         """Raise the first rejection, which is a response with any other status."""
         for answer in self.answers.values():
             if answer.status not in accepted:
@@ -86,9 +94,9 @@ class Responses:
 class PartsSurvey:
     """The state of all parts of a session, as reported by the parts that could be reached."""
 
-    def __init__(self, key: SessionKey, first_groups: int, reads: Responses) -> None:
+    def __init__(self, key: SessionKey, original_group_count: int, reads: Responses) -> None:
         self._key = key
-        self._first_groups = first_groups
+        self._original_group_count = original_group_count
         self.parts = {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in reads.answers.items()}
         self.missing = reads.missing
         self.unreachable = reads.unreachable
@@ -107,10 +115,10 @@ class PartsSurvey:
         """Return the note about a group. A group that was added after the session was created starts out excused."""
         if self._keeps_no_note(group):
             return Note(holds=True)
-        return self._notes.get(group, Note(is_excused=group > self._first_groups))
+        return self._notes.get(group, Note(is_excused=group > self._original_group_count))
 
     def _keeps_no_note(self, group: int) -> bool:
-        return not self._key.has_notes and group <= self._first_groups
+        return not self._key.has_notes and group <= self._original_group_count
 
     @property
     def groups(self) -> set[int]:
@@ -126,7 +134,7 @@ class PartsSurvey:
         else:
             raise next(iter(self.unreachable.values()))
 
-    def may_hold(self, group: int, seen_changes: Mapping[int, int] | None) -> bool:
+    def may_hold_locks(self, group: int, seen_changes: Mapping[int, int] | None) -> bool:
         """Return whether a caller that has seen these change numbers may rely on a lock in this group."""
         if group == self._key.home_group and not any(part.is_announced for part in self.parts.values()):
             return True
@@ -137,7 +145,7 @@ class PartsSurvey:
 
     def _may_have_lost_note(self, group: int) -> bool:
         """Return whether this part is missing together with another that may have had the only note about its locks."""
-        return group in self.missing and len(self.missing) > 1 and min(self.missing) <= self._first_groups
+        return group in self.missing and len(self.missing) > 1 and min(self.missing) <= self._original_group_count
 
     def current_notes(self) -> dict[int, Note]:
         """Return an up-to-date note about every part. The notes excuse exactly the parts that were not reached."""
@@ -156,7 +164,7 @@ class PartsSurvey:
             noted_group: note
             for noted_group, note in self.current_notes().items()
             if any(
-                stored.get(noted_group, Note(is_excused=noted_group > self._first_groups)) != note
+                stored.get(noted_group, Note(is_excused=noted_group > self._original_group_count)) != note
                 for group_id, stored in self._notes_by_part.items()
                 if group_id != noted_group
             )
@@ -181,14 +189,14 @@ class SessionParts:
         )
 
     @property
-    def first_groups(self) -> int:
+    def original_group_count(self) -> int:
         """The number of groups when the session was created."""
         return self.key.last_group or self.formed_groups
 
     @property
     def last_group(self) -> int:
         """The session's highest group, according to the responses so far."""
-        return max(self.first_groups, self._highest_seen_group)
+        return max(self.original_group_count, self._highest_seen_group)
 
     @property
     def highest_known_group(self) -> int:
@@ -196,17 +204,17 @@ class SessionParts:
         return max(self._leaders(), default=0)
 
     @property
-    def may_have_grown(self) -> bool:
+    def may_have_new_groups(self) -> bool:
         """Whether this router has heard of a group that the session did not have at first."""
-        return self.highest_known_group > self.first_groups
+        return self.highest_known_group > self.original_group_count
 
-    def is_noted(self, group: int) -> bool:
+    def keeps_note_about(self, group: int) -> bool:
         """Return whether the other parts keep a note about the part in this group."""
         return self.key.has_notes or group > self.formed_groups
 
     def reference(self, group: int) -> bytes:
         """Return the bytes that identify the session in the operations of a group."""
-        return self.key.sealed_reference if self.is_noted(group) else self.key.reference
+        return self.key.sealed_reference if self.keeps_note_about(group) else self.key.reference
 
     def is_down(self, group: int) -> bool:
         return self._leaders().get(group) == 0
@@ -253,7 +261,7 @@ class SessionParts:
             error = _no_response_error(group_id) if group_id in late else failures[group_id]
             if isinstance(error, HoldfastError):
                 responses.unreachable[group_id] = error
-            elif is_missing(task.result()):
+            elif is_part_missing(task.result()):
                 responses.missing.add(group_id)
             else:
                 responses.answers[group_id] = task.result()
@@ -268,7 +276,9 @@ class SessionParts:
             task = tasks[group_id]
             if not task.done() or task.exception() is not None:
                 return False
-            return group_id <= self.last_group or not is_missing(task.result())  # The session may not be in that group.
+            return group_id <= self.last_group or not is_part_missing(
+                task.result()
+            )  # The session may not be in that group.
 
         while pending() and not any(map(has_responded, tasks)):
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
@@ -318,13 +328,13 @@ class SessionParts:
     async def read(self, group: GroupClient) -> Answer:
         return await self._read(group, self.reference(group.number))
 
-    async def read_any(self, group: GroupClient) -> Answer:
+    async def read_by_id(self, group: GroupClient) -> Answer:
         """Read the part that has the session's id in this group, whether or not it is sealed."""
         return await self._read(group, self.key.session)
 
     async def _read(self, group: GroupClient, session: bytes) -> Answer:
         """Read a part. A group that was down while the others reached level 5 counts as down until it is upgraded."""
-        answer = await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=session), group=group)
+        answer = await ask(self.core, Kind.HOLDS, "", PART_VIEW_FLAG, Options(session=session), group=group)
         if answer.status == Status.OK:
             try:
                 msgspec.convert(answer.detail, PartView)
@@ -343,8 +353,8 @@ class SessionParts:
             reads = await self.call_groups(self.read, previous.answers, wait_longer=wait_longer)
             reads.missing |= previous.missing
             reads.unreachable |= previous.unreachable
-        reads.check(Status.OK)
-        survey = PartsSurvey(self.key, self.first_groups, reads)
+        reads.raise_unless_status(Status.OK)
+        survey = PartsSurvey(self.key, self.original_group_count, reads)
         survey.check_alive()
         return survey
 
@@ -365,8 +375,8 @@ class SessionParts:
             raise survey.unreachable.get(group.number) or session_ended_error()
         note = Note(survey.parts[group.number].change, holds=True)
         written = await self.write_notes({group.number: note}, survey.parts.keys() - {group.number})
-        written.check(Status.OK, Status.CHANGED)
-        if not self._has_witness(group.number, written):
+        written.raise_unless_status(Status.OK, Status.CHANGED)
+        if not self._is_noted_in_original_group(group.number, written):
             raise _note_failed_error(home or 1)
         notes = {OWN_PART: note}
         if home not in (0, group.number):
@@ -374,7 +384,7 @@ class SessionParts:
             reads = (
                 await self.call_groups(self.read, [home], wait_longer=True) if home in written.answers else Responses()
             )
-            reads.check(Status.OK)
+            reads.raise_unless_status(Status.OK)
             if home not in reads.answers:
                 raise _note_failed_error(home)
             view = msgspec.convert(reads.answers[home].detail, PartView)
@@ -385,9 +395,11 @@ class SessionParts:
             notes = {}
         return notes
 
-    def _has_witness(self, group: int, written: Responses) -> bool:
+    def _is_noted_in_original_group(self, group: int, written: Responses) -> bool:
         """Return False if a group that was added later has been announced in none of the session's first groups."""
-        return group <= self.first_groups or any(group_id <= self.first_groups for group_id in written.answers)
+        return group <= self.original_group_count or any(
+            group_id <= self.original_group_count for group_id in written.answers
+        )
 
     async def reopen(self, groups: Collection[int]) -> None:
         """Open the parts in groups that the session has continued without, or that were added after its creation.
@@ -395,7 +407,9 @@ class SessionParts:
         Raises ``SessionLost`` if the session has ended, or if it has lost locks in one of these groups.
         """
         survey = await self._survey_for_opening(groups)
-        if max(groups) > self.first_groups and (missing_first := [n for n in survey.missing if n <= self.first_groups]):
+        if max(groups) > self.original_group_count and (
+            missing_first := [n for n in survey.missing if n <= self.original_group_count]
+        ):
             # Later parts count as missing until they are sealed, which would end a session that lacks a first part.
             await self.reopen(missing_first)
             survey = await self._survey_for_opening(groups)
@@ -408,19 +422,19 @@ class SessionParts:
             sorted(wanted),
             wait_longer=True,
         )
-        opened.require(opened.unreachable)
+        opened.raise_if_unreachable(opened.unreachable)
         ready = [
             group_id for group_id, answer in opened.answers.items() if answer.status in (Status.OK, Status.INVALID)
         ]
         if set(ready).isdisjoint(groups):
-            opened.check(Status.OK, Status.INVALID)
-        reads = await self.call_groups(self.read_any, ready, wait_longer=True)
+            opened.raise_unless_status(Status.OK, Status.INVALID)
+        reads = await self.call_groups(self.read_by_id, ready, wait_longer=True)
         views = {
             n: msgspec.convert(answer.detail, PartView)
             for n, answer in reads.answers.items()
             if answer.status == Status.OK
         }
-        if views and max(views) > self.first_groups:
+        if views and max(views) > self.original_group_count:
             await self._note_new_group(max(views), survey)
         # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.
         notes = {**(await self._survey_for_opening(views)).current_notes(), OWN_PART: Note()}
@@ -440,8 +454,8 @@ class SessionParts:
         """
         notes = {group: Note(is_excused=True)}
         written = await self.call_groups(lambda target: self.renew(target, notes=notes), survey.parts, wait_longer=True)
-        written.check(Status.OK, Status.CHANGED)
-        written.require(written.unreachable)
+        written.raise_unless_status(Status.OK, Status.CHANGED)
+        written.raise_if_unreachable(written.unreachable)
         options = Options(session=self.key.session, metadata=pack_notes(notes))
         ttl_ms = min(self.key.ttl_ms, OPENING_MS)
         unsealed = await self.call_groups(
@@ -449,13 +463,13 @@ class SessionParts:
             [group_id for group_id in range(1, group) if group_id not in written.answers],
             wait_longer=True,
         )
-        unsealed.require(unsealed.unreachable)
+        unsealed.raise_if_unreachable(unsealed.unreachable)
 
     async def _survey_for_opening(self, groups: Iterable[int]) -> PartsSurvey:
         survey = await self.survey()
         if survey.unreachable:  # The new part would lack the notes that only its predecessor had about that group.
             raise next(iter(survey.unreachable.values()))
-        if any(group not in survey.parts and survey.may_hold(group, None) for group in groups):
+        if any(group not in survey.parts and survey.may_hold_locks(group, None) for group in groups):
             raise session_ended_error()
         return survey
 
@@ -514,7 +528,7 @@ def _pack_notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> byt
     return pack_notes(others) if others else b""
 
 
-def is_missing(answer: Answer) -> bool:
+def is_part_missing(answer: Answer) -> bool:
     return answer.status == Status.LEASE_ENDED and not answer.detail[0]
 
 

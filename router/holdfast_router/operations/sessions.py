@@ -22,7 +22,7 @@ from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
-from holdfast.protocol.levels import HARDENED, is_lifted
+from holdfast.protocol.levels import HARDENED_LEVEL, is_lifted
 from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
 from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.security.permissions import check_permission
@@ -54,7 +54,15 @@ from .session_parts import (
     session_ended_error,
     session_error,
 )
-from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner, last_group_in, sealed_incarnation
+from .signed_text import (
+    CURSOR_PREFIX,
+    SESSION_PREFIX,
+    Cursor,
+    SessionKey,
+    TextSigner,
+    last_group_in,
+    sealed_incarnation,
+)
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 
@@ -90,16 +98,16 @@ class SessionOperations:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
             if request.ttl_ms > (max_ttl_ms := self._quotas_of(caller.tenant).ttl_ms):
                 raise refusal(Status.QUOTA_TTL, max_ttl_ms, "", None)
-            until_ms = await _open(parts, groups, metadata, caller.process, is_shared=True)
+            until_ms = await _open(parts, groups, metadata, caller.process, is_idempotent=True)
         else:
             try:
-                until_ms = await _open(parts, groups, metadata, caller.process, is_shared=False)
+                until_ms = await _open(parts, groups, metadata, caller.process, is_idempotent=False)
             except BaseException:
                 _undo_create(core, groups, session_id)
                 raise
             caller.undo_callbacks.append(partial(_undo_create, core, groups, session_id))
         return SessionGrant(
-            session=self._signer.sign(caller.tenant, SESSION, parts.key),
+            session=self._signer.sign(caller.tenant, SESSION_PREFIX, parts.key),
             id=session_id.hex(),
             ttl_ms=request.ttl_ms,
             expires_in_ms=caller.expires_in_ms(until_ms),
@@ -116,7 +124,7 @@ class SessionOperations:
         seen_changes = _changes_of(request.seen)
         parts = self._parts(caller, request.session)
         key = parts.key
-        await check_unsealed(parts)
+        await check_not_superseded(parts)
         renewals, listings = await _renew_parts(parts, request, seen_changes)
         reached_all = not (renewals.unreachable or renewals.missing)
         locks: list[HeldLock] | UnsetType = UNSET
@@ -125,7 +133,7 @@ class SessionOperations:
         must_list = _must_list_locks(request, renewals)
         with after_a_change():
             views = await _read_views(parts, renewals.answers, 0, listings) if must_list else {}
-            await check_unsealed(parts)
+            await check_not_superseded(parts)
         if must_list:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
@@ -167,7 +175,7 @@ class SessionOperations:
         parts = self._parts(caller, request.session)
         core, key = parts.core, parts.key
         survey: PartsSurvey | None = None
-        reads_notes = key.has_notes or parts.may_have_grown
+        reads_notes = key.has_notes or parts.may_have_new_groups
         with suppress(SessionLost):  # The session has ended in one group, but its other parts must still be ended.
             survey = await parts.survey() if reads_notes else None
         if key.incarnation and not key.is_sealed:
@@ -179,14 +187,14 @@ class SessionOperations:
                 _check_incarnation(key, views)
         empty_groups: set[int] = set()
         if survey is not None and len(survey.unreachable) == 1 and not survey.missing:
-            empty_groups = {group_id for group_id in survey.unreachable if not survey.may_hold(group_id, None)}
+            empty_groups = {group_id for group_id in survey.unreachable if not survey.may_hold_locks(group_id, None)}
         responses = await parts.call_all_groups(
             lambda group: ask(core, Kind.END, options=_end_options(parts.reference(group.number)), group=group),
             wait_longer=not empty_groups,
         )
         errors = [error for group_id, error in responses.unreachable.items() if group_id not in empty_groups]
         if not any(answer.status == Status.OK for answer in responses.answers.values()):
-            responses.check()
+            responses.raise_unless_status()
             if responses.unreachable and not (reads_notes and survey is None):
                 raise next(iter(responses.unreachable.values()))
             raise session_ended_error()
@@ -201,7 +209,7 @@ class SessionOperations:
         tenant = caller.tenant
         start = Cursor("sessions", "", 0, "")
         if request.cursor:
-            start = self._signer.verify(tenant, CURSOR, request.cursor, Cursor)
+            start = self._signer.verify(tenant, CURSOR_PREFIX, request.cursor, Cursor)
         if start.what != "sessions":
             raise InvalidArgument("this cursor belongs to a different listing")
         views, next_cursor = await gather_page(
@@ -213,12 +221,12 @@ class SessionOperations:
             lambda page: page.sessions,
             self._leaders,
         )
-        cursor = self._signer.sign(tenant, CURSOR, next_cursor) if next_cursor is not None else ""
+        cursor = self._signer.sign(tenant, CURSOR_PREFIX, next_cursor) if next_cursor is not None else ""
         # List only ids. A session handle would let the reader use and end the session.
         return SessionList(sessions=[session_state(view, group) for group, view in views], cursor=cursor)
 
     def _parts(self, caller: Caller, handle: str) -> SessionParts:
-        key = self._signer.verify(caller.tenant, SESSION, handle, SessionKey)
+        key = self._signer.verify(caller.tenant, SESSION_PREFIX, handle, SessionKey)
         return SessionParts(self._core_of(caller.tenant), key, self._leaders, self._formed_groups)
 
 
@@ -233,14 +241,14 @@ def _undo_create(core: ClientCore, groups: range, session_id: bytes) -> None:
         core.group(group).writes.call(NO_CALLER, int(Kind.END), options=_end_options(session_id))
 
 
-async def _open(parts: SessionParts, groups: range, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
+async def _open(parts: SessionParts, groups: range, metadata: bytes, process: bytes, *, is_idempotent: bool) -> float:
     """Open a session, complete ``parts.key``, and return the lease deadline.
 
-    ``is_shared`` means that all attempts of the request open the same session. A failure is then not rolled back,
+    ``is_idempotent`` means that all attempts of the request open the same session. A failure is then not rolled back,
     because the caller of another attempt may already hold locks in the session. Instead, the session starts with a
     short TTL. If one group rejects the session, it soon expires in the others.
     """
-    ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_shared else parts.key.ttl_ms
+    ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_idempotent else parts.key.ttl_ms
     opened = await parts.call_groups(lambda group: parts.open(group, metadata, process, ttl_ms), groups)
     can_seal = _can_seal(parts, groups, opened)
     with opened.indefinite_if_applied():
@@ -251,15 +259,17 @@ async def _open(parts: SessionParts, groups: range, metadata: bytes, process: by
             opened.answers |= retried.answers
             opened.unreachable = retried.unreachable
             can_seal = _can_seal(parts, groups, opened)
-        opened.check(Status.OK, Status.INVALID)  # INVALID means that an earlier attempt has opened the part.
+        opened.raise_unless_status(
+            Status.OK, Status.INVALID
+        )  # INVALID means that an earlier attempt has opened the part.
         if not opened.answers or len(opened.unreachable) > (1 if can_seal else 0):
-            opened.require(opened.unreachable)
+            opened.raise_if_unreachable(opened.unreachable)
     try:
         with after_a_change():
             if can_seal:
-                renewals = await _seal(parts, groups[-1], opened, is_shared=is_shared)
+                renewals = await _seal(parts, groups[-1], opened, is_idempotent=is_idempotent)
             else:
-                if is_shared:
+                if is_idempotent:
                     incarnation = _compute_incarnation(await _read_initial_views(parts))
                     parts.key = replace(parts.key, incarnation=incarnation)
                 renewals = _require_all(await parts.call_groups(parts.renew, groups, wait_longer=True))
@@ -273,15 +283,15 @@ async def _open(parts: SessionParts, groups: range, metadata: bytes, process: by
 def _can_seal(parts: SessionParts, groups: range, opened: Responses) -> bool:
     """Return whether the parts are at level 5. They must be if the groups have changed, even before they say so."""
     return len(groups) != parts.formed_groups or all(
-        parts.core.group(group_id).level >= HARDENED for group_id in opened.answers
+        parts.core.group(group_id).level >= HARDENED_LEVEL for group_id in opened.answers
     )
 
 
-async def _seal(parts: SessionParts, last_group: int, opened: Responses, *, is_shared: bool) -> Responses:
+async def _seal(parts: SessionParts, last_group: int, opened: Responses, *, is_idempotent: bool) -> Responses:
     """Store the session's incarnation in the parts that were opened, and extend them to the full TTL."""
     views = await _opened_parts(parts, opened)
-    incarnation = _compute_incarnation(views) if is_shared else b""
-    if is_shared or last_group <= 2:
+    incarnation = _compute_incarnation(views) if is_idempotent else b""
+    if is_idempotent or last_group <= 2:
         incarnation = sealed_incarnation(incarnation, last_group, min(views) if last_group <= 2 else 0)
     stored_incarnation = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
     if stored_incarnation != incarnation:
@@ -306,21 +316,21 @@ async def _seal(parts: SessionParts, last_group: int, opened: Responses, *, is_s
 async def _opened_parts(parts: SessionParts, opened: Responses) -> dict[int, PartView]:
     """Return the opener and incarnation of each part. They need no read if this attempt has opened all of them."""
     answers = {parts.core.group(group_id): answer for group_id, answer in sorted(opened.answers.items())}
-    if all(answer.status == Status.OK and group.level >= HARDENED for group, answer in answers.items()):
+    if all(answer.status == Status.OK and group.level >= HARDENED_LEVEL for group, answer in answers.items()):
         return {
             group.number: PartView(0, False, (group.writes.client, answer.seq), b"", b"", b"", False)
             for group, answer in answers.items()
         }
-    reads = _require_all(await parts.call_groups(parts.read_any, opened.answers, wait_longer=True))
+    reads = _require_all(await parts.call_groups(parts.read_by_id, opened.answers, wait_longer=True))
     return {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in sorted(reads.answers.items())}
 
 
 def _require_all(responses: Responses) -> Responses:
     """Return the responses if every group has responded and has the part, and raise an error otherwise."""
-    responses.check(Status.OK, Status.CHANGED)
+    responses.raise_unless_status(Status.OK, Status.CHANGED)
     if responses.missing:
         raise session_ended_error()
-    responses.require(responses.unreachable)
+    responses.raise_if_unreachable(responses.unreachable)
     return responses
 
 
@@ -360,7 +370,7 @@ async def _renew_parts(
             with renewals.indefinite_if_applied():
                 renewals, listings, survey, needed_groups = await attempt(renew_again, wait_longer=False)
     with renewals.indefinite_if_applied():
-        renewals.require(needed_groups)
+        renewals.raise_if_unreachable(needed_groups)
     if survey is not None and (notes := survey.unsynced_notes()):
         await _run_upkeep(partial(parts.write_notes, notes, survey.parts), respond_at)
     return renewals, listings
@@ -395,11 +405,11 @@ async def _survey_if_needed(parts: SessionParts, renewals: Responses, *, wait_lo
 
     Parts that fail in the meantime are moved out of ``renewals.answers``.
     """
-    renewals.check(Status.OK, Status.CHANGED)
-    if not parts.is_noted(parts.last_group):
+    renewals.raise_unless_status(Status.OK, Status.CHANGED)
+    if not parts.keeps_note_about(parts.last_group):
         if renewals.missing:
             raise session_ended_error()
-        renewals.require(() if renewals.answers else renewals.unreachable)
+        renewals.raise_if_unreachable(() if renewals.answers else renewals.unreachable)
         return None
     # The detail says whether the part excuses another, and names the highest group that it has a note about.
     if not (renewals.missing or renewals.unreachable) and all(
@@ -419,12 +429,12 @@ def _needed_groups(renewals: Responses, survey: PartsSurvey | None, seen: Mappin
 
     Raises ``SessionLost`` if the caller may rely on a lock of a missing part.
     """
-    if survey is not None and any(survey.may_hold(group_id, seen) for group_id in renewals.missing):
+    if survey is not None and any(survey.may_hold_locks(group_id, seen) for group_id in renewals.missing):
         raise session_ended_error()
     # The notes about one group may all be in another part that is down or has expired.
     if survey is None or len(renewals.unreachable) + len(renewals.missing) > 1:
         return list(renewals.unreachable)
-    return [group_id for group_id in renewals.unreachable if survey.may_hold(group_id, seen)]
+    return [group_id for group_id in renewals.unreachable if survey.may_hold_locks(group_id, seen)]
 
 
 async def _reopen(
@@ -436,7 +446,7 @@ async def _reopen(
     """
     group_ids = [*serving_groups(parts.core)[parts.last_group :]]
     if survey is not None:
-        group_ids += [group_id for group_id in survey.missing if not survey.may_hold(group_id, seen)]
+        group_ids += [group_id for group_id in survey.missing if not survey.may_hold_locks(group_id, seen)]
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
     if not group_ids or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *group_ids) + 1))):
         return False
@@ -487,7 +497,7 @@ def _compute_incarnation(views: Mapping[int, HoldsView | PartView]) -> bytes:
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
 
-async def check_unsealed(parts: SessionParts) -> None:
+async def check_not_superseded(parts: SessionParts) -> None:
     """Raise ``SessionLost`` if this session was opened below level 5 and a later session has taken over its id.
 
     The groups cannot tell the two sessions apart. Call this before an operation, to protect the later session. Call it

@@ -119,7 +119,7 @@ class TextSigner:
             ) from None
 
 
-SESSION: Final = "hfs1"
-CURSOR: Final = "hfc1"
-RECEIPT: Final = "hfr1"
-_PURPOSES: Final = {SESSION: b"session", CURSOR: b"cursor", RECEIPT: b"receipt"}
+SESSION_PREFIX: Final = "hfs1"
+CURSOR_PREFIX: Final = "hfc1"
+RECEIPT_PREFIX: Final = "hfr1"
+_PURPOSES: Final = {SESSION_PREFIX: b"session", CURSOR_PREFIX: b"cursor", RECEIPT_PREFIX: b"receipt"}

@@ -17,10 +17,10 @@ from holdfast.protocol.redis_keys import TYPE_NAMES
 from ..operations.key_state import SORTED_SET, STRING, Key
 from . import sorted_sets
 from .arguments import INTEGER_MAX, INTEGER_MIN, SYNTAX, fits_arity, integer, unknown_command, wrong_arity
-from .names import database_number, lock_name, signalled_key
+from .names import database_number, lock_key_for_signal, lock_name
 from .replies import OK, WRONG_TYPE, Error, Refused, Reply, Status
 
-FREE_ARGUMENTS: Final = 16
+UNCHARGED_ARGUMENTS: Final = 16
 """The number of a command's arguments after which each one is charged like a step of a script."""
 
 
@@ -64,16 +64,16 @@ class Context:
     def call(self, argv: Sequence[bytes]) -> Reply:
         """Run one command. Raise :class:`Error` if Redis would, and :class:`Refused` if only Holdfast does."""
         command = check(argv, in_script=self._outer is not None)
-        if len(argv) > FREE_ARGUMENTS:
-            self.key.steps += len(argv) - FREE_ARGUMENTS
+        if len(argv) > UNCHARGED_ARGUMENTS:
+            self.key.lua_steps += len(argv) - UNCHARGED_ARGUMENTS
         keys = command.keys_of(argv)
-        if command.writes and any(map(signalled_key, keys)):
-            return self._ignore_signals(argv[0].lower(), keys)
+        if command.writes and any(map(lock_key_for_signal, keys)):
+            return self._skip_signal_list_write(argv[0].lower(), keys)
         for key in keys:
-            self.use(lock_name(self.database, key))
+            self.bind_name(lock_name(self.database, key))
         return command.run(self, *argv[2 if command.keys is None else 1 :])
 
-    def use(self, name: str) -> None:
+    def bind_name(self, name: str) -> None:
         """Make ``name`` the lock name of this run, and refuse a second one."""
         if self.key.name not in (None, name):
             raise Refused(
@@ -94,10 +94,10 @@ class Context:
                     self._now_ms = expires_ms - ttl_ms
         return self._now_ms
 
-    def _ignore_signals(self, name: bytes, keys: Sequence[bytes]) -> Reply:
+    def _skip_signal_list_write(self, name: bytes, keys: Sequence[bytes]) -> Reply:
         """Skip python-redis-lock's writes to its signal list. ``BLPOP`` watches the lock itself instead."""
         if name in (b"del", b"unlink"):
-            others = [key for key in keys if not signalled_key(key)]
+            others = [key for key in keys if not lock_key_for_signal(key)]
             return self.call([name, *others]) if others else 0
         if name in (b"expire", b"pexpire"):
             return 0
@@ -110,7 +110,7 @@ def check(argv: Sequence[bytes], *, in_script: bool = False) -> Command:
     name = argv[0].lower()
     command = COMMANDS.get(name)
     if command is None:
-        if name != b"lpush" or len(argv) < 2 or not signalled_key(argv[1]):
+        if name != b"lpush" or len(argv) < 2 or not lock_key_for_signal(argv[1]):
             raise unknown_command(argv)
         command = _PUSH_SIGNAL
     if not fits_arity(argv, command.arity):

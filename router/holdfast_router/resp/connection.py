@@ -16,7 +16,7 @@ from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import enable_keepalive
 from holdfast.servers.connections import ConnectionLimit
 
-from .pacing import FREE_STEPS, TURN_COMMANDS_MAX
+from .pacing import TURN_COMMANDS_MAX, UNCHARGED_STEPS
 from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
 from .replies import Error, Reply
 from .session import ClusterCommand, Session, error_reply
@@ -193,7 +193,10 @@ class RespConnection(asyncio.Protocol):
         """Start commands from the buffer, and return True if no complete one is left and writing is not paused."""
         session, count, total_bytes = self.session, 0, 0
         while self._parser.buffer:
-            if count * (1 + len(session.pacer.budget.busy)) >= TURN_COMMANDS_MAX or total_bytes >= TURN_BYTES_MAX:
+            if (
+                count * (1 + len(session.pacer.budget.resume_callbacks)) >= TURN_COMMANDS_MAX
+                or total_bytes >= TURN_BYTES_MAX
+            ):
                 self._schedule()
                 return False
             is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX
@@ -223,8 +226,8 @@ class RespConnection(asyncio.Protocol):
             except (Error, HoldfastError) as error:
                 session.abort_transaction()
                 self._enqueue(error_reply(error), size)
-            if (steps := size // _BYTES_PER_STEP + len(arguments)) > FREE_STEPS:
-                session.pacer.spend(steps - FREE_STEPS)
+            if (steps := size // _BYTES_PER_STEP + len(arguments)) > UNCHARGED_STEPS:
+                session.pacer.charge_steps(steps - UNCHARGED_STEPS)
             count, total_bytes = count + 1, total_bytes + size
             if self._timers:
                 self._clear_timer("command")
@@ -294,7 +297,7 @@ class RespConnection(asyncio.Protocol):
                     self._arrivals = deque([(self._received_bytes, self._loop.time())])
             pieces.append(piece := encode(pending.reply, pending.protocol))
             if len(piece) > TURN_BYTES_MAX:  # Short scripts could otherwise fill the memory with unread replies.
-                self.session.pacer.spend(min(len(piece), COMMAND_BYTES_MAX) // _BYTES_PER_STEP)
+                self.session.pacer.charge_steps(min(len(piece), COMMAND_BYTES_MAX) // _BYTES_PER_STEP)
         if pieces and self._is_open and not self._transport.is_closing():
             self._transport.write(b"".join(pieces))
         return bool(pieces)

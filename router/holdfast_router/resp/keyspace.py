@@ -14,7 +14,7 @@ from holdfast.protocol.errors import HoldfastError
 from ..operations import Caller
 from ..operations.keys import ROWS_PER_OPERATION, KeyOperations, error_text
 from .arguments import SYNTAX, integer, is_flush_mode, strtod
-from .names import database_prefix, key_of, lock_name, signalled_key
+from .names import database_prefix, key_of, lock_key_for_signal, lock_name
 from .pacing import Pacer
 from .patterns import matches
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply
@@ -57,10 +57,10 @@ class Keyspace:
     async def _filter_keys(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
         matched: list[Reply] = []
         for start in range(0, len(names), MATCHED_AT_ONCE):
-            await self._operations.turns.take(caller.tenant, MATCHED_AT_ONCE // ROWS_PER_OPERATION)
+            await self._operations.turns.wait_for_turn(caller.tenant, MATCHED_AT_ONCE // ROWS_PER_OPERATION)
             keys = list(filter(None, (key_of(self._database, name) for name in names[start : start + MATCHED_AT_ONCE])))
             await self._pacer.wait(caller)
-            self._pacer.spend(len(pattern) * (1 + sum(map(len, keys)) // _COMPARISONS_PER_STEP))
+            self._pacer.charge_steps(len(pattern) * (1 + sum(map(len, keys)) // _COMPARISONS_PER_STEP))
             matched += [key for key in keys if matches(pattern, key)]
         return matched
 
@@ -77,7 +77,7 @@ class Keyspace:
 
     async def blpop(self, caller: Caller, *arguments: bytes) -> Reply:
         """Wait until a lock of python-redis-lock is free. The key is the name of that lock's signal list."""
-        timeout_s, key = strtod(arguments[-1]), signalled_key(arguments[0])
+        timeout_s, key = strtod(arguments[-1]), lock_key_for_signal(arguments[0])
         if timeout_s is None or not math.isfinite(timeout_s):
             raise Error("ERR timeout is not a float or out of range")
         if timeout_s < 0:

@@ -37,13 +37,13 @@ class Call:
         self,
         name: bytes,
         values: list[Value],
-        spend: Callable[[int], None],
+        charge_steps: Callable[[int], None],
         store: Callable[[Table, Value, Value], None],
         command: Callable[[list[bytes]], Reply],
     ) -> None:
         self.name = name
         self.values = values
-        self.spend = spend
+        self.charge_steps = charge_steps
         """Counts steps. A function calls it before any work that grows with its input."""
         self.store = store
         self.command = command
@@ -108,7 +108,7 @@ def _pairs(call: Call) -> list[Value]:
             key = stored[0] if isinstance(stored, tuple) else stored
             if (value := table.get(key)) is not None:
                 return [key, value]
-            call.spend(1)
+            call.charge_steps(1)
         return []
 
     return [advance, table, None]
@@ -122,7 +122,7 @@ def _next_item(call: Call) -> list[Value]:
 def _unpack(call: Call) -> list[Value]:
     table = call.table(0)
     indexes = range(call.integer(1, 1), call.integer(2, len(table.array)) + 1)
-    call.spend(len(indexes))
+    call.charge_steps(len(indexes))
     return [table.get(float(index)) for index in indexes]
 
 
@@ -132,7 +132,7 @@ def _insert(call: Call) -> list[Value]:
         raise LuaError("wrong number of arguments to 'insert'")
     position = call.integer(1) if len(call.values) == 3 else len(table.array) + 1
     for index in range(len(table.array), position - 1, -1):
-        call.spend(1)
+        call.charge_steps(1)
         call.store(table, index + 1.0, table.get(float(index)))
     call.store(table, float(position), call.values[-1])
     return []
@@ -144,7 +144,7 @@ def _redis_call(call: Call) -> list[Value]:
         raise Error("ERR Please specify at least one argument for this redis lib call")
     if len(arguments) < len(call.values):
         raise Error("ERR Lua redis lib command arguments must be strings or integers")
-    return [_from_reply(call.command(arguments), call.spend)]
+    return [_from_reply(call.command(arguments), call.charge_steps)]
 
 
 def _redis_pcall(call: Call) -> list[Value]:
@@ -163,10 +163,10 @@ def _reply_table(field: bytes, call: Call) -> list[Value]:
     return [Table(fields={field: text})]
 
 
-def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
+def _from_reply(reply: Reply, charge_steps: Callable[[int], None]) -> Value:
     if isinstance(reply, list):
-        spend(len(reply))
-        return Table([_from_reply(item, spend) for item in reply])
+        charge_steps(len(reply))
+        return Table([_from_reply(item, charge_steps) for item in reply])
     if isinstance(reply, Status):
         return Table(fields={b"ok": reply.text})
     if isinstance(reply, Double):
@@ -179,8 +179,8 @@ def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
 class ReplyBuilder:
     """Converts a script's result. Its limits also stop a table that contains itself, or another one many times."""
 
-    def __init__(self, spend: Callable[[int], None]) -> None:
-        self.spend = spend
+    def __init__(self, charge_steps: Callable[[int], None]) -> None:
+        self.charge_steps = charge_steps
         self.size = 0
 
     def convert(self, value: Value, depth: int = 1) -> Reply:
@@ -200,7 +200,7 @@ class ReplyBuilder:
             if value.fields.get(field) is not None:
                 raise unsupported(f"a reply with the field '{field.decode()}'")
         items = value.array[: value.array.index(None)] if None in value.array else value.array
-        self.spend(len(items))
+        self.charge_steps(len(items))
         return [self.convert(item, depth + 1) for item in items]
 
     def _count_bytes(self, text: bytes) -> bytes:

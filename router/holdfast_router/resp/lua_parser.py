@@ -274,15 +274,15 @@ class Parser:
             targets.append(self._primary())
         raise self._error("syntax error")
 
-    def _expression(self, above: int = 0) -> list[Node]:
-        """Parse an expression up to the first operator whose precedence is not higher than ``above``."""
+    def _expression(self, precedence_floor: int = 0) -> list[Node]:
+        """Parse an expression up to the first operator whose precedence is not higher than ``precedence_floor``."""
         self._nest()
         if (operator := self._token.kind) in ("not", "-", "#"):
             self._advance()
             chain = [*self._expression(_UNARY_PRECEDENCE), self._node("negate" if operator == "-" else operator)]
         else:
             chain = self._literal() or self._primary()
-        while (precedence := _PRECEDENCE.get(self._token.kind, 0)) > above:
+        while (precedence := _PRECEDENCE.get(self._token.kind, 0)) > precedence_floor:
             operator = self._advance().kind
             right = self._expression(precedence - 1 if operator == ".." else precedence)  # ".." groups to the right.
             chain.append(self._node(operator, right, right[-1].origin if operator in ("and", "or") else None))

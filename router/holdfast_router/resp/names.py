@@ -50,6 +50,6 @@ def key_of(database: int, name: str) -> bytes | None:
     return key.encode() if owner == database else None
 
 
-def signalled_key(key: bytes) -> bytes | None:
+def lock_key_for_signal(key: bytes) -> bytes | None:
     """Return the key of the lock whose release python-redis-lock signals through the list ``key``, if there is one."""
     return b"lock:" + key.removeprefix(_SIGNAL_PREFIX) if key.startswith(_SIGNAL_PREFIX) else None

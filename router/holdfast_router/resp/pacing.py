@@ -20,7 +20,7 @@ from ..operations.keys import THROTTLED_MS_MAX
 
 STEPS_PER_S: Final = 50_000
 BURST_STEPS: Final = 5_000
-FREE_STEPS: Final = 64
+UNCHARGED_STEPS: Final = 64
 """The number of steps that parsing a command, or running a script, may take without being counted."""
 HEAVY_STEPS: Final = 1_000
 """The number of steps after which a connection is *heavy*, and lets the tenant's other connections go first."""
@@ -35,29 +35,29 @@ _POLL_S: Final = 0.001
 class Budget:
     """The state that the connections of one tenant share."""
 
-    repaid_at: float = 0.0
+    refilled_at: float = 0.0
     """The time when the budget is full again."""
     queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     heavy_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Heavy connections enter ``queue`` one at a time."""
-    busy: deque[Callable[[], None]] = field(default_factory=deque)
+    resume_callbacks: deque[Callable[[], None]] = field(default_factory=deque)
     """The callbacks of the connections that have more commands to start."""
     _is_scheduled: bool = False
 
     def schedule(self, resume: Callable[[], None]) -> None:
         """Let a connection continue in a later turn of the event loop, after the tenant's other busy connections."""
-        self.busy.append(resume)
+        self.resume_callbacks.append(resume)
         if not self._is_scheduled:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._resume_some)
 
     def _resume_some(self) -> None:
         try:
-            for _ in range(min(len(self.busy), TURN_COMMANDS_MAX)):
-                self.busy.popleft()()
+            for _ in range(min(len(self.resume_callbacks), TURN_COMMANDS_MAX)):
+                self.resume_callbacks.popleft()()
         finally:
-            self._is_scheduled = bool(self.busy)
-            if self.busy:
+            self._is_scheduled = bool(self.resume_callbacks)
+            if self.resume_callbacks:
                 asyncio.get_running_loop().call_soon(self._resume_some)
 
 
@@ -71,10 +71,10 @@ class Pacer:
         self._spent_steps = 0
         self._own_queue = asyncio.Lock()
 
-    def spend(self, steps: int) -> None:
+    def charge_steps(self, steps: int) -> None:
         """Count work that has been done. A negative number is a refund."""
         self._spent_steps += steps
-        self.budget.repaid_at = max(self.budget.repaid_at, self._clock()) + steps / STEPS_PER_S
+        self.budget.refilled_at = max(self.budget.refilled_at, self._clock()) + steps / STEPS_PER_S
 
     @property
     def _is_heavy(self) -> bool:
@@ -83,7 +83,7 @@ class Pacer:
     @property
     def must_wait(self) -> bool:
         """Whether further work must wait for its turn. A heavy connection overtakes only if the budget is full."""
-        used = (self.budget.repaid_at - self._clock()) * STEPS_PER_S
+        used = (self.budget.refilled_at - self._clock()) * STEPS_PER_S
         if not self._is_heavy:
             return used > BURST_STEPS + RESERVE_STEPS
         return used > (0 if self.budget.queue.locked() else BURST_STEPS)
@@ -94,7 +94,7 @@ class Pacer:
         async with self._own_queue, budget.heavy_queue if self._is_heavy else nullcontext(), budget.queue:
             while True:
                 await asyncio.sleep(_POLL_S)  # This also lets the previous connection spend first.
-                if budget.repaid_at - self._clock() <= BURST_STEPS / STEPS_PER_S:
+                if budget.refilled_at - self._clock() <= BURST_STEPS / STEPS_PER_S:
                     return
 
     async def wait(self, caller: Caller) -> None:

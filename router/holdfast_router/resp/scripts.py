@@ -48,7 +48,7 @@ class ScriptCall:
         self.keys: Sequence[bytes] = ()
         """The declared keys. A script may use another key instead, as in Redis."""
         self.argv: Sequence[bytes] = ()
-        self.parsed = 0
+        self.parsed_tokens = 0
         """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
 
     def run(self, context: Context) -> Reply:
@@ -61,7 +61,7 @@ class ScriptCall:
         try:
             return run.reply(self.outcome.statements, self.outcome.sha)
         finally:
-            context.key.steps += run.steps
+            context.key.lua_steps += run.steps
 
 
 class ScriptCache:
@@ -129,7 +129,7 @@ class ScriptCache:
         try:
             script = _Script(sha, parser.parse(), _SCRIPT_BYTES + len(source) + parser.tokens * _TOKEN_BYTES)
         finally:
-            call.parsed = parser.tokens
+            call.parsed_tokens = parser.tokens
         scripts = self._tenants.setdefault(tenant, _Scripts())
         scripts.by_sha[sha] = script
         scripts.size += script.size

@@ -24,7 +24,7 @@ from .commands import Context, check
 from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
 from .names import database_number, database_prefix, lock_name
-from .pacing import FREE_STEPS, Budget, Pacer
+from .pacing import UNCHARGED_STEPS, Budget, Pacer
 from .protocol import COMMAND_BYTES_MAX, ProtocolError
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status, Verbatim
 from .scripts import ScriptCache
@@ -48,7 +48,7 @@ _ARITIES: Final = {
 }  # fmt: skip
 """The arities of the commands that the session handles. All other commands are in ``commands.COMMANDS``."""
 _SCRIPTING: Final = (b"eval", b"evalsha", b"script")
-_CONSTANT: Final = (b"ping", b"echo", b"info", b"unwatch")
+_CONSTANT_REPLY_COMMANDS: Final = (b"ping", b"echo", b"info", b"unwatch")
 _KEYSPACE: Final = (b"keys", b"scan", b"flushdb", b"flushall", b"blpop")
 _HTTP_WORDS: Final = (b"post", b"host:")
 _CLIENT_NAME: Final = re.compile(rb"[!-~]*")
@@ -180,10 +180,10 @@ class Session:
         name = argv[0].lower()
         if name in _SCRIPTING:
             script = self._scripts.prepare(self.caller.tenant, argv)
-            if script.parsed:
-                self.pacer.spend(script.parsed)
-            return _Call(script.run, script.keys, script.argv, script.parsed, is_script=True)
-        if name in _CONSTANT:
+            if script.parsed_tokens:
+                self.pacer.charge_steps(script.parsed_tokens)
+            return _Call(script.run, script.keys, script.argv, script.parsed_tokens, is_script=True)
+        if name in _CONSTANT_REPLY_COMMANDS:
             return _Call(lambda _: _constant_reply(name, argv[1:]))
         command = check(argv)
         return _Call(lambda context: context.call(argv), command.keys_of(argv), argv[2:], is_read=not command.writes)
@@ -214,17 +214,17 @@ class Session:
     async def _run_scripts(self, program: Callable[[Key], T], calls: list[_Call], caller: Caller) -> T:
         """Run the program of a script or a transaction within the tenant's budget."""
         pacer = self.pacer
-        total_steps = -FREE_STEPS  # Steps count toward the budget only once this is positive.
+        total_steps = -UNCHARGED_STEPS  # Steps count toward the budget only once this is positive.
 
         def run_and_charge(key: Key) -> T:
             nonlocal total_steps
             try:
                 return program(key)
             finally:
-                steps = key.steps + len(calls)
+                steps = key.lua_steps + len(calls)
                 total_steps += steps
                 if total_steps > 0:
-                    pacer.spend(min(steps, total_steps))
+                    pacer.charge_steps(min(steps, total_steps))
 
         await pacer.wait(caller)
         guesses: list[bytes] = []
@@ -234,7 +234,7 @@ class Session:
             parsed_tokens += call.parsed
         reply = await self._operations.keys.run(caller, run_and_charge, guesses, parsed=parsed_tokens)
         if total_steps > 0:
-            pacer.spend(
+            pacer.charge_steps(
                 -min(total_steps, PRIORITY_STEPS_MAX)
             )  # The rate limit bounds short scripts that it has admitted.
         return reply
@@ -289,7 +289,7 @@ class Session:
     async def _watch(self, keys: list[bytes], was_aborted: bool, caller: Caller) -> Reply:
         context = Context(Key(KeyState(), self._watched[0] if self._watched else None), self._database)
         for key in keys:
-            context.use(name := lock_name(self._database, key))
+            context.bind_name(name := lock_name(self._database, key))
         if self._watched is None:
             self._watched = name, await self._operations.keys.read(caller, name)
         self._is_aborted = was_aborted
@@ -319,7 +319,7 @@ class Session:
             return Error("ERR WATCH inside MULTI is not allowed")
         if name not in _ARITIES:
             check(argv)
-        elif name not in (*_SCRIPTING, *_CONSTANT, b"select"):
+        elif name not in (*_SCRIPTING, *_CONSTANT_REPLY_COMMANDS, b"select"):
             raise Refused(f"ERR the command {name.upper().decode()} is not supported in a transaction")
         self._queued_bytes += sum(map(len, argv)) + len(argv)
         if len(queued) >= QUEUED_MAX or self._queued_bytes > COMMAND_BYTES_MAX:
@@ -336,13 +336,13 @@ class Session:
         def program(key: Key) -> tuple[Reply, int]:
             context = Context(key, self._database, self.protocol)
             if watched is not None:
-                context.use(watched[0])
+                context.bind_name(watched[0])
                 if not key.is_unchanged_since(watched[1]):
                     return NIL_ARRAY, self._database
             replies = []
             for call in calls:
                 replies.append(_run_call(call, context))
-                if key.steps > RUN_STEPS_MAX:
+                if key.lua_steps > RUN_STEPS_MAX:
                     raise Refused(f"ERR the scripts of a transaction must take at most {RUN_STEPS_MAX} steps")
             return replies, context.database
 

@@ -35,7 +35,9 @@ def load(key: Key) -> tuple[int | None, Rows]:
         expires_ms, rows = _DECODER.decode(key.value)
     except msgspec.DecodeError:
         raise Refused(f"ERR key {key.name!r} does not contain a valid sorted set: delete it") from None
-    key.steps += len(rows) // 2  # Every command handles the whole set, so a large one is charged like a longer script.
+    key.lua_steps += (
+        len(rows) // 2
+    )  # Every command handles the whole set, so a large one is charged like a longer script.
     return expires_ms, rows
 
 

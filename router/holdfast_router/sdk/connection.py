@@ -32,7 +32,7 @@ _numbers = count()
 
 
 def attribution(principal: Principal, address: str) -> str:
-    """Return the string that identifies a caller in :class:`~holdfast.protocol.frames.Attributed`."""
+    """Return the string that identifies a caller in :class:`~holdfast.protocol.frames.StampedWithCaller`."""
     return f"{principal.key} {address}"[:CALLER_CHARS_MAX]
 
 
@@ -41,11 +41,12 @@ class ClientConnection:
 
     __slots__ = (
         "admin_changes",
-        "admitted",
+        "admitted_by_group",
         "agent",
         "attribution",
-        "budgeted",
+        "budgeted_batches",
         "close_error",
+        "connected_at_s",
         "connection",
         "host",
         "is_router",
@@ -58,8 +59,7 @@ class ClientConnection:
         "principal",
         "process",
         "retry_abuse",
-        "since_s",
-        "writes",
+        "write_arrivals",
     )
 
     def __init__(self, connection: Connection) -> None:
@@ -73,7 +73,7 @@ class ClientConnection:
         self.host = ""
         self.agent = ""
         """The name that the client's software gave in its HELLO."""
-        self.since_s = monotonic()
+        self.connected_at_s = monotonic()
         self.attribution = ""
         """The API key id and the address that identify the caller to the groups."""
         self.process = b""
@@ -82,10 +82,10 @@ class ClientConnection:
         """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted
         elsewhere."""
         self.outstanding = 0
-        self.writes = Arrivals(0.0)
-        self.admitted: dict[int, int] = {}
+        self.write_arrivals = Arrivals(0.0)
+        self.admitted_by_group: dict[int, int] = {}
         """The number of operations in flight that the rate limiter has admitted, by group."""
-        self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
+        self.budgeted_batches: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
         """The connection's priority batches in flight whose cost the tenant's priority budget has computed."""
         self.paused = False
         self.penalized = False

@@ -14,8 +14,8 @@ import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
 from holdfast.protocol.frames import (
+    CALLER_PER_OPERATION,
     DECODE_ERRORS,
-    EACH_CALLER,
     Answers,
     Event,
     Status,
@@ -110,7 +110,7 @@ class ClientListener:
         self._serves_holders = serves_holders
         self._signing_key_of = signing_key_of
         self._roles = roles
-        self._unserved = unserved
+        self._unserved_groups = unserved
         self._report, self._report_until = b"", 0.0
         self._on_batch = on_batch
         self._on_watch = on_watch
@@ -143,7 +143,7 @@ class ClientListener:
             on_open=self._on_open,
             body_bytes_max=HELLO_BYTES_MAX,
             unsent_bytes_max=UNSENT_BYTES_MAX,
-            on_flow=self._on_flow,
+            on_flow=self._on_flow_control,
             patient=False,
         )
 
@@ -157,7 +157,7 @@ class ClientListener:
     def callers(self) -> Collection[ClientConnection]:
         return self._callers.values()
 
-    def _on_flow(self, connection: Connection) -> None:
+    def _on_flow_control(self, connection: Connection) -> None:
         caller = self._callers.get(connection)
         if caller is not None:
             caller.update_reading()
@@ -176,12 +176,12 @@ class ClientListener:
             self._new.leave(connection)
             self._on_caller_closed(caller)
 
-    # The router's internal connections (``operations.local_link``).
+    # The router's internal connections (``operations.local_transport``).
 
     def admit(self, connection: Connection, principal: Principal) -> None:
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
-        caller.attribution = EACH_CALLER
+        caller.attribution = CALLER_PER_OPERATION
         caller.set_principal(principal)
 
     def dismiss(self, connection: Connection) -> None:
@@ -228,7 +228,7 @@ class ClientListener:
         now = self._loop.time()
         if now >= self._report_until:
             meta = [] if self._directory.is_fresh else [META_GROUP]
-            self._report, self._report_until = encode(meta + self._unserved()), now + REPORT_S
+            self._report, self._report_until = encode(meta + self._unserved_groups()), now + REPORT_S
         return self._report
 
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
@@ -312,7 +312,7 @@ class ClientListener:
         if self._directory.is_fresh:
             self._set_batch_handler(caller, self._on_batch)
         else:
-            self._set_batch_handler(caller, partial(self._on_newcomer_batch, self._loop.time() + NEWCOMER_STAY_S))
+            self._set_batch_handler(caller, partial(self._on_batch_without_meta, self._loop.time() + NEWCOMER_STAY_S))
         connection.body_bytes_max = REQUEST_BYTES_MAX
         welcome = Welcome(
             PROTOCOL_VERSION,
@@ -333,7 +333,7 @@ class ClientListener:
         for kind in _BATCH_KINDS:
             caller.connection.receivers[kind] = partial(handler, caller, kind)
 
-    def _on_newcomer_batch(
+    def _on_batch_without_meta(
         self, stay_until: float, caller: ClientConnection, kind: int, group: int, request_id: int, body: bytes
     ) -> None:
         """Handle a batch of a client that connected while the router had no meta group.
@@ -389,7 +389,7 @@ class ClientListener:
 
 ROUTES_MAX = 1_000_000
 REMIND_EVERY_S = 1.0
-REMINDED_MAX = 1000
+MISSED_NOTICES_MAX = 1000
 """The maximum number of callers that are notified of missed events at a time.
 
 When the route table is full, the queries that these callers send in response evict the routes of other callers.
@@ -423,7 +423,7 @@ class Routes:
         self._notify_missed = notify_missed
         self._call_later = call_later
         self._timer: asyncio.TimerHandle | None = None
-        self._missed: dict[ClientConnection, set[int]] = {}
+        self._missed_groups: dict[ClientConnection, set[int]] = {}
         """The groups whose events each caller has missed, because it stopped reading or its route was evicted."""
         self._routes: OrderedDict[Route, ClientConnection] = OrderedDict()
         """The connection for each route, least recently used first. There are at most ``ROUTES_MAX`` routes."""
@@ -478,23 +478,23 @@ class Routes:
             caller.connection.send(Msg.EVENTS, group, 0, encode(caller_events))
 
     def _record_missed(self, caller: ClientConnection, group: int) -> None:
-        self._missed.setdefault(caller, set()).add(group)
+        self._missed_groups.setdefault(caller, set()).add(group)
         if self._timer is None:
-            self._timer = self._call_later(REMIND_EVERY_S, self._catch_up)
+            self._timer = self._call_later(REMIND_EVERY_S, self._send_missed_notices)
 
-    def _catch_up(self) -> None:
+    def _send_missed_notices(self) -> None:
         """Notify the callers that have missed events and are reading again."""
-        reading = (caller for caller in self._missed if not caller.connection.paused)
-        for caller in list(islice(reading, REMINDED_MAX)):
-            self._notify_missed(caller, sorted(self._missed.pop(caller)))
-        self._timer = self._call_later(REMIND_EVERY_S, self._catch_up) if self._missed else None
+        reading = (caller for caller in self._missed_groups if not caller.connection.paused)
+        for caller in list(islice(reading, MISSED_NOTICES_MAX)):
+            self._notify_missed(caller, sorted(self._missed_groups.pop(caller)))
+        self._timer = self._call_later(REMIND_EVERY_S, self._send_missed_notices) if self._missed_groups else None
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
     def drop_caller(self, caller: ClientConnection) -> None:
-        self._missed.pop(caller, None)
+        self._missed_groups.pop(caller, None)
         for route in self._routes_by_caller.pop(caller, ()):
             del self._routes[route]
 

@@ -35,7 +35,7 @@ def lease_keys(group: int, batch: OperationBatch) -> list[int]:
     return keys
 
 
-def is_vital(batch: OperationBatch) -> bool:
+def is_needed_for_renewal(batch: OperationBatch) -> bool:
     """Return whether keeping a lease may depend on the batch. This is true of a HOLDS read, because a client whose
     keepalive returned ``CHANGED`` needs that read's result to extend its lease."""
     return _HOLDS in batch.kinds

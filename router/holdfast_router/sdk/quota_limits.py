@@ -9,14 +9,14 @@ from typing import Final
 from holdfast.protocol.frames import Event, EventKind, Reason, Status, decode_answers, encode
 from holdfast.protocol.tenants import Quotas
 
-_QUOTAS: Final[dict[int, str]] = {
+_QUOTA_BY_STATUS: Final[dict[int, str]] = {
     Status.QUOTA_HELD: "held",
     Status.QUOTA_WAITERS: "waiters",
     Status.QUOTA_SESSIONS: "sessions",
 }
-find_quota_status: Final = re.compile(b"[%s]" % re.escape(bytes(_QUOTAS))).search
+find_quota_status: Final = re.compile(b"[%s]" % re.escape(bytes(_QUOTA_BY_STATUS))).search
 """Searches encoded responses for a byte that may be the status of an exhausted quota."""
-STATUSES_AT_MAX: Final = 4
+STATUSES_OFFSET_MAX: Final = 4
 """The largest offset of the statuses in encoded responses."""
 _ENDED: Final = int(EventKind.ENDED)
 _REFUSED: Final = int(Reason.REFUSED)
@@ -26,7 +26,9 @@ def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
     """Return encoded responses in which each rejection by a quota has the tenant's limit as its detail."""
     answers = decode_answers(body)
     limits = {
-        index: getattr(quotas, _QUOTAS[status]) for index, status in enumerate(answers.statuses) if status in _QUOTAS
+        index: getattr(quotas, _QUOTA_BY_STATUS[status])
+        for index, status in enumerate(answers.statuses)
+        if status in _QUOTA_BY_STATUS
     }
     answers.details.update(limits)
     return encode(answers) if limits else body

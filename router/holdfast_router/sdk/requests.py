@@ -14,7 +14,7 @@ import msgspec
 from holdfast.protocol.errors import BadMessage, Code, Forbidden, HoldfastError, Moved, Overloaded, Throttled, TooLarge
 from holdfast.protocol.frames import (
     DECODE_ERRORS,
-    FIRST_READ,
+    FIRST_READ_KIND,
     REFUSABLE,
     Kind,
     OperationBatch,
@@ -22,7 +22,7 @@ from holdfast.protocol.frames import (
     decode_batch,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.limits import DEADLINE_MS_MAX, OPERATIONS_PER_BATCH_MAX, SLOTS
 from holdfast.protocol.messages import (
     Msg,
@@ -54,7 +54,7 @@ from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, audited_indexes
 from ..admission.decision import LATER, RATE, Decision, Denied
-from ..admission.large_reads import SMALL_BYTES, TRANSLATED_WEIGHT, LargeReads
+from ..admission.large_reads import HTTP_GRPC_COST_FACTOR, SMALL_BYTES, LargeReads
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets, PriorityRequest
 from ..dispatch.decoders import decode_kinds, decode_leases, decode_options
@@ -66,15 +66,15 @@ from ..meta.directory import Directory
 from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
-from .priority import is_vital, lease_keys, only_withdraws_offers, results_of
-from .quota_limits import STATUSES_AT_MAX, find_quota_status, with_tenant_limits
+from .priority import is_needed_for_renewal, lease_keys, only_withdraws_offers, results_of
+from .quota_limits import STATUSES_OFFSET_MAX, find_quota_status, with_tenant_limits
 from .watches import Watches
 
 CLAIMED_NAMES_PER_OPERATION: Final = 16
 """The number of candidate names in a claim that cost one additional operation."""
 DECODED_BYTES: Final = 256
 """The memory that a decoded operation uses while its batch waits, not counting its name."""
-BUDGET_WAIT_PART: Final = 0.9
+BUDGET_WAIT_FRACTION: Final = 0.9
 """How long a batch may wait for the priority budget, as a fraction of the time until its deadline. The limit lets a
 rejection reach the client in time."""
 REFUSAL_DELAY_S: Final = 0.25
@@ -95,7 +95,7 @@ _REGISTER: Final = bytes([Kind.REGISTER])
 _END: Final = int(Kind.END)
 _ANSWERS: Final = int(Msg.ANSWERS)
 _READ: Final = int(Msg.READ)
-_DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted")
+_TENANT_DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted")
 
 
 class Requests:
@@ -149,7 +149,7 @@ class Requests:
             caller.refuse(group, request_id, Refusal(Code.INVALID, text))
             return
         if dispatch is None or tenant is None:
-            caller.refuse(group, request_id, no_such_group(group) if dispatch is None else _DELETED)
+            caller.refuse(group, request_id, no_such_group(group) if dispatch is None else _TENANT_DELETED)
             return
         data, time_left_s, now = bytes(decoded.batch), decoded.deadline_ms / 1000, self._loop.time()
         operations, priority = batch_cost(data, vouched=caller.is_router)
@@ -210,8 +210,8 @@ class Requests:
         if caller.is_router or (batch.kind == _READ and not batch.priority and self.read_refusal(batch.tenant)):
             return False
         if caller.outstanding < STALLED_OUTSTANDING_MAX:
-            if self._limiter.admit_unpaid(batch.tenant, batch.operations, group, priority=batch.priority):
-                batch.is_unpaid = True
+            if self._limiter.admit_uncharged(batch.tenant, batch.operations, group, priority=batch.priority):
+                batch.is_charge_deferred = True
                 caller.asked()
                 self._validate_and_submit(caller, group, batch, has_room=False)
                 return True
@@ -229,18 +229,18 @@ class Requests:
             leases = []
         if not leases:
             return True  # The request checker will reject the batch.
-        deadline = batch.arrived + (batch.deadline - batch.arrived) * BUDGET_WAIT_PART
+        deadline = batch.arrived_at + (batch.deadline - batch.arrived_at) * BUDGET_WAIT_FRACTION
         # Reads count as a separate sender, so that the many TICKETS reads after a leader change do not delay releases.
         request = PriorityRequest(
             batch.tenant, (caller.number, batch.kind), leases, len(batch.body) + DECODED_BYTES * batch.operations,
-            deadline, partial(self._on_budget_decision, caller, group, batch), is_vital(decoded),
+            deadline, partial(self._on_budget_decision, caller, group, batch), is_needed_for_renewal(decoded),
         )  # fmt: skip
         wait_s = self._budgets.admit(request)
         if wait_s and only_withdraws_offers(decoded):
             # Waiting here would fill the client's send window. Rejecting is safe because the batch has no keepalives.
             self._refuse(caller, group, batch, refusal_of(Denied(RATE, rate, wait_s).error()))
             return False
-        caller.budgeted[batch] = request, decoded
+        caller.budgeted_batches[batch] = request, decoded
         if wait_s:
             caller.asked()
             self._budgets.wait(request)
@@ -259,21 +259,21 @@ class Requests:
             self._limiter.overloaded(batch.tenant, batch.operations)
             self._refuse(caller, group, batch, refusal_of(error))
         else:
-            self._refuse(caller, group, batch, _DELETED)
+            self._refuse(caller, group, batch, _TENANT_DELETED)
 
-    def _settle_budget(self, caller: ClientConnection, batch: PendingBatch, answers: bytes | None) -> None:
+    def _report_to_budget(self, caller: ClientConnection, batch: PendingBatch, answers: bytes | None) -> None:
         """Report the outcome of a batch to the priority budget, if the budget has assessed the batch."""
-        if batch not in caller.budgeted:
+        if batch not in caller.budgeted_batches:
             return
-        request, decoded = caller.budgeted.pop(batch)
+        request, decoded = caller.budgeted_batches.pop(batch)
         if answers is None:
-            self._budgets.on_no_response(request, was_sent=batch.copies > 0)
+            self._budgets.on_no_response(request, was_sent=batch.unrefused_sends > 0)
         else:
-            results, more_excess = results_of(decoded, answers)
-            self._budgets.on_response(request, results, more_excess)
+            results, scan_cost = results_of(decoded, answers)
+            self._budgets.on_response(request, results, scan_cost)
 
     def _refuse(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
-        self._settle_budget(caller, batch, None)
+        self._report_to_budget(caller, batch, None)
         self._send_refusal(caller, group, batch, refusal)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, refusal)
@@ -317,7 +317,7 @@ class Requests:
         principal = caller.principal
         assert principal is not None
         # A group below this level cannot decode a batch that identifies its caller.
-        attributed = batch.kind != _READ and self._groups.of_locks[group].level >= COORDINATING
+        attributed = batch.kind != _READ and self._groups.of_locks[group].level >= COORDINATING_LEVEL
         try:
             batch.body, decoded = self._checker.check_batch(
                 principal,
@@ -338,27 +338,27 @@ class Requests:
             self._refuse(caller, group, batch, refusal_of(error))
             return
         if not caller.is_router:
-            caller.admitted[group] = caller.admitted.get(group, 0) + batch.operations
+            caller.admitted_by_group[group] = caller.admitted_by_group.get(group, 0) + batch.operations
         meter = caller.meter
-        meter.addresses[caller.host] = batch.arrived
+        meter.addresses[caller.host] = batch.arrived_at
         is_delayable = False
         if batch.kind == _READ:
             meter.reads += batch.operations
         else:
             meter.writes += batch.operations
-            caller.writes.add(batch.arrived)
+            caller.write_arrivals.add(batch.arrived_at)
             is_delayable = not kinds.translate(None, DELAYABLE)
             if is_delayable:
-                batch.interval_s = caller.writes.interval_s
+                batch.write_interval_s = caller.write_arrivals.interval_s
         if batch.kind == _READ and kinds.translate(None, SCANNING_KINDS) != kinds:
             batch.scan_kinds = kinds
-        if decoded.options and _CLAIM in kinds and not batch.is_unpaid:
+        if decoded.options and _CLAIM in kinds and not batch.is_charge_deferred:
             self._limiter.charge(batch.tenant, _count_claimed_names(decoded) // CLAIMED_NAMES_PER_OPERATION)
         if self._tracer.waiting and _CANCEL in kinds:
             self._tracer.on_cancels(batch.tenant, group, decoded)
         if kinds == _REGISTER:
             batch.client = -1
-        elif kinds[0] < FIRST_READ or kinds[0] in PRIVATE_READS:
+        elif kinds[0] < FIRST_READ_KIND or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
         # The audit record for an HTTP or gRPC caller has already been written.
         may_need_audit = decoded.options or (not is_delayable and not ADMIN_KINDS.isdisjoint(kinds))
@@ -370,7 +370,7 @@ class Requests:
     def _finish_in_flight(self, caller: ClientConnection) -> None:
         """End all operations in flight of a caller that has disconnected."""
         assert caller.principal is not None
-        admitted, caller.admitted = caller.admitted, {}
+        admitted, caller.admitted_by_group = caller.admitted_by_group, {}
         for group, operations in admitted.items():
             if operations:
                 self._limiter.ended(caller.principal.tenant, operations, 0.0, group)
@@ -445,8 +445,8 @@ class Requests:
     def on_closed(self, caller: ClientConnection) -> None:
         if caller.principal is not None:
             self._finish_in_flight(caller)
-        for batch in list(caller.budgeted):
-            self._settle_budget(caller, batch, None)
+        for batch in list(caller.budgeted_batches):
+            self._report_to_budget(caller, batch, None)
         self._watches.drop_watcher(caller)
         if caller.outstanding:
             self._groups.drop_caller(caller)
@@ -459,7 +459,7 @@ class Requests:
 
     def _charge_read(self, caller: ClientConnection, tenant_number: int, size: int) -> None:
         if size > SMALL_BYTES and (tenant := self._directory.tenants.get(tenant_number)) is not None:
-            weight = TRANSLATED_WEIGHT if caller.is_router else 1
+            weight = HTTP_GRPC_COST_FACTOR if caller.is_router else 1
             self._large_reads.charge(tenant_number, tenant.quotas, weight * size, self._loop.time())
 
     def deliver(self, group: int, outcome: Outcome) -> None:
@@ -476,17 +476,17 @@ class Requests:
             return  # The caller's operations in flight were ended when it disconnected.
         caller.finish_request()
         if not caller.is_router:
-            caller.admitted[group] -= batch.operations
-            took_s = 0.0 if outcome.answers is None else self._loop.time() - batch.arrived
+            caller.admitted_by_group[group] -= batch.operations
+            took_s = 0.0 if outcome.answers is None else self._loop.time() - batch.arrived_at
             self._limiter.ended(batch.tenant, batch.operations, took_s, group)
-            if batch.is_unpaid and outcome.answers is not None:
-                self._limiter.charge_unpaid(batch.tenant, batch.operations)
-        if caller.budgeted:
-            self._settle_budget(caller, batch, outcome.answers)
+            if batch.is_charge_deferred and outcome.answers is not None:
+                self._limiter.charge_afterwards(batch.tenant, batch.operations)
+        if caller.budgeted_batches:
+            self._report_to_budget(caller, batch, outcome.answers)
         if outcome.answers is not None:
             self._routes.update(group, batch, caller, outcome.answers)
             answers = outcome.answers
-            if find_quota_status(answers, 0, STATUSES_AT_MAX + batch.operations):
+            if find_quota_status(answers, 0, STATUSES_OFFSET_MAX + batch.operations):
                 tenant = self._directory.tenants.get(batch.tenant)
                 answers = answers if tenant is None else with_tenant_limits(answers, tenant.quotas)
             caller.connection.send(_ANSWERS, group, batch.request, answers)

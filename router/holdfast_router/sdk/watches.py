@@ -15,9 +15,9 @@ from typing import Protocol
 from holdfast.protocol.errors import Code, Overloaded
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import WATCHES_PER_TENANT_MAX
-from holdfast.protocol.messages import Refusal, Watched, WatchRequest, decode_watched
+from holdfast.protocol.messages import Refusal, WatchRequest, WatchUpdate, decode_watched
 
-FRESH = encode(Watched(True, []))
+REREAD_NOTIFICATION = encode(WatchUpdate(True, []))
 CROWDED_RETRY_MS = 1000
 CATCH_UP_EVERY_S = 0.1
 """The interval at which notifications are retried for watchers that stopped reading."""
@@ -97,7 +97,7 @@ class Watches:
         self._ids_by_watcher.setdefault(watcher, set()).add(request_id)
         self._count_by_tenant[tenant] += 1
         if watch.active:
-            self._notify(watch, subscription, FRESH)
+            self._notify(watch, subscription, REREAD_NOTIFICATION)
 
     def end(self, watcher: Watcher, request_id: int) -> None:
         """End a watcher's watch, if it exists."""
@@ -126,20 +126,20 @@ class Watches:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _catch_up(self) -> None:
+    def _notify_lagging(self) -> None:
         self._timer = None
         lagging, self._lagging = self._lagging, {}
         for subscription in lagging:
             watch = self._by_subscription[subscription]
             if watch.active:
-                self._notify(watch, subscription, FRESH)
+                self._notify(watch, subscription, REREAD_NOTIFICATION)
 
     def _notify(self, watch: _Watch, subscription: Subscription, body: bytes) -> None:
         watcher, request_id = subscription
         if subscription in self._lagging or not watcher.watched(watch.group, request_id, body):
             self._lagging[subscription] = None
             if self._timer is None:
-                self._timer = self._call_later(CATCH_UP_EVERY_S, self._catch_up)
+                self._timer = self._call_later(CATCH_UP_EVERY_S, self._notify_lagging)
 
     # Leaders.
 

@@ -15,7 +15,7 @@ from math import inf
 from typing import Final
 
 from holdfast.protocol.frames import decoder
-from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING_LEVEL, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import SLOTS
 from holdfast_shard.machine.snapshots.format import (
     HISTORY,
@@ -71,7 +71,7 @@ class SnapshotIndex:
 
 def _highest_stamp(globals_row: GlobalsRow) -> int:
     stamp = globals_row.head.stamp
-    if stamp and globals_row.head.level >= DELEGATING:
+    if stamp and globals_row.head.level >= DELEGATING_LEVEL:
         # Only a new leader writes a timestamp, so the last one may be months old.
         stamp += (globals_row.clock - globals_row.head.lifted_ms) // 1000
     for row in globals_row.tenants:
@@ -235,7 +235,7 @@ def _shift_marks(rows: list[LockRow], clock_offset_ms: int, order_offsets: Count
                 mark.order += order_offsets[row.tenant]
 
 
-def rank(mark: MarkRow) -> tuple[int, float]:
+def mark_rank(mark: MarkRow) -> tuple[int, float]:
     """Return the key by which two versions of a mark are compared. The higher value rejects more, so it is safer."""
     return mark.value, mark.until or inf
 
@@ -250,7 +250,7 @@ def _merge_rows(batches: Iterable[list[LockRow]]) -> Iterator[list[LockRow]]:
             keys[row.tenant, row.name] = sorted(versions, key=recency)[-1:]
             marks = names.setdefault((row.tenant, row.name), {})
             for mark in row.marks:
-                marks[mark.kind] = max(marks.get(mark.kind, mark), mark, key=rank)
+                marks[mark.kind] = max(marks.get(mark.kind, mark), mark, key=mark_rank)
     rows = [
         _restored_row(*name, tuple(marks[kind] for kind in sorted(marks)), keys[name]) for name, marks in names.items()
     ]

@@ -28,7 +28,7 @@ from .file import Backup, BackupWriter, Part
 RETRY_FOR_S: Final = 30.0
 """The time after a group's first failure during which it is tried again. It allows for an election or a restart."""
 RETRY_S: Final = 0.5
-SNAPSHOT_S: Final = 1800.0
+SNAPSHOT_TIMEOUT_S: Final = 1800.0
 """The time limit for a leader to write its snapshot."""
 POLL_MIN_S: Final = 0.005
 POLL_MAX_S: Final = 0.25
@@ -38,7 +38,7 @@ RENEW_S: Final = HOLD_MOVES_S / 5
 """The interval at which a backup renews its hold on moves."""
 ATTEMPTS: Final = 3
 """The number of times that a backup is started if slots move between its snapshots."""
-_TRANSIENT: Final = (NotLeader, Unavailable, OutcomeUnknown, Overloaded)
+_TRANSIENT_ERRORS: Final = (NotLeader, Unavailable, OutcomeUnknown, Overloaded)
 
 T = TypeVar("T")
 
@@ -56,10 +56,10 @@ class _RemoteFile:
     def __init__(self, router: BackupRouter, opened: OpenedSnapshot) -> None:
         self._router = router
         self._opened = opened
-        deadline, pause_s = time.monotonic() + SNAPSHOT_S, POLL_MIN_S
+        deadline, pause_s = time.monotonic() + SNAPSHOT_TIMEOUT_S, POLL_MIN_S
         while not (first := self._fetch_piece(0)).size:
             if time.monotonic() >= deadline:
-                raise Unavailable(f"node {opened.node} has not written its snapshot within {SNAPSHOT_S:g} s")
+                raise Unavailable(f"node {opened.node} has not written its snapshot within {SNAPSHOT_TIMEOUT_S:g} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_MAX_S)
         self.size = first.size
@@ -79,7 +79,7 @@ class _RemoteFile:
         return self._router.call(ReadSnapshot(self._opened.node, self._opened.handle, offset), SnapshotPiece)
 
 
-class _HoldingRouter:
+class _MoveBlockingRouter:
     """A router that renews the hold on moves before a request, whenever that is due."""
 
     def __init__(self, router: BackupRouter) -> None:
@@ -89,7 +89,7 @@ class _HoldingRouter:
     def call(self, request: BackupRequest, kind: type[T]) -> T:
         if time.monotonic() >= self._renew_at:
             # If the hold lapses, the check of the slots notices any move that matters.
-            with suppress(*_TRANSIENT):
+            with suppress(*_TRANSIENT_ERRORS):
                 self._router.call(HoldMoves(), MovesHeld)
             self._renew_at = time.monotonic() + RENEW_S
         return self._router.call(request, kind)
@@ -104,7 +104,7 @@ def download(router: BackupRouter, writer: BackupWriter, report: Callable[[str],
     for _ in range(ATTEMPTS):
         groups = _retry(META_GROUP, partial(_hold_moves, router), report)
         groups.sort(key=lambda group: (group == META_GROUP, group))
-        holding_router = _HoldingRouter(router)
+        holding_router = _MoveBlockingRouter(router)
         for count, group in enumerate(groups, start=1):
             report(f"group {group}: taking a snapshot ({count} of {len(groups)})")
             _retry(group, partial(_add_group, holding_router, group, writer), report)
@@ -150,7 +150,7 @@ def _retry(group: int, attempt: Callable[[], T], report: Callable[[str], None]) 
     while True:
         try:
             return attempt()
-        except (*_TRANSIENT, SnapshotDamaged) as error:
+        except (*_TRANSIENT_ERRORS, SnapshotDamaged) as error:
             if deadline is None:
                 report(f"group {group}: {error}; trying again for {RETRY_FOR_S:g} s")
                 deadline = time.monotonic() + RETRY_FOR_S

@@ -21,7 +21,7 @@ from .contents import BackupContents
 from .keys import deadline_of
 
 
-def is_unlisted(mark: MarkRow) -> bool:
+def is_unindexed_offer(mark: MarkRow) -> bool:
     """Return whether a mark is an offer that claims cannot find, because its lock was not free."""
     return mark.kind == OFFER and not mark.order
 
@@ -39,18 +39,18 @@ class RestoredGroup:
         """The number of marks and keys of each tenant."""
         self.without_ttl: list[tuple[int, str]] = []
         """The tenant and name of each key that never expires."""
-        self._unnumbered: Counter[int] = Counter()
+        self._unnumbered_row_counts: Counter[int] = Counter()
         """The number of each tenant's rows that get a new arrival number."""
         for _, rows in self._marks:
             for row in rows:
                 self.held[row.tenant] += len(row.marks) + len(row.holders)
                 for key in row.holders:
-                    self._unnumbered[row.tenant] += 1
+                    self._unnumbered_row_counts[row.tenant] += 1
                     if deadline_of(key) == NEVER:
                         self.without_ttl.append((row.tenant, row.name))
                 for mark in row.marks:
-                    if is_unlisted(mark) and not row.holders:
-                        self._unnumbered[row.tenant] += 1
+                    if is_unindexed_offer(mark) and not row.holders:
+                        self._unnumbered_row_counts[row.tenant] += 1
 
     def chunks(self, head: Head, shares: Mapping[int, QuotaShare]) -> Iterator[bytes]:
         """Yield the chunks of the group's first snapshot, which has the header ``head``.
@@ -68,9 +68,9 @@ class RestoredGroup:
 
     def _tenant_row(self, share: QuotaShare, stamp: int) -> TenantRow:
         row = TenantRow(share, stamp << TOKENS_PER_SECOND_BITS, stamp << CLIENTS_PER_SECOND_BITS, 0)
-        row.last_order = self._marks.last_orders[share.tenant] + self._unnumbered[share.tenant]
-        survey = self._contents.snapshot_of(self._group)
-        old = None if survey is None else survey.tenants.get(share.tenant)
+        row.last_order = self._marks.last_orders[share.tenant] + self._unnumbered_row_counts[share.tenant]
+        snapshot = self._contents.snapshot_of(self._group)
+        old = None if snapshot is None else snapshot.tenants.get(share.tenant)
         if old is not None:
             row.totals, row.failures = old.totals, old.failures
         return row
@@ -88,7 +88,7 @@ def _renumber_rows(rows: Iterable[LockRow], tenants: Container[int], last_orders
         for mark in row.marks:
             if row.holders:
                 mark.order = 0
-            elif is_unlisted(mark):
+            elif is_unindexed_offer(mark):
                 last_orders[row.tenant] += 1
                 mark.order = last_orders[row.tenant]
         yield row

@@ -9,7 +9,7 @@ from __future__ import annotations
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.redis_keys import FOREVER
 from holdfast_shard.machine.snapshots.format import HoldRow, LeaseRow, LockRow
-from holdfast_shard.machine.table.rows import EXCLUSIVE, FREE, KEY_OWNER
+from holdfast_shard.machine.table.rows import EXCLUSIVE, GRANTED_AT_ONCE, REDIS_KEY_CLIENT
 from holdfast_shard.machine.table.timers import NEVER
 
 from ..machine.move_records import MovedKey
@@ -43,8 +43,8 @@ def revoked_hold(key: MovedKey, clock: int) -> HoldRow:
     since = max(clock - key.held_ms, 0)
     revocation = (int(Reason.FORCED), deadline, "restored from a backup")
     return HoldRow(
-        LeaseRow(KEY_OWNER, 0, (deadline, 0, 0)), seq=0, token=key.token, mode=EXCLUSIVE, permits=1, since=since,
-        asked=since, count=1, metadata=key.value, lock_delay=0, why=FREE, revocation=revocation, request=b"",
+        LeaseRow(REDIS_KEY_CLIENT, 0, (deadline, 0, 0)), seq=0, token=key.token, mode=EXCLUSIVE, permits=1, since=since,
+        asked=since, count=1, metadata=key.value, lock_delay=0, why=GRANTED_AT_ONCE, revocation=revocation, request=b"",
         caller=key.caller, key_type=key.key_type,
     )  # fmt: skip
 

@@ -20,7 +20,7 @@ from holdfast.protocol.levels import NEWEST, STAMP_MAX, TOKENS_PER_SECOND_BITS, 
 from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.servers.formation import FormationError
-from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, NOTHING, ShareRow, even_split
+from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, ZERO_AMOUNTS, ShareRow, even_split
 from holdfast_shard.machine.snapshots.format import VERSION, Head
 from holdfast_shard.raft.disk import Disk
 from holdfast_shard.raft.disk_errors import DiskError
@@ -103,7 +103,7 @@ class Restore:
             raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
         # The old counters and the old nodes' clocks, to which every new leader raised them, may be ahead of the time.
         # Both have since advanced by at most one timestamp per second.
-        stamps = {part: survey.stamp for part, survey in self._contents.snapshots.items()}
+        stamps = {part: snapshot.stamp for part, snapshot in self._contents.snapshots.items()}
         for part, old_stamp in {self._backup.parts[META_GROUP]: self._meta.stamp, **stamps}.items():
             age_s = max(self._now_ms - part.taken_ms, 0) // 1000
             stamp = max(stamp, old_stamp + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
@@ -135,7 +135,7 @@ class Restore:
                 after=after,
             )
         )
-        meta.applied_index, meta.term, meta.base_ms = FIRST_INDEX, FIRST_TERM, meta.clock_ms
+        meta.applied_index, meta.term, meta.term_start_ms = FIRST_INDEX, FIRST_TERM, meta.clock_ms
         meta.digest, meta.digest_index = self._digest(META_GROUP), FIRST_INDEX
 
     def _digest(self, group: int) -> bytes:
@@ -164,7 +164,7 @@ class Restore:
 
     def _restore_guards(self, clock: int) -> Restored:
         # If the old cluster was itself restored, the windows that it counted as used remain so.
-        earlier_floors = [survey.head.restored.window_floor for survey in self._contents.snapshots.values()]
+        earlier_floors = [snapshot.head.restored.window_floor for snapshot in self._contents.snapshots.values()]
         window_floor = max(0, self._windows_used_ms - 1, *earlier_floors)
         return Restored(clock + self._closed_ms, self.token_floor, window_floor)
 
@@ -256,5 +256,5 @@ def _split_quotas(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: 
             target=target,
             reserved=reserved,
             used=(used, 0, 0),
-            wanted=NOTHING,
+            wanted=ZERO_AMOUNTS,
         )

@@ -54,8 +54,8 @@ def summarize(backup: Backup) -> Summary:
     record, levels, longest_ms = meta.record, [meta.level], 0
     owners = unpack_slots(record.table.groups)
     contents = BackupContents(backup, owners)
-    for part, survey in contents.snapshots.items():
-        head = survey.head
+    for part, snapshot in contents.snapshots.items():
+        head = snapshot.head
         levels.append(head.level)
         with decoding(backup, part.group):
             lease_ms = _longest_lease_ms(backup.chunks(part), head.clock_ms)

@@ -22,8 +22,8 @@ from holdfast.protocol.frames import (
     Answers,
     Event,
     Stamped,
-    decode_attributed,
     decode_group_request,
+    decode_stamped_with_caller,
     encode,
 )
 from holdfast.protocol.levels import NEWEST
@@ -110,7 +110,7 @@ class ReadBudget:
         self.bytes_left = READ_BYTES_PER_GROUP_REQUEST_MAX
 
     @property
-    def spent(self) -> bool:
+    def is_exhausted(self) -> bool:
         return self.rows_left <= 0 or self.bytes_left <= 0
 
     @property
@@ -128,7 +128,7 @@ class BaseMachine(ABC):
         this timestamp are higher than all those issued before it."""
         self.applied_index = 0
         self.term = 0
-        self.base_ms = 0
+        self.term_start_ms = 0
         """The value of the group clock at the first log entry of ``term``."""
         self.clock_ms = 0
         self.digest = blake2b(genesis, digest_size=16).digest()
@@ -174,11 +174,11 @@ class BaseMachine(ABC):
 
     @property
     @abstractmethod
-    def backlog(self) -> bool: ...
+    def has_backlog(self) -> bool: ...
 
     @property
     @abstractmethod
-    def is_timing(self) -> bool:
+    def has_running_timers(self) -> bool:
         """Whether the group clock is measuring a period whose end callers can observe, such as a lease or a wait."""
 
     @abstractmethod
@@ -212,13 +212,13 @@ class BaseMachine(ABC):
         if term > self.term:
             if self.on_term is not None:
                 self.on_term(term)
-            self.term, self.base_ms = term, self.clock_ms
+            self.term, self.term_start_ms = term, self.clock_ms
         control: Control | None = None
         if parsed is None:
             result = EntryResult(refused=payload is not None)
         else:
-            stamped_term, elapsed_ms, group_requests, control = parsed
-            result = self._apply(term, stamped_term, elapsed_ms, group_requests, control)
+            entry_term, elapsed_ms, group_requests, control = parsed
+            result = self._apply(term, entry_term, elapsed_ms, group_requests, control)
         parts = [self.digest, _POSITION.pack(index, term), payload or b""]
         if control is not None:
             parts.append(encode([self.level, self.stamp]))
@@ -235,9 +235,9 @@ class BaseMachine(ABC):
         return result
 
     def _apply(
-        self, term: int, stamped_term: int, elapsed_ms: int, group_requests: list[bytes], control: Control | None
+        self, term: int, entry_term: int, elapsed_ms: int, group_requests: list[bytes], control: Control | None
     ) -> EntryResult:
-        if stamped_term != term:
+        if entry_term != term:
             return EntryResult(refused=True)
         self.clock_ms = self.clock_at(elapsed_ms)
         self._advance_clock(self.clock_ms)
@@ -251,7 +251,7 @@ class BaseMachine(ABC):
             self.level += 1
             self._on_level_raised()
         if (
-            self.level >= levels.REVOKING
+            self.level >= levels.REVOKING_LEVEL
             and levels.STAMP_MIN <= control.stamp <= levels.STAMP_MAX
             and control.stamp > self.stamp
         ):
@@ -259,7 +259,7 @@ class BaseMachine(ABC):
             self._on_stamp_raised()
 
     def _apply_group_request(self, group_request: bytes) -> bytes:
-        decode = decode_attributed if self.level >= levels.COORDINATING else decode_group_request
+        decode = decode_stamped_with_caller if self.level >= levels.COORDINATING_LEVEL else decode_group_request
         try:
             batches: Sequence[Stamped] = decode(group_request)
         except DECODE_ERRORS:
@@ -274,7 +274,7 @@ class BaseMachine(ABC):
         """
         budget = budget or ReadBudget()
         try:
-            batches = decode_attributed(group_request)
+            batches = decode_stamped_with_caller(group_request)
         except DECODE_ERRORS:
             return encode([])
         return encode([self._read(stamped, budget) for stamped in batches])
@@ -287,7 +287,7 @@ class BaseMachine(ABC):
     def clock_at(self, elapsed_ms: int) -> int:
         """Return the group clock's value for a log entry built ``elapsed_ms`` after the leader's election. The clock
         never moves back."""
-        return max(self.clock_ms, self.base_ms + elapsed_ms)
+        return max(self.clock_ms, self.term_start_ms + elapsed_ms)
 
 
 def is_well_formed(stamped: Stamped) -> bool:

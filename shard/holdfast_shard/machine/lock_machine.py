@@ -11,7 +11,7 @@ from holdfast.protocol.batches import command_of, process_of, recall_request, te
 from holdfast.protocol.frames import (
     CHOSEN_CLIENT_MIN,
     NONCE_BYTES,
-    REGISTRATION,
+    REGISTRATION_INDEX,
     Answers,
     Event,
     Kind,
@@ -24,7 +24,13 @@ from holdfast.protocol.frames import (
     Totals,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, DISTRIBUTED, HARDENED, REVOKING
+from holdfast.protocol.levels import (
+    COORDINATING_LEVEL,
+    DELEGATING_LEVEL,
+    DISTRIBUTED_LEVEL,
+    HARDENED_LEVEL,
+    REVOKING_LEVEL,
+)
 from holdfast.protocol.limits import (
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
@@ -38,7 +44,7 @@ from .handlers.dispatch import Dispatcher
 from .handlers.expiry import Expiry
 from .handlers.inspection import Inspection
 from .handlers.moves import Moves
-from .handlers.responses import PLAIN_OPTIONS, refused
+from .handlers.responses import DEFAULT_OPTIONS, refused
 from .meta_state.quota_shares import Amounts, Usage
 from .move_records import MoveStatus
 from .records import NEVER_RESTORED, Genesis
@@ -74,9 +80,9 @@ class LockMachine(BaseMachine):
         """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
         collector must free that state."""
         self._set_table(LockTable(level=genesis.level, stamp=genesis.stamp))
-        self._lock_table.owned = bytes(owned)
+        self._lock_table.owned_slots = bytes(owned)
         for quota_share in genesis.quota_shares:
-            self._lock_table.tenant(quota_share.tenant).allot(quota_share)
+            self._lock_table.tenant(quota_share.tenant).set_quota_share(quota_share)
 
     def _set_table(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
@@ -95,15 +101,15 @@ class LockMachine(BaseMachine):
         lock_table = self._lock_table
         lock_table.clock = clock_ms
         lock_table.frees_left = limits.FREED_PER_ENTRY_MAX
-        work = lock_table.work
-        work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED else UNLIMITED)
-        if lock_table.timers.quiet_until <= clock_ms:
+        work = lock_table.work_budget
+        work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED_LEVEL else UNLIMITED)
+        if lock_table.timers.earliest_deadline <= clock_ms:
             expired = lock_table.timers.take_due_fairly(clock_ms, work.steps_max)
             work.steps_left -= len(expired)
             self._expiry.expire(expired)
             for tenant_number in lock_table.timers.tenants_with_due(clock_ms):
                 work.require_slow_path(lock_table.tenants[tenant_number])
-        if lock_table.unfreed:
+        if lock_table.pending_frees:
             self._expiry.free_ended()
 
     def _on_level_raised(self) -> None:
@@ -114,26 +120,26 @@ class LockMachine(BaseMachine):
 
     def _finish_entry(self) -> list[Event]:
         lock_table = self._lock_table
-        if lock_table.unfreed:
+        if lock_table.pending_frees:
             self._expiry.free_ended()
-        if lock_table.newly_claimable or lock_table.unblocked or lock_table.sweeps:
-            self._dispatcher.claims.backlog.serve()
-        if lock_table.work.deferred:
-            self._dispatcher.claims.backlog.resume()
+        if lock_table.newly_claimable or lock_table.unblocked_ancestors or lock_table.descendant_scans:
+            self._dispatcher.claims.backlog.grant_freed_locks()
+        if lock_table.work_budget.deferred:
+            self._dispatcher.claims.backlog.run_deferred()
         if lock_table.unreported_holds:
             lock_table.notify_unreported(NOTIFIED_PER_ENTRY_MAX)
         events, lock_table.events = lock_table.events, []
         return events
 
     @property
-    def backlog(self) -> bool:
+    def has_backlog(self) -> bool:
         lock_table = self._lock_table
-        if lock_table.unfreed or lock_table.work.deferred or lock_table.unreported_holds:
+        if lock_table.pending_frees or lock_table.work_budget.deferred or lock_table.unreported_holds:
             return True
         return lock_table.timers.has_due(lock_table.clock)
 
     @property
-    def is_timing(self) -> bool:
+    def has_running_timers(self) -> bool:
         return self._lock_table.has_deadlines() or self._lock_table.closed_ms() > 0
 
     def work_of(self, tenant_number: int) -> int:
@@ -142,14 +148,14 @@ class LockMachine(BaseMachine):
         The count is deterministic, so tests can bound an entry's work without timing it.
         """
         tenant = self._lock_table.tenants.get(tenant_number)
-        return 0 if tenant is None else tenant.work
+        return 0 if tenant is None else tenant.rows_processed
 
     def expire_unlogged(self, tenant: int, client: int, lease: int) -> None:
         """Expire a lease as if its deadline had passed. This bypasses the log, so it is safe only without replicas."""
         owner = self._lock_table.client(tenant, client)
         lease_row = owner.leases.get(lease) if owner is not None else None
         if lease_row is not None and not lease_row.end_reason:
-            self._lock_table.end_lease(lease_row, lease_row.revoked or int(Reason.EXPIRED))
+            self._lock_table.end_lease(lease_row, lease_row.revoke_reason or int(Reason.EXPIRED))
 
     # Batches.
 
@@ -163,13 +169,13 @@ class LockMachine(BaseMachine):
             return self._apply_system_batch(batch, memoryview(stamped.slots).cast("H"))
         if batch.client == 0:
             return self._register(stamped.tenant, batch)
-        if REGISTRATION in batch.options and self.level >= DISTRIBUTED:
-            client = self._register_with_number(stamped.tenant, batch.client, batch.options[REGISTRATION])
+        if REGISTRATION_INDEX in batch.options and self.level >= DISTRIBUTED_LEVEL:
+            client = self._register_with_number(stamped.tenant, batch.client, batch.options[REGISTRATION_INDEX])
         else:
             client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return uniform_answers(count, Status.UNREGISTERED)
-        self._dispatcher.claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
+        self._dispatcher.claims.name_budget = CLAIM_NAMES_PER_BATCH_MAX
         return self._dispatcher.apply(client, stamped)
 
     def _register(self, tenant: int, batch: OperationBatch) -> Answers:
@@ -181,8 +187,8 @@ class LockMachine(BaseMachine):
             row = self._lock_table.tenant(tenant)
             if not row.is_deleted:
                 client = self._lock_table.register(row)
-                if self.level >= HARDENED:
-                    set_process(client, process_of(batch.options.get(0, PLAIN_OPTIONS)))
+                if self.level >= HARDENED_LEVEL:
+                    set_process(client, process_of(batch.options.get(0, DEFAULT_OPTIONS)))
                 return Answers(bytes([Status.OK]), [client.number], [0], {})
         return uniform_answers(len(batch.kinds), Status.UNREGISTERED)
 
@@ -197,12 +203,12 @@ class LockMachine(BaseMachine):
             return None
         client = self._lock_table.client(tenant, client_number)
         if client is not None:
-            return client if client.nonce == nonce and client.chosen_ms == chosen_ms else None
+            return client if client.nonce == nonce and client.registration_ms == chosen_ms else None
         row = self._lock_table.tenant(tenant)
-        if row.is_deleted or chosen_ms <= row.forgotten_ms:
+        if row.is_deleted or chosen_ms <= row.registration_floor_ms:
             return None
         client = self._lock_table.add_client(row, client_number)
-        client.nonce, client.chosen_ms = nonce, chosen_ms
+        client.nonce, client.registration_ms = nonce, chosen_ms
         set_process(client, process_of(registration))
         return client
 
@@ -210,15 +216,15 @@ class LockMachine(BaseMachine):
         """Apply a batch from tenant 0, which stands for the service itself."""
         statuses = bytearray()
         for position, kind in enumerate(batch.kinds):
-            quota_share = batch.options.get(position, PLAIN_OPTIONS).quota_share
+            quota_share = batch.options.get(position, DEFAULT_OPTIONS).quota_share
             if kind == Kind.ALLOT and quota_share is not None and quota_share.tenant > 0:
-                self._lock_table.allot(quota_share)
+                self._lock_table.set_quota_share(quota_share)
                 statuses.append(Status.OK)
-            elif kind == Kind.RECALL and self.level >= DELEGATING:
+            elif kind == Kind.RECALL and self.level >= DELEGATING_LEVEL:
                 self._recall(tenants_of(batch)[position], slots[position], batch.names[position])
                 statuses.append(Status.OK)
-            elif kind == Kind.MOVE and self.level >= HARDENED:
-                statuses.append(self._moves.apply(command_of(batch.options.get(position, PLAIN_OPTIONS))))
+            elif kind == Kind.MOVE and self.level >= HARDENED_LEVEL:
+                statuses.append(self._moves.apply(command_of(batch.options.get(position, DEFAULT_OPTIONS))))
                 self.stamp = self._lock_table.stamp  # An import may have raised it.
             else:
                 statuses.append(Status.INVALID)
@@ -247,7 +253,7 @@ class LockMachine(BaseMachine):
     # Moves.
 
     def owns(self, slot: int) -> bool:
-        return slot < SLOTS and self._lock_table.owned[slot] != 0
+        return slot < SLOTS and self._lock_table.owned_slots[slot] != 0
 
     def move_status(self, clock_ms: int = 0) -> MoveStatus:
         """Return the progress of moves. A leader passes the group clock's present reading, which is later than that of
@@ -285,19 +291,19 @@ class LockMachine(BaseMachine):
     def take_usage(self, tenant_number: int) -> Usage:
         """Return the tenant's usage and the number of quota rejections since the last call."""
         tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
-        held, waiters, sessions = tenant.refused
-        tenant.refused = [0, 0, 0]
+        held, waiters, sessions = tenant.refusal_counts
+        tenant.refusal_counts = [0, 0, 0]
         return Usage(tenant_number, tenant.version, self.usage_of(tenant_number), (held, waiters, sessions))
 
     def totals_of(self, tenant_number: int) -> Totals:
         """Return the tenant's cumulative usage in this group. All totals are 0 below level 4."""
         tenant = self._lock_table.tenants.get(tenant_number)
-        return (tenant.account if tenant and self.level >= COORDINATING else Account()).totals(self.clock_ms)
+        return (tenant.stats if tenant and self.level >= COORDINATING_LEVEL else Account()).totals(self.clock_ms)
 
     def failures_of(self, tenant_number: int) -> Failures:
         """Return the tenant's cumulative failures in this group. All counts are 0 below level 5."""
         tenant = self._lock_table.tenants.get(tenant_number)
-        failures = tenant.account.copy_failures() if tenant is not None and self.level >= HARDENED else None
+        failures = tenant.stats.copy_failures() if tenant is not None and self.level >= HARDENED_LEVEL else None
         return Failures() if failures is None else failures
 
     def failure_counts(self, tenant_number: int) -> dict[str, int]:
@@ -335,7 +341,7 @@ class LockMachine(BaseMachine):
             stamped.tenant == 0
             and is_well_formed(stamped)
             and set(batch.kinds) == {Kind.USAGE}
-            and self.level >= COORDINATING
+            and self.level >= COORDINATING_LEVEL
         ):
             usage = [
                 GroupUsage(self.totals_of(tenant_number), self.usage_of(tenant_number), self.failures_of(tenant_number))
@@ -358,13 +364,13 @@ class LockMachine(BaseMachine):
     def _read_one(
         self, tenant: Tenant, client: Client | None, batch: OperationBatch, slot: int, index: int, budget: ReadBudget
     ) -> Answer:
-        if budget.spent:
+        if budget.is_exhausted:
             return refused(Status.AGAIN)
         kind = batch.kinds[index]
         # HISTORY is not among these kinds, because the history of a name stays behind when its slot moves.
         if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self.owns(slot):
             return refused(Status.MOVED)
-        options: Options = batch.options.get(index, PLAIN_OPTIONS)
+        options: Options = batch.options.get(index, DEFAULT_OPTIONS)
         return self._inspection.read(
             tenant, client, kind, slot, batch.names[index], batch.leases[index], batch.tokens[index], options,
             budget,
@@ -378,16 +384,16 @@ class LockMachine(BaseMachine):
         Entries may be applied between chunks. Only one export may be in progress at a time.
         """
         common_fields = (
-            self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index,
-            self._lock_table.owned,
+            self.applied_index, self.term, self.term_start_ms, self.clock_ms, self.digest, self.digest_index,
+            self._lock_table.owned_slots,
         )  # fmt: skip
-        if self.level < REVOKING:
+        if self.level < REVOKING_LEVEL:
             return iter(Export(self._lock_table, (VERSION_OF_LEVEL_1, *common_fields)))
         head: tuple[Any, ...] = (VERSION, *common_fields, self.level, self.stamp, self._lock_table.last_freed_tenant)
-        if self.level >= DELEGATING:
+        if self.level >= DELEGATING_LEVEL:
             head = (*head, self._lock_table.stamped_at)
-        if self._lock_table.restored != NEVER_RESTORED:
-            head = (*head, self._lock_table.restored)
+        if self._lock_table.restore_guards != NEVER_RESTORED:
+            head = (*head, self._lock_table.restore_guards)
         return iter(Export(self._lock_table, head))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -405,10 +411,15 @@ class LockMachine(BaseMachine):
     def _install_snapshot(self, lock_table: LockTable, head: Head) -> None:
         if len(head.owned) != SLOTS:
             raise ValueError(f"the snapshot is corrupt: its header must list {SLOTS} slots, got {len(head.owned)}")
-        self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
+        self.applied_index, self.term, self.term_start_ms, self.clock_ms = (
+            head.index,
+            head.term,
+            head.base_ms,
+            head.clock_ms,
+        )
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
-        lock_table.owned = head.owned
+        lock_table.owned_slots = head.owned
         replaced = self._lock_table
         self._set_table(lock_table)
         self._discard(replaced)
@@ -432,5 +443,5 @@ class LockMachine(BaseMachine):
             "waiters": sum(tenant.waiters for tenant in lock_table.tenants.values()),
             "sessions": sum(tenant.sessions for tenant in lock_table.tenants.values()),
             "clients": sum(map(len, lock_table.clients)),
-            "slots": lock_table.owned.count(1),
+            "slots": lock_table.owned_slots.count(1),
         }

@@ -47,14 +47,14 @@ from holdfast.protocol.frames import (
     encode,
 )
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.levels import COORDINATING, DISTRIBUTED, HARDENED, NEWEST, REVOKING
+from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, REVOKING_LEVEL
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, slot_owners
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
 from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
-from .meta_state.audit import ALL, View
+from .meta_state.audit import NO_FILTER, AuditFields
 from .meta_state.joins import Join, decode_join
 from .meta_state.key_use import KeyUse
 from .meta_state.layout import LayoutState, decode_arrangement
@@ -81,13 +81,13 @@ class MetaMachine(BaseMachine):
     def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
         """Create a meta machine. See :class:`TextRules` for ``python``. If ``python`` is not given, ``apply`` may raise
         :class:`PythonUnknown`."""
-        super().__init__(encode(_stored(record)), level)
-        self._python = python
+        super().__init__(encode(_stored_fields(record)), level)
+        self._python_version = python
         self._record = replace(record, tenants=())
         """The cluster record without its tenants. The record's version also increases when a tenant changes."""
         self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_quota_share_inputs(record, self.tenancy))
-        self._key_use = KeyUse()
+        self._key_usage = KeyUse()
         self._layout = LayoutState(record)
 
     @property
@@ -139,8 +139,8 @@ class MetaMachine(BaseMachine):
         """Do nothing, because the meta machine has no deadlines."""
 
     def _on_level_raised(self) -> None:
-        self.tenancy.rules = TextRules(self.level, self._python)
-        if self.level == REVOKING:
+        self.tenancy.rules = TextRules(self.level, self._python_version)
+        if self.level == REVOKING_LEVEL:
             self.tenancy.upgrade_level()
 
     def _on_stamp_raised(self) -> None:
@@ -153,12 +153,12 @@ class MetaMachine(BaseMachine):
         return False
 
     @property
-    def backlog(self) -> bool:
+    def has_backlog(self) -> bool:
         return False
 
     @property
-    def is_timing(self) -> bool:
-        return self.clock_ms < self._key_use.rates_until_ms
+    def has_running_timers(self) -> bool:
+        return self.clock_ms < self._key_usage.rates_until_ms
 
     def _apply_batch(self, stamped: Stamped) -> Answers:
         batch = stamped.batch
@@ -176,11 +176,11 @@ class MetaMachine(BaseMachine):
                 statuses.append(Status.INVALID if changed.code else Status.OK)
             elif kind == Kind.REPORT:
                 statuses.append(self._on_quota_report(command))
-            elif kind == Kind.METER and self.level >= COORDINATING:
+            elif kind == Kind.METER and self.level >= COORDINATING_LEVEL:
                 statuses.append(self._on_router_report(command))
-            elif kind == Kind.ARRANGE and self.level >= HARDENED:
+            elif kind == Kind.ARRANGE and self.level >= HARDENED_LEVEL:
                 statuses.append(self._on_arrange(command))
-            elif kind == Kind.JOIN and self.level >= HARDENED:
+            elif kind == Kind.JOIN and self.level >= HARDENED_LEVEL:
                 statuses.append(self._on_join(command))
             elif kind == Kind.MOVE and self.layout.wanted_groups:
                 statuses.append(self._on_move(command))
@@ -205,8 +205,8 @@ class MetaMachine(BaseMachine):
 
     def check_join(self, join: Join) -> list[int]:
         """Return the nodes that a new node would replace, or raise :class:`HoldfastError` if it may not join."""
-        if self.level < HARDENED:
-            raise Conflict(f"nodes can join only from level {HARDENED} on: run 'holdfast upgrade' first")
+        if self.level < HARDENED_LEVEL:
+            raise Conflict(f"nodes can join only from level {HARDENED_LEVEL} on: run 'holdfast upgrade' first")
         replaced = self._layout.check_join(join, self._record.nodes)
         if not self._is_address(join.address):
             raise InvalidArgument(f"a node's address must be HOST:PORT with at most {ADDRESS_BYTES_MAX} characters")
@@ -223,7 +223,7 @@ class MetaMachine(BaseMachine):
             node = self._layout.join(join, replaced, self.version + 1)
             nodes = (*self._record.nodes, NodeRecord(node, join.address, join.identity))
             self._record = self._layout.applied_to(replace(self._record, nodes=nodes))
-            after: View = {"address": join.address, "token": join.token_id}
+            after: AuditFields = {"address": join.address, "token": join.token_id}
             if join.zone:
                 after["zone"] = join.zone
             if replaced:
@@ -240,11 +240,11 @@ class MetaMachine(BaseMachine):
             change = _decode_change_at(self.level, encoded)
         except DECODE_ERRORS as error:
             # The response is part of the digest, and the wording of the error depends on the msgspec version.
-            message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
+            message = "the change cannot be decoded" if self.level >= HARDENED_LEVEL else f"this is no change: {error}"
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
         response, has_changed = self.tenancy.change(change, version, self._layout)
-        if self.level >= HARDENED and not response.code and _is_backup_completion(change):
+        if self.level >= HARDENED_LEVEL and not response.code and _is_backup_completion(change):
             self._layout.backed_up_ms = max(change.when_ms, 0)
         if has_changed:
             self._record = replace(self._record, version=version)
@@ -253,7 +253,7 @@ class MetaMachine(BaseMachine):
             tenant = self.tenancy.tenants.get(response.tenant)
             if tenant is None:
                 self.quota_shares.remove(response.tenant)
-                self._key_use.remove(response.tenant)
+                self._key_usage.remove(response.tenant)
             elif tenant.number != OPERATOR:
                 self.quota_shares.set_quotas(tenant.number, tenant.quotas)
         return response
@@ -300,7 +300,7 @@ class MetaMachine(BaseMachine):
         if end.slots:
             table = table_after(self.table, end.slots, move.target)
             self._record = replace(self._record, version=self.version + 1, table=table)
-            self.quota_shares.shift(move.number, move.source, move.target, end.held)
+            self.quota_shares.transfer_moved_quota(move.number, move.source, move.target, end.held)
         self._on_slots_changed()
         return Status.OK
 
@@ -314,10 +314,12 @@ class MetaMachine(BaseMachine):
 
     def _on_router_report(self, encoded: bytes) -> int:
         try:
-            report = decode_full_router_report(encoded) if self.level >= HARDENED else decode_router_report(encoded)
+            report = (
+                decode_full_router_report(encoded) if self.level >= HARDENED_LEVEL else decode_router_report(encoded)
+            )
         except DECODE_ERRORS:
             return Status.INVALID
-        self._key_use.add(report, self.tenancy.tenants, self.clock_ms)
+        self._key_usage.add(report, self.tenancy.tenants, self.clock_ms)
         return Status.OK
 
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers:
@@ -326,13 +328,13 @@ class MetaMachine(BaseMachine):
         if is_well_formed(stamped) and stamped.tenant == 0:
             if batch.kinds == bytes([Kind.AUDIT]):
                 return self._read_audit(audit_query_of(batch))
-            if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING:
+            if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING_LEVEL:
                 return self._read_usage(batch)
         return uniform_answers(count, Status.INVALID)
 
     def _read_usage(self, batch: OperationBatch) -> Answers:
         usage = {
-            index: self._key_use.tenant_usage(
+            index: self._key_usage.tenant_usage(
                 tenant, self.clock_ms, with_keys=usage_flags_of(batch, index) == WITH_KEYS
             )
             for index, tenant in enumerate(tenants_of(batch))
@@ -342,18 +344,25 @@ class MetaMachine(BaseMachine):
     def _read_audit(self, query: AuditQuery) -> Answers:
         """Return a page of the audit log."""
         try:
-            audit_filter = decode_audit_filter(query.encoded_filter) if query.encoded_filter else ALL
+            audit_filter = decode_audit_filter(query.encoded_filter) if query.encoded_filter else NO_FILTER
         except DECODE_ERRORS:
             return uniform_answers(1, Status.INVALID)
         page = self.tenancy.audit.page(query.tenant, query.cursor, query.limit, audit_filter)
         return Answers(bytes([Status.OK]), [0], [0], {0: page})
 
     def export(self) -> Iterator[bytes]:
-        common_fields = (self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index)
+        common_fields = (
+            self.applied_index,
+            self.term,
+            self.term_start_ms,
+            self.clock_ms,
+            self.digest,
+            self.digest_index,
+        )
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *common_fields)
-        if self.level >= REVOKING:
+        if self.level >= REVOKING_LEVEL:
             head = (SNAPSHOT_VERSION, *common_fields, self.level, self.stamp)
-        layout, key_use = self._layout.rows(), self._key_use_rows()
+        layout, key_use = self._layout.rows(), self._key_usage_rows()
         if layout:
             head = (*head, len(key_use), len(layout))
         elif key_use:
@@ -361,11 +370,11 @@ class MetaMachine(BaseMachine):
         shares = self.quota_shares.export()
         parts = [shares[start : start + SHARES_PER_CHUNK] for start in range(0, len(shares), SHARES_PER_CHUNK)]
         return map(
-            encode, chain([head, _stored(self._record), len(parts)], parts, self.tenancy.rows(), layout, key_use)
+            encode, chain([head, _stored_fields(self._record), len(parts)], parts, self.tenancy.rows(), layout, key_use)
         )
 
-    def _key_use_rows(self) -> list[object]:
-        return self._key_use.rows() if self.level >= COORDINATING else []
+    def _key_usage_rows(self) -> list[object]:
+        return self._key_usage.rows() if self.level >= COORDINATING_LEVEL else []
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot from :meth:`export`.
@@ -382,18 +391,23 @@ class MetaMachine(BaseMachine):
             shares = [row for chunk in rows[:shares_end] for row in decode_share_rows(chunk)]
             layout_end = len(rows) - head.key_use_rows
             tenancy_end = layout_end - head.layout_rows
-            tenancy = Tenancy.from_rows(rows[shares_end:tenancy_end], head.level, self._python)
+            tenancy = Tenancy.from_rows(rows[shares_end:tenancy_end], head.level, self._python_version)
             layout = LayoutState.from_rows(record, rows[tenancy_end:layout_end])
-            key_use = KeyUse.from_rows(rows[layout_end:]) if head.level >= COORDINATING else KeyUse()
+            key_use = KeyUse.from_rows(rows[layout_end:]) if head.level >= COORDINATING_LEVEL else KeyUse()
             quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, tenancy), shares)
-            quota_shares.filling, quota_shares.drained = _groups_without_slots(record, layout)
+            quota_shares.groups_awaiting_slots, quota_shares.drained_groups = _groups_without_slots(record, layout)
         except (*DECODE_ERRORS, ValueError, LookupError) as error:
             raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
-        self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
+        self.applied_index, self.term, self.term_start_ms, self.clock_ms = (
+            head.index,
+            head.term,
+            head.base_ms,
+            head.clock_ms,
+        )
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
-        self._key_use, self._layout = key_use, layout
+        self._key_usage, self._layout = key_use, layout
 
     def reset_cluster(self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0) -> None:
         """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
@@ -402,11 +416,13 @@ class MetaMachine(BaseMachine):
         self._layout = self._layout.for_restored_cluster(record)
         self._layout.backed_up_ms = backed_up_ms
         self.quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, self.tenancy), shares)
-        self.quota_shares.filling, self.quota_shares.drained = _groups_without_slots(record, self._layout)
+        self.quota_shares.groups_awaiting_slots, self.quota_shares.drained_groups = _groups_without_slots(
+            record, self._layout
+        )
 
     def rows_digest(self) -> bytes:
-        digest = blake2b(encode(_stored(self._record)), digest_size=16)
-        for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_use_rows()):
+        digest = blake2b(encode(_stored_fields(self._record)), digest_size=16)
+        for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_usage_rows()):
             digest.update(encode(row))
         digest.update(encode(self.quota_shares.export()))
         return digest.digest()
@@ -415,15 +431,15 @@ class MetaMachine(BaseMachine):
         return {"held": 0, "waiters": 0, "sessions": 0, "clients": 0, "slots": 0}
 
 
-def _stored(record: MetaRecord) -> tuple[object, ...]:
+def _stored_fields(record: MetaRecord) -> tuple[object, ...]:
     """Return the fields of the cluster record that snapshots and digests contain. Key expiries have their own rows."""
     return record.version, record.cluster, record.nodes, record.groups, record.table, record.tenants
 
 
 def _decode_change_at(level: int, encoded: bytes) -> Change:
-    if level >= DISTRIBUTED:
+    if level >= DISTRIBUTED_LEVEL:
         return decode_change(encoded)
-    return decode_change_without_expiry(encoded) if level >= HARDENED else decode_tenancy_change(encoded)
+    return decode_change_without_expiry(encoded) if level >= HARDENED_LEVEL else decode_tenancy_change(encoded)
 
 
 def _is_backup_completion(change: Change) -> bool:

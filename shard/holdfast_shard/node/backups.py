@@ -65,7 +65,7 @@ class SnapshotServer:
         try:
             request = decode_node_request(body)
             if isinstance(request, HoldMoves):
-                return encode(NodeResponse(held=self._hold_moves()))
+                return encode(NodeResponse(held=self._suspend_moves()))
             if isinstance(request, OpenSnapshot):
                 return encode(
                     NodeResponse(handle=self._open(request.group), nodes_ms=int(self._clocks.unix_s() * 1000))
@@ -84,11 +84,11 @@ class SnapshotServer:
             reader.idle_timer.cancel()
         self._readers.clear()
 
-    def _hold_moves(self) -> MovesHeld:
+    def _suspend_moves(self) -> MovesHeld:
         meta = self._engine.machines.get(META_GROUP)
         if not self._controller.is_active or not isinstance(meta, MetaMachine):
             raise Unavailable(f"node {self._node} does not lead the meta group")
-        self._controller.hold_moves(HOLD_MOVES_S)
+        self._controller.suspend_moves(HOLD_MOVES_S)
         return MovesHeld([each.group for each in meta.layout.groups], is_moving=meta.move is not None)
 
     def _open(self, group: int) -> int:

@@ -35,7 +35,7 @@ SNAPSHOT_PAUSE_S: Final = 0.010
 All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
-AWAITED_PAUSE_S: Final = 0.006
+URGENT_SNAPSHOT_PAUSE_S: Final = 0.006
 """The pause between two steps of loading a snapshot, or of writing one for a follower or a backup, which limits that to
 a quarter of a core. It is shorter, because only one replica of the group does this work, and another process waits."""
 TURNS_MAX: Final = 8
@@ -93,18 +93,18 @@ class EngineLoop:
         self.syncs = Durations()
         """The histogram of how long each journal flush and sync took."""
         self.recent_syncs = recent_durations()
-        self.recent_lateness = recent_durations()
+        self.recent_loop_lags = recent_durations()
         """The most recent delays, in seconds, between the timer's due time and its callback."""
         self.timer_calls = 0
-        """The number of delays that have been added to ``recent_lateness``."""
+        """The number of delays that have been added to ``recent_loop_lags``."""
         self._formation = formation
         self._environment = environment
-        self._stamp = stamp
+        self._current_stamp = stamp
         self._geneses = formation.geneses()
         self.journal, recovered = Journal.open(disk, segment_bytes=config.segment_bytes)
         groups = sorted({*formation.members_of(node), *recovered, *groups_with_snapshots(disk)})
         self.machines: dict[int, Machine] = {group: self._new_machine(group) for group in groups}
-        self._caught_up = caught_up_groups(disk)
+        self._caught_up_groups = caught_up_groups(disk)
         self.host = MultiRaftHost(
             node=node,
             members={record.group: record.members for record in formation.groups},
@@ -117,7 +117,7 @@ class EngineLoop:
             now=self._now(),
             stopwatch=environment.stopwatch,
             fresh=fresh,
-            caught_up=self._caught_up,
+            caught_up=self._caught_up_groups,
         )
         self._levels: dict[int, int] = {}
         """The last known level of each group. A new level is reported as a change of that group."""
@@ -139,7 +139,7 @@ class EngineLoop:
         """The meta group's applied index at the end of the last turn."""
         for group in groups:
             self._create_service(group)
-        self._remove_empty()
+        self._remove_empty_replicas()
 
     # Replicas. Add and remove them only between turns. Disk errors propagate to the caller.
 
@@ -161,7 +161,7 @@ class EngineLoop:
             self._note_caught_up(group)  # The lost disk never had this group, and this replica may be its only voter.
         write_first_snapshot(store, self._formation.cluster, origin)
         machine = self.machines[group] = self._new_machine(group)
-        self.host.found_replica(group, machine, store, self._now())
+        self.host.bootstrap_replica(group, machine, store, self._now())
         self.wake()
         return self._create_service(group)
 
@@ -174,9 +174,9 @@ class EngineLoop:
         self.wake()
         return service
 
-    def may_always_vote(self, replica: Replica) -> bool:
+    def may_vote_after_restart(self, replica: Replica) -> bool:
         """Return whether a replica may vote, and whether this node's disk says so if it replaces a lost one."""
-        return replica.may_vote and (not self.is_catching_up or replica.group in self._caught_up)
+        return replica.may_vote and (not self.is_catching_up or replica.group in self._caught_up_groups)
 
     def note_caught_up_groups(self) -> None:
         """Record the groups in which this replacement may vote, because another group may never catch up."""
@@ -185,11 +185,11 @@ class EngineLoop:
                 self._note_caught_up(group)
 
     def _note_caught_up(self, group: int) -> None:
-        if group not in self._caught_up:
+        if group not in self._caught_up_groups:
             note_group_caught_up(self._environment.disk, group)
-            self._caught_up.add(group)
+            self._caught_up_groups.add(group)
 
-    def _remove_empty(self) -> None:
+    def _remove_empty_replicas(self) -> None:
         """Remove the replicas that have no state. They would accept a snapshot, although no layout may want them."""
         for group in sorted(self.services.keys() - self.replicas_with_state().keys()):
             self._remove(group)
@@ -205,7 +205,7 @@ class EngineLoop:
 
     def _create_service(self, group: int) -> GroupService:
         replica, machine = self.host.replicas[group], self.machines[group]
-        service = GroupService(group, replica, machine, self.host.propose, self._stamp, self.active_services)
+        service = GroupService(group, replica, machine, self.host.propose, self._current_stamp, self.active_services)
         self.services[group], self._levels[group], self._alarm_times[group] = service, machine.level, inf
         if group == META_GROUP:
             self._meta, self._meta_index = replica, -1
@@ -416,7 +416,7 @@ class EngineLoop:
         Most turns move the next turn to a later time. The earlier timer is left in place, because cancelling it would
         cost an extra event loop iteration.
         """
-        due_at = min(self.host.wakeup, self._idle_until)
+        due_at = min(self.host.next_step_at, self._idle_until)
         if self._alarms:
             due_at = min(due_at, self._alarms[0][0])
         if due_at <= now:
@@ -429,7 +429,7 @@ class EngineLoop:
 
     def _on_timer(self) -> None:
         now = self._now()
-        self.recent_lateness.append(max(now - self._timer_at, 0.0))
+        self.recent_loop_lags.append(max(now - self._timer_at, 0.0))
         self.timer_calls += 1
         self._timer, self._timer_at = None, inf
         # Often the timer fires only to advance lease time, and no turn is needed.
@@ -454,7 +454,7 @@ class EngineLoop:
             return
         if not done:
             is_awaited = isinstance(job, LoadJob) or job.is_awaited
-            self._loop.call_later(AWAITED_PAUSE_S if is_awaited else SNAPSHOT_PAUSE_S, self._run_job, job)
+            self._loop.call_later(URGENT_SNAPSHOT_PAUSE_S if is_awaited else SNAPSHOT_PAUSE_S, self._run_job, job)
         elif isinstance(job, LoadJob):
             self._load_jobs.popleft()
             self.wake()

@@ -13,7 +13,7 @@ from typing import Final
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
 from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, DECODE_ERRORS, Event, encode
-from holdfast.protocol.levels import HARDENED, OLDEST, SUPPORTED_LEVELS
+from holdfast.protocol.levels import HARDENED_LEVEL, OLDEST, SUPPORTED_LEVELS
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -25,7 +25,7 @@ from holdfast.protocol.messages import (
     Msg,
     Refusal,
     Role,
-    Watched,
+    WatchUpdate,
     Welcome,
     decode_level,
     decode_tenant_ids,
@@ -81,7 +81,7 @@ class InboundConnection:
         """The newest level that the caller supports."""
         self.missed_groups: set[int] = set()
         """The groups whose events were dropped because the caller was not reading."""
-        self.reminded = False
+        self.was_recently_reminded = False
         """Whether the caller was sent a reminder within the last ``REMIND_EVERY_S``."""
 
 
@@ -179,18 +179,18 @@ class Listener:
         This reminder makes the router's clients poll for their pending results.
         """
         caller = self._callers.get(connection)
-        if caller is None or not caller.missed_groups or connection.paused or caller.reminded:
+        if caller is None or not caller.missed_groups or connection.paused or caller.was_recently_reminded:
             return
         roles = [role for role in self._roles() if role.group in caller.missed_groups]
         caller.missed_groups.clear()
         connection.send(Msg.ROLES, 0, 0, encode(roles))
-        caller.reminded = True
-        self._loop.call_later(REMIND_EVERY_S, self._remind_again, caller)
+        caller.was_recently_reminded = True
+        self._loop.call_later(REMIND_EVERY_S, self._end_reminder_cooldown, caller)
 
-    def _remind_again(self, caller: InboundConnection) -> None:
+    def _end_reminder_cooldown(self, caller: InboundConnection) -> None:
         """End the minimum interval between two reminders, and send another reminder if the caller has missed more
         events."""
-        caller.reminded = False
+        caller.was_recently_reminded = False
         self._on_flow(caller.connection)
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:
@@ -326,7 +326,7 @@ class Listener:
     def _refuse_watch(self, caller: InboundConnection, group: int, request_id: int, code: Code, text: str) -> None:
         """Reject a watch with a WATCHED message. A REFUSED message could be mistaken for the response to a group
         request with the same request ID."""
-        caller.connection.send(Msg.WATCHED, group, request_id, encode(Watched(False, [], Refusal(code, text))))
+        caller.connection.send(Msg.WATCHED, group, request_id, encode(WatchUpdate(False, [], Refusal(code, text))))
 
     def _update_routes(self, group: int, caller: InboundConnection, senders: list[Sender]) -> None:
         routes, previous_routes, machine = (
@@ -436,7 +436,8 @@ class Listener:
         members = self._members
         welcome = Welcome(
             PROTOCOL_VERSION, hello.cluster, 0, self._node, members.record.identity, levels=SUPPORTED_LEVELS,
-            wall_ms=self._clocks.wall_ms, members=members.encode_addresses() if hello.levels[1] >= HARDENED else b"",
+            wall_ms=self._clocks.wall_ms,
+            members=members.encode_addresses() if hello.levels[1] >= HARDENED_LEVEL else b"",
             writes=self._write_numbers.for_handshake(hello.node) if hello.role == Role.NODE else b"",
         )  # fmt: skip
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
@@ -479,11 +480,11 @@ class Listener:
                 caller = reply.caller
                 assert isinstance(caller, InboundConnection)
                 if reply.timing is not None:
-                    caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.finish()))
+                    caller.connection.send(Msg.TIMES, group, reply.request_id, encode(reply.timing.finish()))
                 if reply.answers is not None:
-                    caller.connection.send(_ANSWERS, group, reply.request, reply.answers)
+                    caller.connection.send(_ANSWERS, group, reply.request_id, reply.answers)
                 elif reply.refusal is not None:
-                    self._refuse(caller.connection, reply.request, reply.refusal, group)
+                    self._refuse(caller.connection, reply.request_id, reply.refusal, group)
         if service.events:
             events, service.events = service.events, []
             self._send_events(group, events)

@@ -18,7 +18,7 @@ import msgspec
 from holdfast.protocol.batches import announce_request
 from holdfast.protocol.changes import audit_record_json
 from holdfast.protocol.frames import Status, decode_answer_list, encode
-from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
+from holdfast.protocol.messages import GroupRequestBody, MetaDelta, MetaHeartbeat, Msg, delta_between
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.brief_connection import CONNECTION_ERRORS, router_hello
 from holdfast_shard.machine.meta_state.audit import Audit
@@ -31,7 +31,7 @@ from .cluster.exchange import exchange
 from .cluster.members import Members
 from .environment import Clocks
 
-BEAT_S = 1.0
+HEARTBEAT_S = 1.0
 
 
 class MetaPublisher:
@@ -55,9 +55,9 @@ class MetaPublisher:
         self._replica = replica
         self._audit = audit
         self._broadcast = broadcast
-        self._routers = routers
+        self._router_count = routers
         self._clocks = clocks or Clocks(time.time, time.monotonic)
-        self._published = machine.record
+        self._published_record = machine.record
         self._is_leader = False
         self._index_at_start = replica.applied_index
         self._is_confirmed = False
@@ -66,7 +66,9 @@ class MetaPublisher:
 
     def initial_messages(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
         """Return the messages to send to a router that has just connected with this version of the record."""
-        messages = [(Msg.META, encode(self._published))] if self._published.version > known_version else []
+        messages = (
+            [(Msg.META, encode(self._published_record))] if self._published_record.version > known_version else []
+        )
         if self._is_confirmed:
             messages.append(self._heartbeat())
         return messages
@@ -74,11 +76,11 @@ class MetaPublisher:
     def after_turn(self) -> bool:
         """Publish the changes after an engine turn. Return whether the meta record has changed."""
         self._audit.append_new(self._machine.tenancy.audit)
-        changed = self._machine.version != self._published.version
+        changed = self._machine.version != self._published_record.version
         if changed:
             record = self._machine.record
-            self._broadcast(Msg.TENANTS, encode(delta_between(self._published, record)))
-            self._published = record
+            self._broadcast(Msg.TENANTS, encode(delta_between(self._published_record, record)))
+            self._published_record = record
         if self._replica.ready != self._is_leader or (not self._is_confirmed and self._has_caught_up()):
             self._is_leader, self._is_confirmed = self._replica.ready, True
             self._send_heartbeat()
@@ -100,13 +102,15 @@ class MetaPublisher:
     def _send_heartbeat(self) -> None:
         self._stop_timer()
         self._broadcast(*self._heartbeat())
-        self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._send_heartbeat)
+        self._timer = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
 
     def _heartbeat(self) -> tuple[Msg, bytes]:
-        version = self._published.version
+        version = self._published_record.version
         if self._is_leader:
             clocks = self._clocks
-            return Msg.BEAT, encode(Beat(version, self._routers(), clocks.wall_ms, int(clocks.unix_s() * 1000)))
+            return Msg.BEAT, encode(
+                MetaHeartbeat(version, self._router_count(), clocks.wall_ms, int(clocks.unix_s() * 1000))
+            )
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 
 

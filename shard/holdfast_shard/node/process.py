@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST, stamp_of
+from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.security.tls import Certificates, watch_certificates
@@ -22,7 +22,7 @@ from holdfast_shard.machine.meta_state.quota_shares import Report
 from holdfast_shard.raft.disk_errors import DiskError
 
 from ..formation import (
-    FRESH_FILE,
+    CATCHING_UP_MARKER_FILE,
     load_directory,
     note_caught_up,
     note_journal,
@@ -37,7 +37,7 @@ from .cluster.admission import ServerAdmission
 from .cluster.joins import JoinServer
 from .cluster.members import Members
 from .cluster.old_copies import OldCopy, WriteNumbers
-from .cluster.peers import DOWN_S, Peers
+from .cluster.peers import DOWN_AFTER_S, Peers
 from .control.controller import Controller
 from .control.eligibility import Eligibility
 from .control.executor import StepExecutor
@@ -51,7 +51,7 @@ from .replica_manager import ReplicaManager
 from .roles import Roles
 from .serving.requests import GroupRequest
 from .serving.service import GroupService, LevelCallback
-from .telemetry.readiness import why_incomplete, why_unready
+from .telemetry.readiness import why_not_voting, why_unready
 from .telemetry.status import is_compiled, status_of
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class Node:
             disk,
             synced=lambda: self.engine.journal.durable,
             identities=self.members.identities,
-            is_enabled=lambda: self.formation.requires >= HARDENED,
+            is_enabled=lambda: self.formation.requires >= HARDENED_LEVEL,
             publish=lambda body: self.peers.publish(Msg.WRITES, body),
             on_old_copy=self._on_fatal,
         )
@@ -155,7 +155,7 @@ class Node:
             clocks=self.clocks,
             on_connected=self._on_peer_connected,
             on_disconnected=self._on_peer_disconnected,
-            on_unfinished=lambda peer: self.engine.host.receiving(peer),  # noqa: PLW0108 - created below
+            on_unfinished=lambda peer: self.engine.host.on_partial_message(peer),  # noqa: PLW0108 - created below
             silence_s_min=config.election_max_s,
         )
         self.engine = EngineLoop(
@@ -163,8 +163,8 @@ class Node:
             number,
             environment,
             config=config,
-            fresh=disk.exists(FRESH_FILE),
-            stamp=self._stamp,
+            fresh=disk.exists(CATCHING_UP_MARKER_FILE),
+            stamp=self._current_stamp,
             on_messages=self.peers.send,
             on_results=lambda services: self.listener.flush_results(services),  # noqa: PLW0108 - created below
             on_progress=self._on_progress,
@@ -173,10 +173,10 @@ class Node:
         self._write_numbers.check()
         self.peers.on_message = self.engine.receive
         note_journal(disk)
-        if self.engine.journal.torn is not None:
+        if self.engine.journal.torn_tail is not None:
             log.warning(
                 "removed an incomplete record from the end of the journal",
-                extra={"torn": str(self.engine.journal.torn)},
+                extra={"torn": str(self.engine.journal.torn_tail)},
             )
         self.replica_manager = ReplicaManager(
             self.record, disk, self.engine, on_added=self._on_replica_added, on_removed=self._on_replica_removed
@@ -354,7 +354,7 @@ class Node:
 
     # Levels.
 
-    def _stamp(self) -> int:
+    def _current_stamp(self) -> int:
         unix_s = self.clocks.unix_s()
         stamp = stamp_of(unix_s)
         if not stamp:
@@ -420,7 +420,7 @@ class Node:
             self.engine.is_catching_up = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
-        elif self.engine.is_catching_up and self.formation.requires >= HARDENED:
+        elif self.engine.is_catching_up and self.formation.requires >= HARDENED_LEVEL:
             self.engine.note_caught_up_groups()
         if self.engine.has_urgent_usage:
             self.engine.has_urgent_usage = self._reporter.after_turn()
@@ -428,7 +428,7 @@ class Node:
     def _has_caught_up(self) -> bool:
         """Return whether this replacement has all the replicas that the lost disk had, and each of them may vote."""
         # The layout that "holdfast node replace" copied from the survivors may be older than that of the lost disk.
-        if self.formation.requires >= HARDENED and not self.executor.knows_layout:
+        if self.formation.requires >= HARDENED_LEVEL and not self.executor.knows_layout:
             return False
         replicas = self.engine.host.replicas.values()
         return not self.replica_manager.is_outdated(self.members.layout) and all(
@@ -509,7 +509,7 @@ class Node:
 
     def _publish_members(self, body: bytes) -> None:
         self.peers.publish(Msg.MEMBERS, body)
-        self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
+        self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED_LEVEL)
 
     def _on_nodes_changed(self) -> None:
         self.peers.sync_nodes()
@@ -520,9 +520,9 @@ class Node:
         view = self.controller.view
         return [peer for peer in self.peers.down_nodes() if view is not None and peer not in view.up]
 
-    def why_incomplete(self) -> str:
+    def why_not_voting(self) -> str:
         """Return why this node does not vote yet in all groups that want it, or an empty string if it does."""
-        return why_incomplete(self.record.node, self.members.layout)
+        return why_not_voting(self.record.node, self.members.layout)
 
     async def why_unready(self) -> str:
         """Return why stopping another node would not be safe yet, or an empty string if this node is ready."""
@@ -531,14 +531,14 @@ class Node:
             return "the node has not learned the current members yet"
         if behind := await why_unready(self.engine.host.replicas, self._voting_groups()):
             return behind
-        if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_S:
+        if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_AFTER_S:
             return "the node is connecting to the other nodes"  # Only they know which routers are missing.
         unreached = self.eligibility.why_unreached()
         return unreached and f"the node {unreached}"
 
     def is_cluster_down(self) -> bool:
         """Return whether this node's readiness depends on a group for which no connected node knows a leader."""
-        needed = [each.group for each in self.members.layout.groups] if self.why_incomplete() else self._voting_groups()
+        needed = [each.group for each in self.members.layout.groups] if self.why_not_voting() else self._voting_groups()
         return not self.eligibility.groups_with_leader().issuperset(needed)
 
     def _voting_groups(self) -> list[int]:

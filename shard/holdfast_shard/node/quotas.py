@@ -19,14 +19,14 @@ import msgspec
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
-from holdfast.protocol.levels import COORDINATING, SUPPORTED_LEVELS
+from holdfast.protocol.levels import COORDINATING_LEVEL, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.servers.links import Dialer
 from holdfast_shard.machine.meta_state.quota_shares import (
-    NOTHING,
+    ZERO_AMOUNTS,
     Amounts,
     Report,
     Usage,
@@ -41,13 +41,13 @@ from .cluster.members import Members
 from .serving.requests import GroupRequest
 from .serving.service import GroupService, Replica
 
-GATHER_S = 0.005
+BATCH_DELAY_S = 0.005
 """The time for which reports and quota shares are collected, so that several fit in one log entry."""
 RETRY_S = 1.0
 """The time after which a report or quota share that has had no effect is first sent again."""
 RETRY_MAX_S = 8.0
 """The limit up to which that time doubles. On a narrow link, repetitions would otherwise delay their own effect."""
-USES_PER_ENTRY_MAX = 2000
+USAGES_PER_ENTRY_MAX = 2000
 SHARES_PER_ROUND_MAX = 4000
 """The most shares that the balancer examines for sending at once, and that the reports in one log entry can change.
 A report can change the tenant's share in every group, and all tenants are reported when a group is added."""
@@ -111,7 +111,7 @@ class QuotaBalancer:
         self._on_link = on_link
         self._now = now
         self._is_leader = False
-        self._applied = 0
+        self._applied_index = 0
         self._connections: dict[int, Connection] = {}
         """The open connections to the other nodes, by node number."""
         self._leaders: dict[int, tuple[int, int]] = {}
@@ -135,9 +135,9 @@ class QuotaBalancer:
                 self._start()
             else:
                 self.close()
-        if self._is_leader and self._machine.applied_index != self._applied:
-            self._applied = self._machine.applied_index
-            self._wake(GATHER_S)
+        if self._is_leader and self._machine.applied_index != self._applied_index:
+            self._applied_index = self._machine.applied_index
+            self._wake(BATCH_DELAY_S)
 
     @property
     def is_leader(self) -> bool:
@@ -157,7 +157,7 @@ class QuotaBalancer:
     def _start(self) -> None:
         self.sync_nodes()
         self._on_leading()
-        self._wake(GATHER_S)
+        self._wake(BATCH_DELAY_S)
 
     def close(self) -> None:
         """Stop balancing and discard all state. The next leader receives full reports."""
@@ -179,7 +179,7 @@ class QuotaBalancer:
         """Accept a usage report from the local reporter or from another node."""
         for usage in report.uses:
             self._usages[(report.group, usage.tenant)] = usage
-        self._wake(GATHER_S)
+        self._wake(BATCH_DELAY_S)
 
     def _create_dialer(self, node: int) -> Dialer:
         formation, members = self._formation, self._members
@@ -199,7 +199,7 @@ class QuotaBalancer:
                 for role in decode_roles(body):
                     if role.node == node and role.ready and role.term >= self._leaders.get(role.group, (0, 0))[0]:
                         self._leaders[role.group] = (role.term, node)
-                self._wake(GATHER_S)
+                self._wake(BATCH_DELAY_S)
             elif kind == Msg.REFUSED and request_id == 0:
                 connection.abort(decode_refusal(body).error())
 
@@ -250,7 +250,7 @@ class QuotaBalancer:
     def _send_tenant_ids(self) -> None:
         """Send the tenant IDs to the nodes that do not vote in the meta group, which need them as metric labels."""
         machine = self._machine
-        if machine.level < COORDINATING:
+        if machine.level < COORDINATING_LEVEL:
             return
         for node, connection in self._connections.items():
             if node not in self._replica.voters and self._sent_id_versions.get(node) != machine.version:
@@ -284,13 +284,13 @@ class QuotaBalancer:
     def _send_shares(self, now: float) -> None:
         """Send each group the quota shares that its usage reports have not confirmed yet."""
         quota_shares = self._machine.quota_shares
-        unreported: set[tuple[int, int]] = set()
+        unconfirmed: set[tuple[int, int]] = set()
         for group in quota_shares.groups:
             to_send: list[QuotaShare] = []
             leader = self._node if self._leads_here(group) else self._leaders.get(group)
-            for quota_share in islice(quota_shares.unreported(group), self._tenants_per_round()):
+            for quota_share in islice(quota_shares.unconfirmed_shares(group), self._tenants_per_round()):
                 key = (group, quota_share.tenant)
-                unreported.add(key)
+                unconfirmed.add(key)
                 if self._can_reach_leader(group) and _start_attempt(
                     self._sent_shares, key, (quota_share.version, leader), now
                 ):
@@ -298,12 +298,12 @@ class QuotaBalancer:
             for start in range(0, len(to_send), SHARES_PER_REQUEST_MAX):
                 part = to_send[start : start + SHARES_PER_REQUEST_MAX]
                 self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=quota_share) for quota_share in part])
-        self._sent_shares = {key: sent for key, sent in self._sent_shares.items() if key in unreported}
-        if unreported:
+        self._sent_shares = {key: sent for key, sent in self._sent_shares.items() if key in unconfirmed}
+        if unconfirmed:
             self._wake(RETRY_S)
 
     def _tenants_per_round(self) -> int:
-        return min(max(SHARES_PER_ROUND_MAX // len(self._machine.quota_shares.groups), 1), USES_PER_ENTRY_MAX)
+        return min(max(SHARES_PER_ROUND_MAX // len(self._machine.quota_shares.groups), 1), USAGES_PER_ENTRY_MAX)
 
     def _leads_here(self, group: int) -> bool:
         service = self._services.get(group)
@@ -327,7 +327,7 @@ class QuotaBalancer:
 
 SCAN_S = 0.2
 """The interval at which the usage of all tenants in a group is scanned."""
-SCAN_SHARE = 0.02
+SCAN_CPU_FRACTION = 0.02
 """The fraction of a core that scans may use. The scan interval is extended to stay below it."""
 REPORT_GAP_S = 0.02
 """The minimum interval between two usage reports for one group. An exhausted quota share is reported within this
@@ -337,7 +337,7 @@ DEMAND_TTL_S = 1.0
 MINOR_CHANGE_DIVISOR = 16
 """Usage changes below 1/``MINOR_CHANGE_DIVISOR`` of a share are not reported, because each report costs a meta group
 entry."""
-USES_PER_REPORT_MAX = 1000
+USAGES_PER_REPORT_MAX = 1000
 
 
 class UsageReporter:
@@ -404,13 +404,13 @@ class UsageReporter:
                 self._report(group, tenants, started_at)
                 group.retain_tenants(tenants)
         if self._has_balancer:
-            self._schedule_scan(max(SCAN_S, (self._now() - started_at) / SCAN_SHARE))
+            self._schedule_scan(max(SCAN_S, (self._now() - started_at) / SCAN_CPU_FRACTION))
 
     def _report(self, group: _GroupUsageTracker, tenants: set[int] | list[int], now: float) -> None:
         group.next_report_at = now + REPORT_GAP_S
         usages = [usage for usage in (group.take_usage_change(tenant, now) for tenant in tenants) if usage is not None]
-        for start in range(0, len(usages), USES_PER_REPORT_MAX):
-            if not self._send(Report(group.number, usages[start : start + USES_PER_REPORT_MAX])):
+        for start in range(0, len(usages), USAGES_PER_REPORT_MAX):
+            if not self._send(Report(group.number, usages[start : start + USAGES_PER_REPORT_MAX])):
                 self._has_balancer = False
                 return
 
@@ -464,12 +464,12 @@ class _GroupUsageTracker:
 
     def take_usage_change(self, tenant: int, now: float) -> Usage | None:
         usage = self.machine.take_usage(tenant)
-        if usage.wanted != NOTHING:
+        if usage.wanted != ZERO_AMOUNTS:
             self._demand[tenant] = (now + DEMAND_TTL_S, usage.wanted)
-        until, wanted = self._demand.get(tenant, (now, NOTHING))
-        if wanted != NOTHING and until <= now:
+        until, wanted = self._demand.get(tenant, (now, ZERO_AMOUNTS))
+        if wanted != ZERO_AMOUNTS and until <= now:
             del self._demand[tenant]
-            wanted = NOTHING
+            wanted = ZERO_AMOUNTS
         usage = Usage(tenant, usage.version, usage.used, wanted)
         reported = self._reported.get(tenant)
         if reported is not None and _is_minor_change(reported, usage, self.machine.share_of(tenant)):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
-from holdfast.protocol.relay import REMEMBERED_S, RouterRecord, RouterState, decode_relayed, decode_router
+from holdfast.protocol.relay import ROUTER_RETENTION_S, RouterRecord, RouterState, decode_relayed, decode_router
 from holdfast.protocol.stream import Connection
 from holdfast.servers.connections import host_of
 
@@ -56,7 +56,7 @@ class Relay:
             self._departed[identity] = record
             if len(self._departed) > DEPARTED_MAX:
                 del self._departed[next(iter(self._departed))]
-            self._call_later(REMEMBERED_S, lambda: self._forget(record))
+            self._call_later(ROUTER_RETENTION_S, lambda: self._forget(record))
         self._broadcast_routers()
 
     def forward(self, body: bytes) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 WINDOW_BYTES_MIN: Final = 32 << 10
 """The window of a link on which the peer has confirmed nothing recently."""
 PIECES_PER_WINDOW: Final = 8
-QUEUE_S: Final = 0.2
+QUEUE_DELAY_S: Final = 0.2
 """The time beyond a round trip for which a confirmation widens the window. A full link queues data for that long."""
 
 
@@ -47,10 +47,10 @@ class BulkWindow:
         self._active_at = 0.0
         """The time at which a piece was last sent or confirmed."""
         self._round_trip_s = 0.0
-        self._recent: deque[tuple[float, int]] = deque()
+        self._recent_confirmations: deque[tuple[float, int]] = deque()
         """The (time, bytes) of the recent confirmations. `_recent_bytes` is their sum."""
         self._recent_bytes = 0
-        self._waiting: set[int] = set()
+        self._waiting_groups: set[int] = set()
         self._last_piece: dict[int, int] = {}
         """The `total_bytes` of each group's last piece. The waiting group with the lowest value sends first."""
 
@@ -58,14 +58,14 @@ class BulkWindow:
         """Return the size of the piece that `group` may send now, or 0. `pieces` are its unconfirmed pieces."""
         if pieces and now >= pieces[0].sent_at + self._timeout_s:
             return 0
-        since = now - self._round_trip_s - QUEUE_S
-        while self._recent and self._recent[0][0] < since:
-            self._recent_bytes -= self._recent.popleft()[1]
+        since = now - self._round_trip_s - QUEUE_DELAY_S
+        while self._recent_confirmations and self._recent_confirmations[0][0] < since:
+            self._recent_bytes -= self._recent_confirmations.popleft()[1]
         window = WINDOW_BYTES_MIN + self._recent_bytes
         size = window // PIECES_PER_WINDOW
         if self._sent_bytes - self._confirmed_bytes + size <= window:
             return size
-        self._waiting.add(group)
+        self._waiting_groups.add(group)
         if now >= self._active_at + self._timeout_s:
             self._confirmed_bytes = self._sent_bytes
             self._wake_waiting()
@@ -93,12 +93,12 @@ class BulkWindow:
         if not size:
             return
         self._active_at = now
-        self._recent.append((now, size))
+        self._recent_confirmations.append((now, size))
         self._recent_bytes += size
-        if self._waiting:
+        if self._waiting_groups:
             self._wake_waiting()
 
     def _wake_waiting(self) -> None:
-        for _, group in sorted([(self._last_piece.get(each, 0), each) for each in self._waiting]):
+        for _, group in sorted([(self._last_piece.get(each, 0), each) for each in self._waiting_groups]):
             self._wake(group)
-        self._waiting.clear()
+        self._waiting_groups.clear()

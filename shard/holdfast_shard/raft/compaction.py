@@ -123,8 +123,8 @@ class Compaction:
         self._size_at_snapshot = 0
         """The size in bytes of the part of the in-memory log that the newest snapshot covers."""
         self._size_at_job_start = 0
-        self.taken = 0
-        self.catching_up_from: Callable[[], list[int]] = list
+        self.snapshots_taken = 0
+        self.catch_up_indexes: Callable[[], list[int]] = list
         """The callback that returns the indices after which followers that are catching up need the log."""
         if self.snapshot is not None:
             machine.restore(self.snapshot.chunks())
@@ -133,7 +133,7 @@ class Compaction:
     def group(self) -> int:
         return self._replica.group
 
-    def anchor(self) -> tuple[int, int] | None:
+    def snapshot_position(self) -> tuple[int, int] | None:
         return (self.snapshot.index, self.snapshot.term) if self.snapshot else None
 
     def voters(self) -> VoterList:
@@ -183,7 +183,7 @@ class Compaction:
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
             return None
         self._size_at_job_start = self._replica.log.size_bytes - self._replica.log.bytes_after(index)
-        self.snapshot_transfer.forget_covered(index)
+        self.snapshot_transfer.drop_obsolete_incoming(index)
         voters = self._replica.log.config_at(index)
         writer = self.store.begin(index, term, voters if voters.index else None)
         self._job = SnapshotJob(self, writer, self._machine.export(), self._stopwatch)
@@ -191,7 +191,7 @@ class Compaction:
 
     def on_snapshot_written(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
-        self.taken += 1
+        self.snapshots_taken += 1
         self._size_at_snapshot = self._size_at_job_start
         self._compact_log(snapshot.index)
         if self._replica.leading:
@@ -204,14 +204,14 @@ class Compaction:
         log.drop_before(start)
         self._size_at_snapshot -= size_before - log.size_bytes
         if log.first_index > 1:
-            self._journal.release(self.group, log.first_index if start == index else log.first_index - 1)
+            self._journal.mark_compacted(self.group, log.first_index if start == index else log.first_index - 1)
 
     def lowest_needed_index(self, index: int) -> int:
         """Return the lowest index, up to `index`, that a learner has or that a snapshot in transit ends at.
 
         The entries after it are kept. A follower that is too far behind is ignored, and will need another snapshot.
         """
-        positions = self.catching_up_from()
+        positions = self.catch_up_indexes()
         if not positions:
             return index
         lowest = self._replica.log.tail_start(index, LOG_OVERRUN_FACTOR * self._limit_bytes())
@@ -245,7 +245,7 @@ class Compaction:
         """Release the journal's old entries after the leader's snapshot has replaced the state and the log."""
         assert self.snapshot is not None
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(self.snapshot.index)
-        self._journal.release(self.group, self.snapshot.index)
+        self._journal.mark_compacted(self.group, self.snapshot.index)
 
 
 class _Outgoing:
@@ -306,7 +306,7 @@ class SnapshotTransfer:
     # Leader side.
 
     def start_sending(self, peer: int) -> None:
-        """Start a transfer of the newest snapshot to `peer`. `pump` sends its chunks."""
+        """Start a transfer of the newest snapshot to `peer`. `send_chunks` sends its chunks."""
         snapshot = self._compaction.snapshot
         assert snapshot is not None, "a compacted log must have a snapshot"
         self._outgoing[peer] = _Outgoing(snapshot)
@@ -338,7 +338,7 @@ class SnapshotTransfer:
         if transfer is not None:
             self._replica.host.bulk_window(peer).confirm(transfer.pieces, transfer.sent, now)
 
-    def stepped_down(self) -> None:
+    def on_stepped_down(self) -> None:
         self._outgoing.clear()
 
     def cancel_sending(self, peer: int) -> None:
@@ -361,7 +361,7 @@ class SnapshotTransfer:
             self._send_chunk(peer, transfer.snapshot, transfer.sent - 1, 1)
         transfer.acknowledged_at_beat = transfer.acknowledged
 
-    def pump(self, peer: int, now: float) -> None:
+    def send_chunks(self, peer: int, now: float) -> None:
         """Send as many chunks to `peer` as flow control allows."""
         replica, config = self._replica, self._config
         if not replica.reachable(peer):
@@ -432,13 +432,14 @@ class SnapshotTransfer:
         replica, tombstone = self._replica, self._tombstone
         if self._loading is None:
             replica.send(
-                peer, NeedSnapshot(replica.group, replica.term, tombstone.index, tombstone.term, self.has_turn(now))
+                peer,
+                NeedSnapshot(replica.group, replica.term, tombstone.index, tombstone.term, self.try_take_turn(now)),
             )
         else:
             snapshot = self._loading.snapshot
             replica.send(peer, SnapshotProgress(replica.group, replica.term, snapshot.index, snapshot.size, False))
 
-    def has_turn(self, now: float) -> bool:
+    def try_take_turn(self, now: float) -> bool:
         """Return whether this replica may receive its first snapshot now.
 
         The files of a deleted replica of this group must be gone first, or the new snapshot would be deleted with them.
@@ -446,20 +447,22 @@ class SnapshotTransfer:
         host, group = self._replica.host, self._replica.group
         return not host.is_deleting(group) and host.snapshot_turn.claim(group, now)
 
-    def is_admitted(self, message: SnapshotChunk) -> bool:
-        return self._tombstone.admits(message.index, message.snapshot_term)
+    def covers_tombstone(self, message: SnapshotChunk) -> bool:
+        return self._tombstone.is_covered_by(message.index, message.snapshot_term)
 
     def on_chunk(self, peer: int, message: SnapshotChunk, now: float) -> None:
         replica = self._replica
         if not self._elections.follow(peer, message.term, now):
             return
-        if replica.is_loading or not (replica.has_state or (self.is_admitted(message) and self.has_turn(now))):
+        if replica.is_loading or not (
+            replica.has_state or (self.covers_tombstone(message) and self.try_take_turn(now))
+        ):
             self.request_snapshot(peer, now)
             return
         if self.is_stale(message):
             self._drop_incoming()
             # The leader's log contains every committed entry, so the logs match up to the commit index.
-            replica.durability.match(message.term, replica.log.commit_index)
+            replica.durability.record_match(message.term, replica.log.commit_index)
             replica.ack_due = True
             return
         incoming = self._get_or_start_incoming(message)
@@ -499,7 +502,7 @@ class SnapshotTransfer:
             self._incoming = _Incoming(identity, self._compaction.receive(*identity))
         return self._incoming
 
-    def forget_covered(self, index: int) -> None:
+    def drop_obsolete_incoming(self, index: int) -> None:
         """Discard a partly received snapshot if this replica has already applied `index` and no longer needs it."""
         if self._incoming is not None and self._incoming.identity[0] <= index:
             self._drop_incoming()
@@ -553,14 +556,14 @@ class SnapshotTransfer:
         replica.log.restart_at(index, snapshot.term)
         replica.engine.set_commit_index(index)
         replica.log.applied_index = index
-        replica.log.start_voters(self._compaction.voters())
+        replica.log.reset_voters(self._compaction.voters())
         replica.has_state = True
         replica.check_caught_up()
         replica.host.snapshot_turn.release(replica.group)
         replica.note_change()
-        replica.durability.installed(index)
+        replica.durability.on_snapshot_installed(index)
         # The leader may have changed meanwhile, but every later leader has the committed entries too.
-        replica.durability.match(replica.term, index)
+        replica.durability.record_match(replica.term, index)
         replica.ack_due = True
         self.installed += 1
         self._compaction.on_state_replaced()

@@ -27,12 +27,12 @@ REPLACES: Final = (
 )
 
 # The ranges are not Final, because mypyc leaves a final tuple of floats uninitialized.
-FIRST_WAIT_S = (0.1, 0.4)
+FIRST_WAIT_FRACTIONS = (0.1, 0.4)
 """The range of the delay before the first pre-vote after startup, as fractions of `election_min_s`."""
-RETRY = (0.3, 0.6)
+RETRY_FRACTIONS = (0.3, 0.6)
 """The range of the delay before a pre-vote request is repeated, as fractions of `election_min_s`."""
-BROKEN_RETRY = (0.08, 0.2)
-"""The shorter range that replaces `RETRY` while the connection to the leader is down.
+LEADER_LOST_RETRY_FRACTIONS = (0.08, 0.2)
+"""The shorter range that replaces `RETRY_FRACTIONS` while the connection to the leader is down.
 
 The first attempt may fail only because the other members have not noticed the failure yet.
 """
@@ -62,13 +62,13 @@ class Elections:
         """The last term in which this replica yielded to each peer."""
         self._voted_at = -1e9
         """The time of this replica's vote, for itself or for a peer, in an election whose result it does not know."""
-        self._voters: set[int] = set()
+        self._votes_received: set[int] = set()
         """The nodes that voted for this candidate in its current term."""
         self.handover: tuple[int, float] | None = None
         """The target node and the deadline of a leadership transfer in progress. Proposals are rejected during a
         transfer."""
         self._handover_sent = False
-        self.deadline = now if replica.voters == (replica.me,) else now + self._random_delay(FIRST_WAIT_S)
+        self.deadline = now if replica.voters == (replica.node_id,) else now + self._random_delay(FIRST_WAIT_FRACTIONS)
 
     def _random_delay(self, fractions: tuple[float, float]) -> float:
         return self._config.election_min_s * self._rng.uniform(*fractions)
@@ -78,7 +78,7 @@ class Elections:
         return shortest_s + (self._config.election_max_s - shortest_s) * self._rng.random()
 
     def _retry_delay(self) -> float:
-        return self._random_delay(BROKEN_RETRY if self._leader_lost else RETRY)
+        return self._random_delay(LEADER_LOST_RETRY_FRACTIONS if self._leader_lost else RETRY_FRACTIONS)
 
     # Events.
 
@@ -95,20 +95,20 @@ class Elections:
         replica = self._replica
         assert term >= replica.term
         if term == replica.term and replica.leading:
-            replica.refused += 1
+            replica.protocol_violations += 1
             return False
-        if term > replica.term or replica.followed != peer:
+        if term > replica.term or replica.cached_leader != peer:
             replica.engine.follow(peer, term, now)
             replica.note_change()
-            replica.followed = peer
+            replica.cached_leader = peer
         self.on_leader_message(now)
         return True
 
     def connected(self, now: float) -> None:
-        if self._replica.leader is None and not self._replica.leading and not self._awaits_result(now):
-            self.deadline = min(self.deadline, now + self._random_delay(FIRST_WAIT_S))
+        if self._replica.leader is None and not self._replica.leading and not self._awaits_election_result(now):
+            self.deadline = min(self.deadline, now + self._random_delay(FIRST_WAIT_FRACTIONS))
 
-    def leader_lost(self, now: float) -> None:
+    def on_leader_lost(self, now: float) -> None:
         """Schedule a pre-vote soon, because the leader disconnected or resigned. A random delay avoids split votes."""
         self._leader_lost = True
         replica = self._replica
@@ -119,13 +119,13 @@ class Elections:
     def role_changed(self, old: Role, new: Role, now: float) -> None:
         self.handover = None
         self._pre_vote_term = None
-        self._voters.clear()
+        self._votes_received.clear()
         if new is Role.LEADER:
             self._voted_at = -1e9
         else:
             self.deadline = max(self.deadline, now + self._random_timeout())
 
-    def _awaits_result(self, now: float) -> bool:
+    def _awaits_election_result(self, now: float) -> bool:
         """Return whether the election in which this replica has voted may still succeed."""
         return now - self._voted_at < self._config.election_min_s
 
@@ -154,7 +154,7 @@ class Elections:
 
     def _schedule_quorum_check(self, now: float) -> None:
         """Schedule a quorum check. On its next tick, PySyncObj steps down if no majority has responded recently."""
-        self.deadline = self._replica.next_check(now)
+        self.deadline = self._replica.next_quorum_check_at(now)
         if self.handover and now >= self.handover[1]:
             self.handover = None
             self._replica.note_change()
@@ -171,7 +171,7 @@ class Elections:
         # A repeated request continues the same pre-vote, because the responses of distant peers are still in flight.
         if self._pre_vote_term != replica.term or now >= self._pre_votes_expire_at:
             self._pre_vote_term = replica.term
-            self._pre_votes = {replica.me}
+            self._pre_votes = {replica.node_id}
             self._pre_votes_expire_at = now + self._config.election_min_s
         log = replica.log
         for peer in replica.peers:
@@ -184,7 +184,7 @@ class Elections:
             self._campaign(now)
 
     def _campaign(self, now: float) -> None:
-        self._voters.clear()
+        self._votes_received.clear()
         self.vote_given(now)
         self._replica.engine.campaign(now)
 
@@ -199,7 +199,7 @@ class Elections:
                 # waiting.
                 self.deadline = now
             return
-        if self._awaits_result(now) or (self.has_live_leader(now) and self._replica.leader != peer):
+        if self._awaits_election_result(now) or (self.has_live_leader(now) and self._replica.leader != peer):
             return
         if self._yields_to(peer, message):
             self._yielded_terms[peer] = self._replica.term
@@ -214,7 +214,7 @@ class Elections:
         replica, log = self._replica, self._replica.log
         if self._yielded_terms.get(peer) == replica.term:
             return False
-        is_better = (message.last_term, message.last_index, peer) > (log.last_term, log.last_index, replica.me)
+        is_better = (message.last_term, message.last_index, peer) > (log.last_term, log.last_index, replica.node_id)
         return is_better or self._pre_vote_term is None
 
     def _postpone_campaign(self, now: float) -> None:
@@ -245,11 +245,11 @@ class Elections:
         """Count a vote. PySyncObj does not detect duplicate votes, so pass it only one per voter and term."""
         is_candidate = self._replica.engine.role is Role.CANDIDATE and message.term == self._replica.term
         if is_candidate and peer in self._replica.peers and self.is_new_voter(peer):
-            self._voters.add(peer)
+            self._votes_received.add(peer)
             self._replica.engine.count_vote(peer, message.term, now)
 
     def is_new_voter(self, peer: int) -> bool:
-        return peer not in self._voters
+        return peer not in self._votes_received
 
     def on_term_notice(self, peer: int, message: TermNotice, now: float) -> None:
         """Do nothing, because receiving the notice has already made the replica adopt the higher term and schedule a
@@ -268,7 +268,7 @@ class Elections:
         if self._replica.leader == peer and not self._replica.leading:
             self._replica.engine.forget_leader()
             self._replica.note_change()
-            self.leader_lost(now)
+            self.on_leader_lost(now)
 
     # Leadership transfer.
 

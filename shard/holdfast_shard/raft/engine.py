@@ -154,7 +154,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
 
     _SyncObj__raftCommitIndex: int
 
-    def __init__(self, me: int, log: Log, callbacks: EngineCallbacks, quorum_s: float, now: float) -> None:
+    def __init__(self, node_id: int, log: Log, callbacks: EngineCallbacks, quorum_s: float, now: float) -> None:
         require_supported()
         _set_library_globals()
         _clock.now = now
@@ -163,7 +163,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.role = Role.FOLLOWER
         self._peers: set[int] = set()
         self._transport = _CallbackTransport(callbacks)
-        super().__init__(PeerNode(me), [], _configuration(log, quorum_s, self._on_state), transport=self._transport)
+        super().__init__(
+            PeerNode(node_id), [], _configuration(log, quorum_s, self._on_state), transport=self._transport
+        )
         self._SyncObj__needLoadDumpFile = False
 
     def _on_state(self, old: int, new: int) -> None:

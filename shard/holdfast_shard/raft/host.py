@@ -89,10 +89,10 @@ class MultiRaftHost(ReplicaHost):
         group that has no replica here."""
         self._journal = journal
         self._config = config
-        self._genesis = dict(members)
+        self._initial_voters = dict(members)
         self._rng = rng
         self._stopwatch = stopwatch
-        self._fresh = fresh
+        self._replaces_lost_disk = fresh
         self._last_turn_at = now
         self._uptime_s = 0.0
         self._write_times: deque[tuple[int, float]] = deque()
@@ -104,8 +104,8 @@ class MultiRaftHost(ReplicaHost):
         self._links: dict[int, PeerLink] = {}
         """The link to each node that has connected, whether or not it shares a group with this one."""
         self._bulk_windows: dict[int, BulkWindow] = {}
-        self._awake: dict[int, Replica] = {}
-        self._unsynced: dict[int, Replica] = {}
+        self._replicas_to_step: dict[int, Replica] = {}
+        self._unsynced_replicas: dict[int, Replica] = {}
         """The replicas that may have writes that are not durable yet."""
         self._pending_acks: dict[int, Replica] = {}
         """The followers that may need to send an acknowledgement to their leader."""
@@ -121,7 +121,7 @@ class MultiRaftHost(ReplicaHost):
         self._next_beat_at = now
         self.applied: list[tuple[int, Applied]] = []
         """The (group, entry) pairs that were applied since the last `take_applied`, in order."""
-        self._replies: dict[int, dict[int, tuple[int, int, int]]] = {}
+        self._heartbeat_replies: dict[int, dict[int, tuple[int, int, int]]] = {}
         """The pending heartbeat responses, by peer and group.
 
         They are sent with this node's own heartbeats, because a separate message would cost both nodes an extra turn.
@@ -131,7 +131,7 @@ class MultiRaftHost(ReplicaHost):
         self._leader_count = 0
         """The number of groups that this node leads."""
         self.snapshot_turn = SnapshotTurn()
-        self._deleting: dict[int, tuple[int, SnapshotStore]] = {}
+        self._pending_deletions: dict[int, tuple[int, SnapshotStore]] = {}
         """For each deleted replica whose files still exist, the write number of its tombstone and its snapshots."""
         self._timer_deadlines: dict[int, float] = {}
         """The time of each group's valid entry in `_timers`."""
@@ -154,7 +154,8 @@ class MultiRaftHost(ReplicaHost):
         fresh: bool,
     ) -> Replica:
         replica = self.replicas[group] = Replica(
-            group, self.node, self._genesis.get(group, ()), self, machine, self._journal, stored, store, snapshot,
+            group, self.node, self._initial_voters.get(group, ()), self, machine, self._journal, stored, store,
+            snapshot,
             self._rng, self._config, self._stopwatch, now, fresh,
         )  # fmt: skip
         self._timer_deadlines[group] = replica.elections.deadline
@@ -177,13 +178,13 @@ class MultiRaftHost(ReplicaHost):
                 # Otherwise one of the group's first voters would start with an empty log.
                 self._journal.append_tombstone(group, 0, 0)
             return self._start_replica(
-                group, machine, self._journal.stored(group), snapshots, None, now, fresh=self._fresh
+                group, machine, self._journal.stored(group), snapshots, None, now, fresh=self._replaces_lost_disk
             )
         except Exception:
             self.halt()
             raise
 
-    def found_replica(self, group: int, machine: StateMachine, snapshots: SnapshotStore, now: float) -> Replica:
+    def bootstrap_replica(self, group: int, machine: StateMachine, snapshots: SnapshotStore, now: float) -> Replica:
         """Start one of the first replicas of a new group from its snapshot, which must list the voters.
 
         The replica votes at once even on a replacement node, because the lost disk has never had this group.
@@ -208,10 +209,10 @@ class MultiRaftHost(ReplicaHost):
         except Exception:
             self.halt()
             raise
-        self._deleting[group] = (write_number, replica.compaction.store)
-        for replicas in (self.replicas, self._awake, self._unsynced, self._pending_acks):
+        self._pending_deletions[group] = (write_number, replica.compaction.store)
+        for replicas in (self.replicas, self._replicas_to_step, self._unsynced_replicas, self._pending_acks):
             replicas.pop(group, None)
-        for replies in self._replies.values():
+        for replies in self._heartbeat_replies.values():
             replies.pop(group, None)
         del self._timer_deadlines[group]
         self._wake_times.pop(group, None)
@@ -219,10 +220,10 @@ class MultiRaftHost(ReplicaHost):
         self.applied = [pair for pair in self.applied if pair[0] != group]
 
     def _finish_deletions(self) -> None:
-        for group, (write_number, store) in list(self._deleting.items()):
+        for group, (write_number, store) in list(self._pending_deletions.items()):
             if write_number <= self._durable_write:
                 store.remove_all()
-                del self._deleting[group]
+                del self._pending_deletions[group]
 
     def set_learners(self, group: int, nodes: Iterable[int], now: float) -> None:
         """Make `nodes` the learners of a group that this node leads. Do nothing if it does not lead the group.
@@ -254,7 +255,7 @@ class MultiRaftHost(ReplicaHost):
             self._links[peer] = PeerLink(peer, self._rng)
         self._links[peer].connected()
         self._bulk_windows[peer] = BulkWindow(self._config.election_max_s, self._wake_if_present)
-        self._replies[peer] = {}
+        self._heartbeat_replies[peer] = {}
         for replica in self._replicas_with_peer(peer):
             replica.connected(peer, now)
 
@@ -263,7 +264,7 @@ class MultiRaftHost(ReplicaHost):
         if link is None or not link.up:
             return
         link.disconnected()
-        self._replies[peer].clear()
+        self._heartbeat_replies[peer].clear()
         for replica in self._replicas_with_peer(peer):
             replica.disconnected(peer, now)
 
@@ -298,9 +299,9 @@ class MultiRaftHost(ReplicaHost):
             # The message is not the cause: either the journal failed, or an invariant was about to be violated.
             self.halt()
             raise
-        return bool(self._awake or self.changed or link.outbox or link.needs_handshake)
+        return bool(self._replicas_to_step or self.changed or link.outbox or link.needs_handshake)
 
-    def receiving(self, peer: int) -> None:
+    def on_partial_message(self, peer: int) -> None:
         """Record that a part of a message has arrived from the connected `peer`."""
         self._links[peer].is_receiving = True
 
@@ -330,7 +331,7 @@ class MultiRaftHost(ReplicaHost):
                 continue
             index = replica.on_beat(peer, term, commit, sent_index, now)
             if index is not None and replica.durability.term_is_durable():
-                self._replies[peer][group] = (group, term, index)
+                self._heartbeat_replies[peer][group] = (group, term, index)
 
     def propose(self, group: int, payload: bytes, now: float) -> Proposal:
         """Append `payload` to the group's log in the current term, and return its position.
@@ -379,10 +380,10 @@ class MultiRaftHost(ReplicaHost):
         self._durable_write = write_number
         while self._write_times and self._write_times[0][0] <= write_number:
             self._write_times.popleft()
-        for group in list(self._unsynced):
+        for group in list(self._unsynced_replicas):
             if self.replicas[group].synced(write_number, now):
-                del self._unsynced[group]
-        if self._deleting:
+                del self._unsynced_replicas[group]
+        if self._pending_deletions:
             self._finish_deletions()
 
     def halt(self) -> None:
@@ -413,10 +414,10 @@ class MultiRaftHost(ReplicaHost):
                 self._run_timers(now)
             if now >= self._next_wake_at:
                 self._wake_sleeping(now)
-            if self._awake:
+            if self._replicas_to_step:
                 self._step_awake_replicas(now)
             if now >= self._next_beat_at:
-                self._next_beat_at = self.next_beat(now)
+                self._next_beat_at = self.next_heartbeat_at(now)
                 self._send_heartbeats()
         except Exception:
             self.halt()
@@ -453,7 +454,7 @@ class MultiRaftHost(ReplicaHost):
             self.wake(group)
 
     def _step_awake_replicas(self, now: float) -> None:
-        awake, self._awake = self._awake, {}
+        awake, self._replicas_to_step = self._replicas_to_step, {}
         for group, replica in awake.items():
             if replica.work(self.applied, now):
                 self.wake(group)
@@ -474,7 +475,7 @@ class MultiRaftHost(ReplicaHost):
         before it is due, together with the deadlines of other groups.
         """
         margin_s = 2 * self._config.heartbeat_s
-        return max(deadline, now) if deadline - now <= margin_s else self.next_beat(deadline - margin_s)
+        return max(deadline, now) if deadline - now <= margin_s else self.next_heartbeat_at(deadline - margin_s)
 
     def _check_disk(self, now: float) -> None:
         oldest = self._write_times[0][1] if self._write_times else now
@@ -493,15 +494,15 @@ class MultiRaftHost(ReplicaHost):
                 link.is_receiving = False
                 self._tolerate_late_beats(link, self._last_turn_at)
             leads = [
-                (replica.group, replica.term, replica.durable_commit, replica.replication.sent(peer))
+                (replica.group, replica.term, replica.durable_commit, replica.replication.last_sent_index(peer))
                 for replica in self.replicas.values()
                 if peer in replica.replication.progress
             ]
             if leads:
                 link.outbox.append(Beat(leads))
-            if self._replies[peer]:
-                link.outbox.append(BeatReply(list(self._replies[peer].values())))
-                self._replies[peer].clear()
+            if self._heartbeat_replies[peer]:
+                link.outbox.append(BeatReply(list(self._heartbeat_replies[peer].values())))
+                self._heartbeat_replies[peer].clear()
 
     def _tolerate_late_beats(self, link: PeerLink, now: float) -> None:
         """Treat a peer as alive while its data arrives. A large entry can occupy a narrow link for seconds."""
@@ -515,7 +516,7 @@ class MultiRaftHost(ReplicaHost):
                 replica.elections.on_leader_message(now)
                 index = replica.durability.ackable_index(replica.term)
                 if index and replica.durability.term_is_durable():
-                    self._replies[peer][group] = (group, replica.term, index)
+                    self._heartbeat_replies[peer][group] = (group, replica.term, index)
 
     # Output.
 
@@ -562,12 +563,12 @@ class MultiRaftHost(ReplicaHost):
         return jobs
 
     @property
-    def wakeup(self) -> float:
+    def next_step_at(self) -> float:
         """The latest time at which `step` must be called next. It is in the past if work is pending.
 
         When that time comes, call `advance_uptime` and read this property again: the step may no longer be necessary.
         """
-        if self._awake:
+        if self._replicas_to_step:
             return self._last_turn_at
         deadline = min(self._next_beat_at, self._next_wake_at)
         if self._timers:
@@ -601,7 +602,7 @@ class MultiRaftHost(ReplicaHost):
 
     def wake(self, group: int) -> None:
         replica = self.replicas[group]
-        self._awake[group] = self._unsynced[group] = replica
+        self._replicas_to_step[group] = self._unsynced_replicas[group] = replica
         if not replica.leading:
             self._pending_acks[group] = replica
 
@@ -618,12 +619,12 @@ class MultiRaftHost(ReplicaHost):
         self.jobs.append(job)
 
     def is_deleting(self, group: int) -> bool:
-        return group in self._deleting
+        return group in self._pending_deletions
 
     def adjust_leader_count(self, delta: int) -> None:
         self._leader_count += delta
 
-    def next_beat(self, now: float, count: int = 1) -> float:
+    def next_heartbeat_at(self, now: float, count: int = 1) -> float:
         """Return the time of this node's `count`-th heartbeat after `now`. The result is at least half a heartbeat
         interval in the future."""
         period = self._config.heartbeat_s

@@ -20,15 +20,15 @@ from .disk import AppendFile, Disk, ReadFile
 from .disk_errors import DiskError, DiskFull, JournalFailed, JournalFull
 from .recovery import RecoveredGroup, Recovery, TornTail
 from .segments import (
-    CARRIED,
+    COMPACTED,
     ENTRY,
     HEADER,
     HEADER_BYTES,
-    KEPT,
-    RELEASE,
-    REPLACED,
+    LOG_KEPT,
+    LOG_REPLACED,
+    RELOCATED_ENTRY,
     SEGMENT,
-    START,
+    SNAPSHOT_START,
     SYNC_RECORD,
     TOMBSTONE,
     TRUNCATE,
@@ -44,14 +44,14 @@ from .segments import (
 
 SEGMENT_BYTES: Final = 64 << 20
 SEGMENT_BYTES_MAX: Final = 1 << 30
-CARRY_STEP_BYTES: Final = 64 << 10
-CARRY_STEP_FACTOR: Final = 4
-CARRY_STEP_RECORDS: Final = 100
+RELOCATE_STEP_BYTES: Final = 64 << 10
+RELOCATE_STEP_FACTOR: Final = 4
+RELOCATE_STEP_RECORDS: Final = 100
 """The maximum number of records that one append reads from an old segment, while that segment's live entries are being
 copied to the end of the journal (carried forward).
 
-Each append also reads only about `CARRY_STEP_BYTES`, or `CARRY_STEP_FACTOR` times its own size if that is more. A step
-then takes well under a millisecond, but copying is still faster than the journal grows.
+Each append also reads only about `RELOCATE_STEP_BYTES`, or `RELOCATE_STEP_FACTOR` times its own size if that is more. A
+step then takes well under a millisecond, but copying is still faster than the journal grows.
 """
 
 
@@ -62,7 +62,7 @@ GARBAGE_FACTOR: Final = 2
 most doubles the amount written."""
 
 
-def worth_carrying(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
+def is_worth_relocating(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
     """Return whether the journal holds enough garbage to justify copying the live entries out of its oldest segment."""
     if total_bytes <= SEGMENTS_KEPT * segment_bytes:
         return False
@@ -132,7 +132,7 @@ class LiveEntryScanner:
             if length < HEADER_BYTES or zlib.crc32(body, crc_seed(self.segment, self._offset)) != crc:
                 raise self._damage_error()
             offset, self._offset = self._offset, self._offset + length
-            if kind in (ENTRY, CARRIED):
+            if kind in (ENTRY, RELOCATED_ENTRY):
                 yield StoredEntry(group, index, term, block[start + HEADER_BYTES : start + length], offset)
             start += length
 
@@ -153,10 +153,10 @@ class Journal:
     def __init__(self, disk: Disk, segment_bytes: int, recovery: Recovery) -> None:
         self._disk = disk
         self._segment_bytes = segment_bytes
-        self.torn: TornTail | None = recovery.torn
+        self.torn_tail: TornTail | None = recovery.torn_tail
         """The torn tail that `open` removed from the end of the journal, if any. This data was incomplete and never
         acknowledged."""
-        self.appended = self.flushed = self.durable = recovery.last_number
+        self.appended = self.flushed = self.durable = recovery.last_write_number
         self.syncs = 0
         """The number of syncs since the journal was opened, not counting calls that had nothing to sync."""
         self._groups = recovery.groups
@@ -175,7 +175,7 @@ class Journal:
         self._scanner: LiveEntryScanner | None = None
         # The following attributes are shared with the thread that syncs.
         self._lock = threading.Lock()
-        self._sealed: list[AppendFile] = []
+        self._sealed_files: list[AppendFile] = []
         self._directory_synced = True
         self._pending_deletions: list[tuple[int, int]] = []
         """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
@@ -216,7 +216,7 @@ class Journal:
         """Return the term, vote and tombstone of a group that has no log here, so that a new replica continues from
         them."""
         log = self._groups.get(group) or GroupLog()
-        assert log.last == 0, "the group still has a log"
+        assert log.last_index == 0, "the group still has a log"
         return RecoveredGroup.of(log, [])
 
     # Appending.
@@ -227,13 +227,13 @@ class Journal:
         `index` must follow the group's last index. The journal keeps a reference to the payload until the next flush.
         """
         log = self._groups.get(group) or GroupLog()
-        if log.last:
-            assert index == log.last + 1, "log indices must be consecutive"
+        if log.last_index:
+            assert index == log.last_index + 1, "log indices must be consecutive"
         else:
             assert index > 0, "log indices must be positive"
             assert log.tombstone is None, "the log of a deleted replica must start with a snapshot"
         if self._scanner is not None:
-            self._carry_forward(self._scanner, max(CARRY_STEP_BYTES, CARRY_STEP_FACTOR * len(payload)))
+            self._relocate_live_entries(self._scanner, max(RELOCATE_STEP_BYTES, RELOCATE_STEP_FACTOR * len(payload)))
         write_number = self._append(ENTRY, group, index, term, payload)
         self._groups[group] = log
         log.append(index, term, self._segment, HEADER_BYTES + len(payload))
@@ -252,14 +252,14 @@ class Journal:
         log.term, log.voted_for = term, voted_for
         return write_number
 
-    def append_start(self, group: int, index: int, term: int) -> int:
+    def append_snapshot_start(self, group: int, index: int, term: int) -> int:
         """Record that the log now starts after a snapshot at (index, term). The existing log is discarded unless it
         contains that entry. The snapshot takes the place of a tombstone, which must admit it."""
         log = self._groups.get(group) or GroupLog()
         keeps_log = log.term_at(index) == term
-        write_number = self._append(START, group, index, term, KEPT if keeps_log else REPLACED)
+        write_number = self._append(SNAPSHOT_START, group, index, term, LOG_KEPT if keeps_log else LOG_REPLACED)
         self._groups[group] = log
-        log.start(index, kept=keeps_log)
+        log.restart_at_snapshot(index, kept=keeps_log)
         self._collect_garbage()
         return write_number
 
@@ -271,7 +271,7 @@ class Journal:
         """
         log = self._groups.get(group) or GroupLog()
         tombstone = log.tombstone
-        if tombstone is None or tombstone.admits(index, term):
+        if tombstone is None or tombstone.is_covered_by(index, term):
             tombstone = Tombstone(index, term)
         write_number = self._append(TOMBSTONE, group, tombstone.index, tombstone.term)
         self._groups[group] = log
@@ -279,13 +279,13 @@ class Journal:
         self._collect_garbage()
         return write_number
 
-    def release(self, group: int, index: int) -> None:
+    def mark_compacted(self, group: int, index: int) -> None:
         """Record that a durable snapshot covers the entries up to `index`, so that their segments can be deleted."""
         log = self._groups.get(group)
-        if log is None or min(index, log.last) <= log.released:
+        if log is None or min(index, log.last_index) <= log.compacted_index:
             return
-        self._append(RELEASE, group, index)
-        log.release(index)
+        self._append(COMPACTED, group, index)
+        log.mark_compacted(index)
         self._collect_garbage()
 
     def append_sync_record(self) -> int:
@@ -339,7 +339,7 @@ class Journal:
             target = self.flushed
             if target == self.durable:
                 return target
-            sealed = list(self._sealed)
+            sealed = list(self._sealed_files)
             file = self._file
             directory_synced, self._directory_synced = self._directory_synced, True
         finally:
@@ -363,7 +363,7 @@ class Journal:
 
     def _delete_obsolete_segments(self, sealed_count: int) -> None:
         with self._lock:
-            del self._sealed[:sealed_count]
+            del self._sealed_files[:sealed_count]
             obsolete = [segment for segment, write_number in self._pending_deletions if write_number <= self.durable]
             del self._pending_deletions[: len(obsolete)]
         for segment in obsolete:
@@ -377,7 +377,7 @@ class Journal:
             # If trimming fails, recovery removes the zeros at the next start.
             with suppress(DiskError):
                 self._file.trim()
-        for file in (*self._sealed, self._file):
+        for file in (*self._sealed_files, self._file):
             if file is not None:
                 file.close()
         self._failure = self._failure or "the journal is closed"
@@ -409,7 +409,7 @@ class Journal:
             raise self._record_failure(error) from error
         with self._lock:
             if self._file is not None:
-                self._sealed.append(self._file)
+                self._sealed_files.append(self._file)
             self._file = file
             self._directory_synced = False
         self._segment += 1
@@ -440,7 +440,7 @@ class Journal:
         if (
             self._scanner is None
             and self._segment_sizes
-            and worth_carrying(total_bytes, self._groups, self._segment_bytes)
+            and is_worth_relocating(total_bytes, self._groups, self._segment_bytes)
         ):
             oldest = next(iter(self._segment_sizes))
             name = segment_name(oldest)
@@ -453,12 +453,12 @@ class Journal:
         log = self._groups.get(group)
         return log is not None and log.is_stored_in(segment, index, term)
 
-    def _carry_forward(self, scanner: LiveEntryScanner, bytes_max: int) -> None:
+    def _relocate_live_entries(self, scanner: LiveEntryScanner, bytes_max: int) -> None:
         try:
-            for entry in scanner.step(bytes_max, CARRY_STEP_RECORDS):
-                self._append(CARRIED, entry.group, entry.index, entry.term, entry.payload)
+            for entry in scanner.step(bytes_max, RELOCATE_STEP_RECORDS):
+                self._append(RELOCATED_ENTRY, entry.group, entry.index, entry.term, entry.payload)
                 log = self._groups[entry.group]
-                log.carry(entry.index, self._segment, HEADER_BYTES + len(entry.payload))
+                log.relocate(entry.index, self._segment, HEADER_BYTES + len(entry.payload))
         except DiskError as error:
             raise self._record_failure(error) from error
         if scanner.done and self._scanner is scanner:

@@ -42,7 +42,7 @@ ENTRY_OVERHEAD_BYTES: Final = 160
 """The memory that an entry needs in addition to its command: the tuple, its integers and its write number."""
 
 
-def known_type(command: bytes) -> bool:
+def has_known_type(command: bytes) -> bool:
     """Return whether a command is a regular entry, a no-op or a well-formed CONFIG.
 
     PySyncObj's types 2 (membership change) and 3 (version change) are not accepted.
@@ -91,7 +91,7 @@ class Log:
         """The index of the last applied entry. The code that applies entries keeps it up to date."""
         self.on_vote: Callable[[], None] = lambda: None
         """The callback that runs after each write of a term or vote."""
-        self.vote_write = 0
+        self.vote_write_number = 0
         """The write number of the latest term and vote. Messages that depend on them must wait until it is durable."""
         self.on_truncate: Callable[[int], None] = lambda last: None
         """The callback that receives the new last index after each truncation."""
@@ -100,9 +100,9 @@ class Log:
         self._configs = [NO_VOTERS]
         entries = [(command, i, t) for i, t, command in recovered.entries] if recovered else []
         self._entries: list[Entry] = self._align_with_snapshot(entries, index, term)
-        if recovered is not None and recovered.released > index:
+        if recovered is not None and recovered.compacted_index > index:
             raise LogDamaged(
-                f"group {group}: entries up to {recovered.released} were compacted, but the newest readable"
+                f"group {group}: entries up to {recovered.compacted_index} were compacted, but the newest readable"
                 f" snapshot ends at {index}"
             )
         self.last_index = self._entries[-1][1]
@@ -123,7 +123,7 @@ class Log:
         # The node stopped after it installed a snapshot but before it recorded that in the journal. The snapshot
         # supersedes the journal's entries.
         if entries or index > 1:
-            self._journal.append_start(self._group, index, term)
+            self._journal.append_snapshot_start(self._group, index, term)
         return [anchor]
 
     @property
@@ -163,7 +163,7 @@ class Log:
             position -= 1
         return self._configs[position]
 
-    def start_voters(self, voters: VoterList) -> None:
+    def reset_voters(self, voters: VoterList) -> None:
         """Set the voters as of the snapshot that was just loaded, and read the CONFIG entries after that snapshot."""
         later = self.entries(self.commit_index + 1)
         self._configs = [voters, *[_voters_in(entry[0], entry[1]) for entry in later if entry[0][:1] == CONFIG]]
@@ -177,7 +177,7 @@ class Log:
             index -= 1
         return index
 
-    def durable_from(self, index: int, write_number: int) -> int:
+    def last_durable_index(self, index: int, write_number: int) -> int:
         """Scan forward from `index` and return the last index whose write number is at most `write_number`."""
         writes = self._write_numbers
         position = index - self._entries[0][1] + 1
@@ -188,7 +188,7 @@ class Log:
     def restart_at(self, index: int, term: int) -> None:
         """Restart the log at an installed snapshot. Keep later entries only if the log contains (index, term)."""
         assert index > self.commit_index
-        self._journal.append_start(self._group, index, term)
+        self._journal.append_snapshot_start(self._group, index, term)
         if self.term_at(index) == term:
             self.drop_before(index)
         else:
@@ -267,7 +267,7 @@ class Log:
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802 - the library's name
         assert term >= self.term, "the term must not decrease"
-        self.vote_write = self._journal.append_vote(self._group, term, voted_for)
+        self.vote_write_number = self._journal.append_vote(self._group, term, voted_for)
         self.term = term
         self.voted_for = voted_for
         self.on_vote()
@@ -302,27 +302,27 @@ class Durability:
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self.write = 0
+        self.synced_write_number = 0
         """The highest durable write number of the journal."""
         self.index = log.last_index
         self._matched = 0
         self._matched_term = 0
-        log.on_truncate = self.truncated
+        log.on_truncate = self.on_truncated
 
     def synced(self, write_number: int) -> bool:
         """Advance the durable index after a journal sync up to `write_number`. Return whether it advanced."""
-        self.write = write_number
-        durable_index = self._log.durable_from(self.index, write_number)
+        self.synced_write_number = write_number
+        durable_index = self._log.last_durable_index(self.index, write_number)
         has_advanced = durable_index > self.index
         self.index = durable_index
         return has_advanced
 
-    def truncated(self, last: int) -> None:
+    def on_truncated(self, last: int) -> None:
         """Lower the durable and match indices to `last` after a truncation, because the indices above it are reused."""
         self.index = min(self.index, last)
         self._matched = min(self._matched, last)
 
-    def match(self, term: int, index: int) -> None:
+    def record_match(self, term: int, index: int) -> None:
         """Record that the log matches the log of the leader of `term` up to `index`."""
         if term != self._matched_term:
             self._matched_term = term
@@ -330,7 +330,7 @@ class Durability:
         if index > self._matched:
             self._matched = index
 
-    def matched(self, term: int) -> int:
+    def match_index(self, term: int) -> int:
         """Return the index up to which the log is known to match the leader of `term`, or 0 if there is no match
         yet."""
         return self._matched if term == self._matched_term else 0
@@ -338,9 +338,9 @@ class Durability:
     def ackable_index(self, term: int) -> int:
         """Return the highest index that may be acknowledged in `term`. The log up to that index must be durable and
         known to match the log of that term's leader."""
-        return min(self.matched(term), self.index)
+        return min(self.match_index(term), self.index)
 
-    def installed(self, index: int) -> None:
+    def on_snapshot_installed(self, index: int) -> None:
         """Record that an installed snapshot has made everything up to `index` durable."""
         self.index = max(self.index, index)
 
@@ -362,4 +362,4 @@ class Durability:
 
     def term_is_durable(self) -> bool:
         """Return whether the current term and vote are durable, so that messages that depend on them may be sent."""
-        return self._log.vote_write <= self.write
+        return self._log.vote_write_number <= self.synced_write_number

@@ -49,13 +49,13 @@ class ReplicaHost(ABC):
     @abstractmethod
     def adjust_leader_count(self, delta: int) -> None: ...
     @abstractmethod
-    def next_beat(self, now: float, count: int = 1) -> float: ...
+    def next_heartbeat_at(self, now: float, count: int = 1) -> float: ...
 
 
 class Member:
     """The base class of `Replica`. The subclass must set `log`, `durability`, `engine` and `term`.
 
-    `me`, `voters` and `peers` are node numbers.
+    `node_id`, `voters` and `peers` are node numbers.
     """
 
     log: Log
@@ -63,9 +63,9 @@ class Member:
     engine: Engine
     term: int
 
-    def __init__(self, group: int, me: int, host: ReplicaHost, has_state: bool, fresh: bool) -> None:
+    def __init__(self, group: int, node_id: int, host: ReplicaHost, has_state: bool, replaces_lost_disk: bool) -> None:
         self.group: Final = group
-        self.me: Final = me
+        self.node_id: Final = node_id
         self.is_loading = False
         """Whether this replica is loading a snapshot from the leader. Its log must not change until that has ended, so
         it accepts no entries and does not campaign. It still votes, by the log that it has acknowledged."""
@@ -79,25 +79,25 @@ class Member:
         """Whether this replica is the leader. Compiled code reads this faster than the role of the Raft core."""
         self.ready = False
         """Whether this replica is the leader and has applied all entries from earlier terms."""
-        self.followed: int | None = None
+        self.cached_leader: int | None = None
         """The leader that this replica follows, or None if that must be read from the Raft core, which is slower.
         `note_change` resets it."""
         self.ack_due = False
         """Whether the leader is waiting for an acknowledgement. The index to acknowledge is determined only when the
         acknowledgement is sent."""
-        self.refused = 0
+        self.protocol_violations = 0
         """The number of messages that violated the protocol, such as unknown entry types or conflicts with committed
         entries."""
         self._host = host
         self._delayed_messages: list[tuple[int, int, GroupMessage]] = []
         """The (peer, connection, message) tuples that are waiting for the term and vote to become durable, in order."""
         self._needs_tick = False
-        self._replaces_lost_disk = fresh
+        self._replaces_lost_disk = replaces_lost_disk
 
     @property
     def leader(self) -> int | None:
         """The node number of the current leader, which may be this node, or None if the leader is unknown."""
-        return self.engine.leader if self.followed is None else self.followed
+        return self.engine.leader if self.cached_leader is None else self.cached_leader
 
     @property
     def may_vote(self) -> bool:
@@ -117,7 +117,7 @@ class Member:
         """
         if (
             self._replaces_lost_disk
-            and self.leader not in (None, self.me)
+            and self.leader not in (None, self.node_id)
             and self.log.term_at(self.commit_index) == self.term
         ):
             self._replaces_lost_disk = False
@@ -125,7 +125,7 @@ class Member:
     @property
     def is_voter(self) -> bool:
         """Whether this replica's own list names it. Otherwise it never campaigns."""
-        return self.me in self.voters
+        return self.node_id in self.voters
 
     @property
     def config_index(self) -> int:
@@ -184,10 +184,10 @@ class Member:
     def host(self) -> ReplicaHost:
         return self._host
 
-    def next_check(self, now: float) -> float:
+    def next_quorum_check_at(self, now: float) -> float:
         """Return the time of the next quorum check. Checks are aligned across groups, so that idle groups share
         turns."""
-        return self._host.next_beat(now, 2)
+        return self._host.next_heartbeat_at(now, 2)
 
     def request_tick(self) -> None:
         """Request a tick of the Raft core in the next step, to advance the commit index and check the quorum."""
@@ -195,7 +195,7 @@ class Member:
 
     def note_change(self) -> None:
         """Notify the driver that this replica's role, term, leader, readiness, voters or learners have changed."""
-        self.followed = None
+        self.cached_leader = None
         self._host.changed.add(self.group)
 
     def note_alive(self, peer: int, now: float) -> None:

@@ -50,7 +50,7 @@ class Reconfiguration:
 
     def set_learners(self, nodes: Iterable[int], now: float) -> None:
         """Replace the set of learners with those of `nodes` that may be learners."""
-        wanted = {node for node in nodes if self.may_learn(node)}
+        wanted = {node for node in nodes if self.may_be_learner(node)}
         for node in sorted(self.learners.keys() - wanted):
             self._drop_learner(node)
         for node in sorted(wanted - self.learners.keys()):
@@ -58,7 +58,7 @@ class Reconfiguration:
             self._replication.add_learner(node)
             self._replica.note_change()
 
-    def may_learn(self, node: int) -> bool:
+    def may_be_learner(self, node: int) -> bool:
         """Return whether `node` is not a voter, not even one whose removal is still uncommitted.
 
         If a voter received its own removal, it would no longer campaign. With the longest log it would not vote for
@@ -103,7 +103,7 @@ class Reconfiguration:
     def _state_refusal(self, present_index: int, version: int) -> str:
         replica = self._replica
         if not replica.leading:
-            return f"node {replica.me} is not the leader"
+            return f"node {replica.node_id} is not the leader"
         if self._elections.handover is not None:
             return "the leader is handing the group over"
         if not self.has_committed_in_term():
@@ -137,10 +137,10 @@ class Reconfiguration:
     def _voters_refusal(self, voters: set[int]) -> str:
         replica = self._replica
         if self.removes_leader(voters):
-            return f"node {replica.me} leads the group, and must hand it over before it is removed"
-        if self.is_too_different(voters):
+            return f"node {replica.node_id} leads the group, and must hand it over before it is removed"
+        if self.changes_several_voters(voters):
             return f"the voters must differ from {list(replica.voters)} by at most one node, got {sorted(voters)}"
-        behind = sorted(node for node in voters if node != replica.me and not self._replication.caught_up(node))
+        behind = sorted(node for node in voters if node != replica.node_id and not self._replication.caught_up(node))
         for node in behind:
             if node not in replica.voters:
                 return f"node {node} must first catch up as a learner"
@@ -150,7 +150,7 @@ class Reconfiguration:
 
     def removes_leader(self, voters: set[int]) -> bool:
         """Return whether `voters` omits the leader. PySyncObj would still count the leader towards every majority."""
-        return self._replica.me not in voters
+        return self._replica.node_id not in voters
 
-    def is_too_different(self, voters: set[int]) -> bool:
+    def changes_several_voters(self, voters: set[int]) -> bool:
         return len(voters.symmetric_difference(self._replica.voters)) > 1

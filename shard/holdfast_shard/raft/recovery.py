@@ -17,14 +17,14 @@ from .append_file import PREALLOCATED_BYTES
 from .disk import Disk
 from .disk_errors import DiskError
 from .segments import (
-    CARRIED,
+    COMPACTED,
     ENTRY,
     HEADER,
     HEADER_BYTES,
-    KEPT,
-    RELEASE,
+    LOG_KEPT,
+    RELOCATED_ENTRY,
     SEGMENT,
-    START,
+    SNAPSHOT_START,
     SYNC_RECORD,
     TOMBSTONE,
     TRUNCATE,
@@ -69,7 +69,7 @@ class RecoveredGroup:
     voted_for: int | None = None
     entries: list[tuple[int, int, bytes]] = field(default_factory=list)
     """The log entries as (index, term, payload), with consecutive indices."""
-    released: int = 0
+    compacted_index: int = 0
     """The index up to which the log was compacted. The replica must not start without a snapshot that covers this
     index."""
     tombstone: Tombstone | None = None
@@ -77,62 +77,65 @@ class RecoveredGroup:
 
     @staticmethod
     def of(log: GroupLog, entries: list[tuple[int, int, bytes]]) -> RecoveredGroup:
-        return RecoveredGroup(log.term, log.voted_for, entries, log.released, log.tombstone)
+        return RecoveredGroup(log.term, log.voted_for, entries, log.compacted_index, log.tombstone)
 
 
 @dataclass(slots=True)
-class _CarriedEntry:
+class _RelocatedEntry:
     term: int
     payload: bytes
     segment: int
 
 
-class _Replay:
-    """The state of one group during recovery. `entries` ends at `log.last`; earlier entries may be in `carried`."""
+class _GroupReplay:
+    """The state of one group during recovery.
 
-    __slots__ = ("carried", "entries", "log")
+    `entries` ends at `log.last`; earlier entries may be in `relocated_entries`.
+    """
+
+    __slots__ = ("entries", "log", "relocated_entries")
 
     def __init__(self) -> None:
         self.log = GroupLog()
         self.entries: list[tuple[int, int, bytes]] = []
-        self.carried: dict[int, _CarriedEntry] = {}
+        self.relocated_entries: dict[int, _RelocatedEntry] = {}
 
     def truncate(self, from_index: int) -> None:
         self.log.truncate(from_index)
         if self.entries:
             del self.entries[max(from_index - self.entries[0][0], 0) :]
-        self.carried = {index: entry for index, entry in self.carried.items() if index < from_index}
+        self.relocated_entries = {index: entry for index, entry in self.relocated_entries.items() if index < from_index}
 
-    def start(self, index: int, *, keeps_log: bool) -> None:
-        if index > self.log.released and not keeps_log:
+    def restart_at_snapshot(self, index: int, *, keeps_log: bool) -> None:
+        if index > self.log.compacted_index and not keeps_log:
             self.entries.clear()
-            self.carried.clear()
-        self.log.start(index, kept=keeps_log)
+            self.relocated_entries.clear()
+        self.log.restart_at_snapshot(index, kept=keeps_log)
 
     def delete(self, tombstone: Tombstone) -> None:
         self.entries.clear()
-        self.carried.clear()
+        self.relocated_entries.clear()
         self.log.delete(tombstone)
 
-    def carry(self, index: int, entry: _CarriedEntry) -> None:
-        first_index = self.entries[0][0] if self.entries else self.log.last + 1
-        if self.log.released < index < first_index:
-            self.carried[index] = entry
+    def add_relocated(self, index: int, entry: _RelocatedEntry) -> None:
+        first_index = self.entries[0][0] if self.entries else self.log.last_index + 1
+        if self.log.compacted_index < index < first_index:
+            self.relocated_entries[index] = entry
 
     def finish(self) -> int | None:
         """Drop the entries that a snapshot covers, and prepend the entries that were copied forward from older
         segments. Return the first missing index, if there is one."""
         log = self.log
-        first = self.entries[0][0] if self.entries else log.last + 1
-        if first <= log.released:
-            del self.entries[: log.released + 1 - first]
-        carried_indexes = range(log.released + 1, first)
-        missing = next((index for index in carried_indexes if index not in self.carried), None)
+        first = self.entries[0][0] if self.entries else log.last_index + 1
+        if first <= log.compacted_index:
+            del self.entries[: log.compacted_index + 1 - first]
+        relocated_indexes = range(log.compacted_index + 1, first)
+        missing = next((index for index in relocated_indexes if index not in self.relocated_entries), None)
         if missing is not None:
             return missing
-        carried = [(index, self.carried[index]) for index in carried_indexes]
-        self.entries[:0] = [(index, entry.term, entry.payload) for index, entry in carried]
-        log.prepend((index, entry.term, entry.segment, HEADER_BYTES + len(entry.payload)) for index, entry in carried)
+        relocated = [(index, self.relocated_entries[index]) for index in relocated_indexes]
+        self.entries[:0] = [(index, entry.term, entry.payload) for index, entry in relocated]
+        log.prepend((index, entry.term, entry.segment, HEADER_BYTES + len(entry.payload)) for index, entry in relocated)
         return None
 
 
@@ -141,9 +144,9 @@ class Recovery:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._replays: dict[int, _Replay] = {}
-        self.torn: TornTail | None = None
-        self.last_number = 0
+        self._replays: dict[int, _GroupReplay] = {}
+        self.torn_tail: TornTail | None = None
+        self.last_write_number = 0
         """The write number of the last valid record."""
         self._maybe_unsynced: deque[tuple[int, int, int]] = deque()
         """The (write number, segment, offset) of each record that may not have been synced, because no later record
@@ -195,7 +198,7 @@ class Recovery:
         size = len(data)
         crc_base = crc_seed(segment, 0)
         replays, maybe_unsynced = self._replays, self._maybe_unsynced
-        expected = self.last_number + 1
+        expected = self.last_write_number + 1
         if first and size >= HEADER_BYTES:
             expected = HEADER.unpack_from(data)[2]
         offset = 0
@@ -209,11 +212,11 @@ class Recovery:
             if kind == ENTRY:
                 replay = replays.get(group)
                 if replay is None:
-                    replay = replays[group] = _Replay()
+                    replay = replays[group] = _GroupReplay()
                 log = replay.log
-                if index != log.last + 1 and log.last:
+                if index != log.last_index + 1 and log.last_index:
                     raise JournalDamaged(
-                        segment_name(segment), offset, f"group {group}: entry {index} follows entry {log.last}"
+                        segment_name(segment), offset, f"group {group}: entry {index} follows entry {log.last_index}"
                     )
                 if log.tombstone is not None:
                     raise JournalDamaged(
@@ -227,7 +230,7 @@ class Recovery:
             while maybe_unsynced[0][0] <= synced:
                 maybe_unsynced.popleft()
             offset = end
-            self.last_number = expected
+            self.last_write_number = expected
             expected += 1
         return offset
 
@@ -237,23 +240,23 @@ class Recovery:
             return
         if kind == SYNC_RECORD:
             return
-        replay = self._replays.setdefault(group, _Replay())
+        replay = self._replays.setdefault(group, _GroupReplay())
         if kind == VOTE:
             replay.log.term, replay.log.voted_for = term, decode_vote(index)
         elif kind == TRUNCATE:
-            if index <= replay.log.released:
+            if index <= replay.log.compacted_index:
                 raise JournalDamaged(
                     segment_name(segment), offset, f"group {group}: committed entry {index} is truncated"
                 )
             replay.truncate(index)
-        elif kind == START:
-            replay.start(index, keeps_log=payload == KEPT)
-        elif kind == RELEASE:
-            replay.log.release(index)
+        elif kind == SNAPSHOT_START:
+            replay.restart_at_snapshot(index, keeps_log=payload == LOG_KEPT)
+        elif kind == COMPACTED:
+            replay.log.mark_compacted(index)
         elif kind == TOMBSTONE:
             replay.delete(Tombstone(index, term))
-        elif kind == CARRIED:
-            replay.carry(index, _CarriedEntry(term, payload, segment))
+        elif kind == RELOCATED_ENTRY:
+            replay.add_relocated(index, _RelocatedEntry(term, payload, segment))
         else:
             raise DiskError(
                 f"{segment_name(segment)}, byte {offset}: unknown record kind {kind!r}, written by another release"
@@ -266,12 +269,12 @@ class Recovery:
             raise DiskError(f"{segment_name(segment)}: {error}") from error
         if segment == self._segment_numbers[0]:
             for summary in summaries:
-                log = self._replays.setdefault(summary.group, _Replay()).log
-                log.term, log.voted_for, log.released, log.last = (
+                log = self._replays.setdefault(summary.group, _GroupReplay()).log
+                log.term, log.voted_for, log.compacted_index, log.last_index = (
                     summary.term,
                     summary.voted_for,
-                    summary.released,
-                    summary.last,
+                    summary.compacted_index,
+                    summary.last_index,
                 )
                 log.tombstone = summary.tombstone
         elif summaries != [replay.log.summary(group) for group, replay in sorted(self._replays.items())]:
@@ -282,7 +285,7 @@ class Recovery:
         segment = self._segment_numbers[position]
         name = segment_name(segment)
         later = self._segment_numbers[position + 1 :]
-        expected = self.last_number + 1
+        expected = self.last_write_number + 1
         removed_bytes = len(data) - offset
         highest_synced = highest_synced_write(data or self._disk.read(name), offset, segment, expected)
         for later_segment in later:
@@ -291,7 +294,7 @@ class Recovery:
             highest_synced = max(highest_synced, highest_synced_write(data, 0, later_segment, expected))
         if highest_synced >= expected or (position == 0 and offset == 0 and segment > 1):
             raise JournalDamaged(name, offset, f"record {expected} was synced but is now damaged or missing")
-        self.torn = TornTail(name, offset, removed_bytes)
+        self.torn_tail = TornTail(name, offset, removed_bytes)
         # Remove the newest segment first, so that after another crash the journal is still torn at the same place.
         for later_segment in reversed(later):
             self._disk.remove(segment_name(later_segment))

@@ -66,11 +66,11 @@ class Applier:
         self._machine = machine
         self._config = config
         self._stopwatch = stopwatch
-        self.runs = Durations()
+        self.durations = Durations()
         """The histogram of how long each call of `run` spent applying entries."""
-        self.recent_runs = recent_durations()
+        self.recent_durations = recent_durations()
 
-    def is_spent(self, bytes_left: int, deadline: float) -> bool:
+    def is_budget_exhausted(self, bytes_left: int, deadline: float) -> bool:
         """Return whether the step's budget is used up, so that applying must yield to the event loop."""
         return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= deadline)
 
@@ -103,12 +103,12 @@ class Applier:
             replica.log.applied_index = index
             out.append((replica.group, Applied(index, term, result, noop)))
             bytes_left -= len(command)
-            if index < limit and self.is_spent(bytes_left, deadline):
+            if index < limit and self.is_budget_exhausted(bytes_left, deadline):
                 break
         if self._stopwatch:
             took_s = self._stopwatch() - started_at
-            self.recent_runs.append(took_s)
-            self.runs.add(took_s)
+            self.recent_durations.append(took_s)
+            self.durations.add(took_s)
         return index < limit
 
 
@@ -118,7 +118,7 @@ class Replica(Member):
     def __init__(
         self,
         group: int,
-        me: int,
+        node_id: int,
         genesis: Sequence[int],
         host: ReplicaHost,
         machine: StateMachine,
@@ -130,14 +130,16 @@ class Replica(Member):
         config: ReplicaConfig,
         stopwatch: Callable[[], float] | None,
         now: float,
-        fresh: bool,
+        replaces_lost_disk: bool,
     ) -> None:
         """Start the replica from `snapshot` and `recovered`. `genesis` has the voters that the group was formed with.
 
         Without a snapshot, only one of those voters starts with an empty log, and only if it was never deleted.
         """
         tombstone = recovered.tombstone if recovered else None
-        super().__init__(group, me, host, snapshot is not None or (tombstone is None and me in genesis), fresh)
+        super().__init__(
+            group, node_id, host, snapshot is not None or (tombstone is None and node_id in genesis), replaces_lost_disk
+        )
         self._config = config
         self._now = now
         self._leadership: tuple[int, float | None] | None = None
@@ -147,18 +149,18 @@ class Replica(Member):
         """Whether this replica applies all committed entries without waiting for a full batch."""
         first_voters = VoterList(tuple(sorted(genesis)), 0, 0)
         self.compaction = Compaction(self, machine, journal, store, snapshot, first_voters, config, stopwatch)
-        self.log = Log(group, journal, recovered, self.compaction.anchor())
+        self.log = Log(group, journal, recovered, self.compaction.snapshot_position())
         self.log.on_vote = self._on_vote_written
         self.durability = Durability(self.log)
-        self.engine = Engine(me, self.log, self, config.election_min_s, now)
-        self.log.start_voters(self.compaction.voters() if self.has_state else NO_VOTERS)
+        self.engine = Engine(node_id, self.log, self, config.election_min_s, now)
+        self.log.reset_voters(self.compaction.voters() if self.has_state else NO_VOTERS)
         self._read_voters()
         self.log.on_config = self._on_voters_changed
         self.elections = Elections(self, config, rng, now)
         self.snapshot_transfer = SnapshotTransfer(self, self.compaction, self.elections, tombstone, config)
         self.follower = Follower(self, self.elections, self.snapshot_transfer)
         self.replication = Replication(self, self.snapshot_transfer, config)
-        self.compaction.catching_up_from = self.replication.catching_up_from
+        self.compaction.catch_up_indexes = self.replication.catch_up_indexes
         self.reconfiguration = Reconfiguration(self, self.elections, self.replication, self.snapshot_transfer)
         self.applier = Applier(self, machine, config, stopwatch)
         self.term = self.engine.term
@@ -224,10 +226,10 @@ class Replica(Member):
             "durable": self.durability.index,
             "log_bytes": self.log.size_bytes,
             "snapshot": self.compaction.snapshot.index if self.compaction.snapshot else 0,
-            "snapshots_taken": self.compaction.taken,
+            "snapshots_taken": self.compaction.snapshots_taken,
             "snapshots_installed": self.snapshot_transfer.installed,
             "snapshots_refused": self.snapshot_transfer.refused,
-            "refused": self.refused,
+            "refused": self.protocol_violations,
             "lost_acknowledged": sorted(self.replication.diverged),
             "match": {peer: self.replication.match(peer) for peer in self.peers} if self._leadership else {},
         }
@@ -338,7 +340,7 @@ class Replica(Member):
         self._now = now
         self._connection_changed(peer)
         if self.leader == peer:
-            self.elections.leader_lost(now)
+            self.elections.on_leader_lost(now)
 
     def _connection_changed(self, peer: int) -> None:
         self.replication.connection_changed(peer)
@@ -350,7 +352,7 @@ class Replica(Member):
         self._now = now
         if self.durability.synced(write_number):
             self._host.wake(self.group)
-            if self.replication.voting:
+            if self.replication.voter_progress:
                 self.replication.on_durable_advanced(now)
             else:
                 self._needs_tick = True  # a sole voter commits without acknowledgements
@@ -367,7 +369,7 @@ class Replica(Member):
         if now >= self.elections.deadline:
             self._now = now
             if self.leading:
-                self.replication.note_commit(now)
+                self.replication.sample_commit_index(now)
                 self.reconfiguration.review_learners(now)
             self.elections.on_deadline(now)
             self._host.wake(self.group)
@@ -396,7 +398,7 @@ class Replica(Member):
             if self.elections.handover is not None:
                 self.elections.hand_over_if_ready(self.replication.match(self.elections.handover[0]))
             if self.replication.progress:
-                send_at = self.replication.pump(now)
+                send_at = self.replication.send_pending(now)
                 if send_at < inf:
                     self._host.wake_at(self.group, send_at)
         return has_more
@@ -424,7 +426,7 @@ class Replica(Member):
 
     def _read_voters(self) -> None:
         self.voters = self.log.config.voters
-        self.peers = tuple([voter for voter in self.voters if voter != self.me])
+        self.peers = tuple([voter for voter in self.voters if voter != self.node_id])
         self.engine.set_peers(self.peers)
 
     def _on_voters_changed(self) -> None:
@@ -451,9 +453,9 @@ class Replica(Member):
             self._host.adjust_leader_count(-1)
             self._leadership = None
             self.ready = False
-            self.replication.stepped_down()
+            self.replication.on_stepped_down()
             self.reconfiguration.learners.clear()
-            self.snapshot_transfer.stepped_down()
+            self.snapshot_transfer.on_stepped_down()
 
     def became_leader(self) -> None:
         # The lease stopwatch starts in the next turn, which is guaranteed to be after the election was won.
@@ -464,4 +466,4 @@ class Replica(Member):
         self._host.wake(self.group)
 
     def matched(self, peer: int, index: int) -> None:
-        self.durability.match(self.term, index)
+        self.durability.record_match(self.term, index)

@@ -23,7 +23,7 @@ from typing import Final
 from .bulk_window import Piece
 from .compaction import SnapshotTransfer
 from .elections import Elections
-from .log import Entry, known_type
+from .log import Entry, has_known_type
 from .member import Member
 from .messages import Ack, Append, Count, NeedSnapshot, Reject
 from .settings import ReplicaConfig
@@ -64,16 +64,16 @@ class Progress:
     """
 
     __slots__ = (
-        "counted",
+        "bulk_pieces",
+        "counted_index",
         "in_flight",
         "in_flight_bytes",
         "is_voter",
         "last_response_at",
         "match",
         "next",
-        "pieces",
         "probing",
-        "snapshot_from",
+        "snapshot_index_min",
         "spare",
         "state",
     )  # fmt: skip
@@ -82,10 +82,10 @@ class Progress:
         self.is_voter = is_voter
         """Whether the follower is a voter. Otherwise it is a learner."""
         self.last_response_at = -inf
-        self.snapshot_from = 0
+        self.snapshot_index_min = 0
         """The lowest index of a snapshot for a follower without state, or 0 if it has not asked for one."""
         self.match = 0
-        self.counted = 0
+        self.counted_index = 0
         """The index up to which this follower counts towards commitment: `match`, capped at the leader's durable
         index."""
         self.next = next_index
@@ -96,7 +96,7 @@ class Progress:
         had the entry that it last acknowledged."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
-        self.pieces: deque[Piece] = deque()
+        self.bulk_pieces: deque[Piece] = deque()
         """The appends in flight that count as bulk data."""
 
     def restart(self, next_index: int) -> None:
@@ -106,7 +106,7 @@ class Progress:
         self.next = max(next_index, self.match + 1)
         self.in_flight.clear()
         self.in_flight_bytes = 0
-        self.pieces.clear()
+        self.bulk_pieces.clear()
 
     def acknowledged(self, index: int) -> None:
         self.match = max(self.match, index)
@@ -125,7 +125,7 @@ class Replication:
         self._config = config
         self.progress: dict[int, Progress] = {}
         """The progress of each follower. Empty unless this replica is the leader."""
-        self.voting: list[Progress] = []
+        self.voter_progress: list[Progress] = []
         """The progress of the followers that count towards a majority."""
         self._recent_commit = 0
         """A commit index from between a half and a whole election timeout ago."""
@@ -140,28 +140,28 @@ class Replication:
         last_index = self._replica.log.last_index
         self.progress = {peer: Progress(last_index, True) for peer in self._replica.peers}
         self._recent_commit = self._sampled_commit = last_index
-        self.refresh_voting()
+        self.refresh_voter_progress()
 
-    def stepped_down(self) -> None:
+    def on_stepped_down(self) -> None:
         self.progress.clear()
-        self.voting = []
+        self.voter_progress = []
         self.diverged.clear()
 
     # The set of followers.
 
-    def refresh_voting(self) -> None:
-        self.voting = [progress for progress in self.progress.values() if progress.is_voter]
+    def refresh_voter_progress(self) -> None:
+        self.voter_progress = [progress for progress in self.progress.values() if progress.is_voter]
 
     def add_learner(self, peer: int) -> None:
         self.progress[peer] = Progress(self._replica.log.last_index, False)
-        self.refresh_voting()
+        self.refresh_voter_progress()
 
     def forget(self, peer: int) -> None:
         """Stop sending to a learner or a removed voter."""
         del self.progress[peer]
         self.diverged.discard(peer)
         self._snapshot_transfer.cancel_sending(peer)
-        self.refresh_voting()
+        self.refresh_voter_progress()
 
     def voters_changed(self, now: float) -> None:
         """Follow the CONFIG entry that this leader has just appended. A removed voter is not sent that entry."""
@@ -171,12 +171,12 @@ class Replication:
                 self.forget(peer)
             elif not progress.is_voter and peer in peers:
                 progress.is_voter = True
-                self.refresh_voting()
+                self.refresh_voter_progress()
                 self.report_match(peer, progress, now)
         self.reset_spares()
         self._replica.request_tick()
 
-    def note_commit(self, now: float) -> None:
+    def sample_commit_index(self, now: float) -> None:
         """Update the commit index that `caught_up` compares with. The leader calls this at each quorum check."""
         self._checked_at = now
         if now >= self._sampled_at + self._config.election_min_s / 2:
@@ -196,7 +196,7 @@ class Replication:
         """Return whether this leader is writing a snapshot for `peer`, or `peer` is loading one."""
         return self.progress[peer].state is Sending.PREPARING or self._snapshot_transfer.is_delivered(peer)
 
-    def catching_up_from(self) -> list[int]:
+    def catch_up_indexes(self) -> list[int]:
         """Return the index of each snapshot in transit, and the match index of each learner that is not being sent
         one."""
         sent_to = self._snapshot_transfer.index_sent_to
@@ -210,7 +210,7 @@ class Replication:
         progress = self.progress.get(peer)
         return progress.match if progress else 0
 
-    def sent(self, peer: int) -> int:
+    def last_sent_index(self, peer: int) -> int:
         """Return the last index that was streamed to `peer`, or 0 while it is being probed or sent a snapshot."""
         progress = self.progress[peer]
         return progress.next - 1 if progress.state is Sending.STREAM else 0
@@ -229,7 +229,7 @@ class Replication:
 
     # Sending.
 
-    def pump(self, now: float) -> float:
+    def send_pending(self, now: float) -> float:
         """Send the pending entries. Return the time at which the entries delayed for spare followers are due, or
         inf."""
         last_index = self._replica.log.last_index
@@ -245,10 +245,10 @@ class Replication:
                     self._stream(peer, progress, last_index, now)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)
-            elif progress.state is Sending.PREPARING and self._snapshot_transfer.prepare(progress.snapshot_from):
+            elif progress.state is Sending.PREPARING and self._snapshot_transfer.prepare(progress.snapshot_index_min):
                 self._send_snapshot(peer, progress)
             if progress.state is Sending.SNAPSHOT:
-                self._snapshot_transfer.pump(peer, now)
+                self._snapshot_transfer.send_chunks(peer, now)
         return next_send_at
 
     def window_open(self, progress: Progress) -> bool:
@@ -268,11 +268,11 @@ class Replication:
                 return
             if progress.spare or progress.next <= replica.log.commit_index or progress.in_flight_bytes >= BURST_BYTES:
                 window = replica.host.bulk_window(peer)
-                allowance = window.allowance(replica.group, progress.pieces, now)
+                allowance = window.allowance(replica.group, progress.bulk_pieces, now)
                 if not allowance:
                     return
                 count, size = self._send_append(peer, progress.next, min(allowance, self._config.append_bytes), 1)
-                progress.pieces.append(window.add(replica.group, progress.next + count - 1, size, now))
+                progress.bulk_pieces.append(window.add(replica.group, progress.next + count - 1, size, now))
             else:
                 count, size = self._send_append(peer, progress.next, min(BURST_BYTES, self._config.append_bytes), 1)
             progress.next += count
@@ -327,15 +327,15 @@ class Replication:
         if progress is None:
             return
         if index > self._replica.log.last_index:
-            self._replica.refused += 1
+            self._replica.protocol_violations += 1
             return
         progress.last_response_at = now
         if index > progress.match:
             progress.spare = self._majority_has(index)
         if index > 0:
             progress.acknowledged(index)
-            if progress.pieces:
-                self._replica.host.bulk_window(peer).confirm(progress.pieces, index, now)
+            if progress.bulk_pieces:
+                self._replica.host.bulk_window(peer).confirm(progress.bulk_pieces, index, now)
             self._on_log_matched(peer, progress, now)
         elif progress.state is Sending.PROBE:
             progress.probing = False
@@ -350,7 +350,7 @@ class Replication:
         Spare followers are excluded so that the remaining followers always form a majority with the leader.
         """
         count = 1
-        for progress in self.voting:
+        for progress in self.voter_progress:
             if progress.match >= index and not progress.spare:
                 count += 1
         return self._replica.is_majority(count)
@@ -375,23 +375,23 @@ class Replication:
     def report_match(self, peer: int, progress: Progress, now: float) -> None:
         """Report a voter's match index to the Raft core, capped at the leader's own durable index."""
         replica = self._replica
-        progress.counted = replica.durability.cap_at_durable(progress.match)
-        replica.engine.acknowledged(peer, progress.counted, now)
+        progress.counted_index = replica.durability.cap_at_durable(progress.match)
+        replica.engine.acknowledged(peer, progress.counted_index, now)
         commit = replica.log.commit_index
-        if progress.counted > commit and self._majority_index() > commit:
+        if progress.counted_index > commit and self._majority_index() > commit:
             replica.request_tick()
 
     def _majority_index(self) -> int:
         """Return the highest index that a majority has. The Raft core is ticked only if that index exceeds the commit
         index."""
-        counted = sorted([progress.counted for progress in self.voting])
+        counted = sorted([progress.counted_index for progress in self.voter_progress])
         return counted[-(len(self._replica.voters) // 2)]
 
     def on_durable_advanced(self, now: float) -> None:
         """Recount the voters' acknowledgements after the leader's durable index has advanced, because they were
         capped at that index."""
         for peer, progress in self.progress.items():
-            if progress.match > progress.counted and progress.is_voter:
+            if progress.match > progress.counted_index and progress.is_voter:
                 self.report_match(peer, progress, now)
 
     def on_need_snapshot(self, peer: int, message: NeedSnapshot, now: float) -> None:
@@ -404,20 +404,20 @@ class Replication:
         # A snapshot of this term is newer than any entry of an earlier term.
         lowest = message.last_index if message.last_term == replica.term else 0
         if lowest > last_index:
-            replica.refused += 1
+            replica.protocol_violations += 1
             return
         replica.note_alive(peer, now)
         if progress.match:
             # The replica was deleted after its last acknowledgement.
-            progress.match = progress.counted = progress.snapshot_from = 0
+            progress.match = progress.counted_index = progress.snapshot_index_min = 0
             progress.restart(last_index)
             self.diverged.discard(peer)
             self.reset_spares()
         if message.ready:
-            progress.snapshot_from = max(progress.snapshot_from or last_index, lowest)
+            progress.snapshot_index_min = max(progress.snapshot_index_min or last_index, lowest)
             # A follower that asks after it has confirmed a whole snapshot has lost that snapshot.
             transfer = self._snapshot_transfer
-            if transfer.index_sent_to(peer) >= progress.snapshot_from and not transfer.is_delivered(peer):
+            if transfer.index_sent_to(peer) >= progress.snapshot_index_min and not transfer.is_delivered(peer):
                 transfer.on_beat_reply(peer, 0)
                 return
         self._snapshot_transfer.cancel_sending(peer)
@@ -460,8 +460,8 @@ class Follower:
     def on_append(self, peer: int, message: Append, now: float) -> None:
         replica = self._replica
         for _, command in message.entries:
-            if not known_type(command):
-                replica.refused += 1
+            if not has_known_type(command):
+                replica.protocol_violations += 1
                 return
         if not self._elections.follow(peer, message.term, now):
             return
@@ -496,7 +496,7 @@ class Follower:
         match = index + skipped
         new_entries = message.entries[match - message.previous_index :]
         if new_entries and self.would_truncate_committed(match):
-            self._replica.refused += 1
+            self._replica.protocol_violations += 1
             return
         if match > index:
             index, term = match, replica.log.entry(match)[2]
@@ -511,7 +511,7 @@ class Follower:
             for entry_term, command in new_entries:
                 match += 1
                 replica.log.add(command, match, entry_term)
-            replica.durability.match(message.term, match)
+            replica.durability.record_match(message.term, match)
             self.raise_commit(message.term, message.commit)
         self._replica.ack_due = True
 
@@ -541,7 +541,7 @@ class Follower:
             self._replica.log.setRaftCommitIndex(commit)
 
     def committable(self, term: int, commit: int) -> int:
-        return min(commit, self._replica.durability.matched(term))
+        return min(commit, self._replica.durability.match_index(term))
 
     def _reject(self, peer: int, message: Append) -> None:
         log = self._replica.log
@@ -567,7 +567,7 @@ class Follower:
         if replica.is_loading or not replica.has_state:
             self._snapshot_transfer.request_snapshot(peer, now)
             return None
-        matched = replica.durability.matched(term)
+        matched = replica.durability.match_index(term)
         if commit > replica.log.commit_index:
             self.raise_commit(term, commit)
         if sent_index > matched:
@@ -584,7 +584,7 @@ class Follower:
         ack_index = replica.durability.ackable_index(term)
         if not self._replica.ack_due and (term, ack_index) == self._acked:
             return None
-        if ack_index < replica.durability.matched(term) and (term, ack_index) == self._acked:
+        if ack_index < replica.durability.match_index(term) and (term, ack_index) == self._acked:
             # Wait for the pending sync. Until then, heartbeat responses show the leader that this replica is alive.
             return None
         self._replica.ack_due = False

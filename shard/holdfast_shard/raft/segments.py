@@ -23,13 +23,15 @@ SEGMENT: Final = b"HFRS"
 ENTRY: Final = b"HFRE"
 TRUNCATE: Final = b"HFRT"
 VOTE: Final = b"HFRV"
-START: Final = b"HFRB"
-RELEASE: Final = b"HFRR"
-CARRIED: Final = b"HFRC"
+SNAPSHOT_START: Final = b"HFRB"
+COMPACTED: Final = b"HFRR"
+RELOCATED_ENTRY: Final = b"HFRC"
 SYNC_RECORD: Final = b"HFRM"
 TOMBSTONE: Final = b"HFRD"
 
-_KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, SYNC_RECORD, TOMBSTONE})
+_KINDS: Final = frozenset(
+    {SEGMENT, ENTRY, TRUNCATE, VOTE, SNAPSHOT_START, COMPACTED, RELOCATED_ENTRY, SYNC_RECORD, TOMBSTONE}
+)
 _UNSYNCED_RECORDS_MAX: Final = 1 << 24
 """An upper bound on the number of records that are written between two syncs."""
 _WORK_FACTOR: Final = 16
@@ -38,10 +40,10 @@ segment's size."""
 SYNCED_UNKNOWN: Final = 1 << 63
 """The result of `highest_synced_write` when the search was abandoned. It is higher than any real write number."""
 
-KEPT: Final = b"\x01"
+LOG_KEPT: Final = b"\x01"
 """The payload of a START record when the log already contained the snapshot's last entry. It means that the entries
 after that one are kept."""
-REPLACED: Final = b"\x00"
+LOG_REPLACED: Final = b"\x00"
 
 _VERSION: Final = 1
 _VERSION_WITH_TOMBSTONES: Final = 2
@@ -67,7 +69,7 @@ class Tombstone:
     index: int
     term: int
 
-    def admits(self, index: int, term: int) -> bool:
+    def is_covered_by(self, index: int, term: int) -> bool:
         """Return whether a log that ends at (index, term) is at least as up to date as the deleted one."""
         return (term, index) >= (self.term, self.index)
 
@@ -79,9 +81,9 @@ class GroupSummary:
     group: int
     term: int
     voted_for: int | None
-    released: int
+    compacted_index: int
     """The index up to which entries may be missing, because a snapshot covers them."""
-    last: int
+    last_index: int
     """The last index of the log, or 0 if the log is empty."""
     tombstone: Tombstone | None = None
 
@@ -154,7 +156,7 @@ def encode_checkpoint(summaries: list[GroupSummary]) -> bytes:
     parts = [_CHECKPOINT.pack(_VERSION_WITH_TOMBSTONES if tombstones else _VERSION, len(summaries))]
     for s in summaries:
         voted_for = _NO_VOTE if s.voted_for is None else s.voted_for
-        parts.append(_GROUP.pack(s.group, s.term, voted_for, s.released, s.last))
+        parts.append(_GROUP.pack(s.group, s.term, voted_for, s.compacted_index, s.last_index))
     return b"".join(parts + tombstones)
 
 
@@ -173,8 +175,10 @@ def decode_checkpoint(payload: bytes) -> list[GroupSummary]:
         raise ValueError("the segment header has the wrong length")
     tombstones = {group: Tombstone(index, term) for group, index, term in _TOMBSTONE.iter_unpack(payload[end:])}
     summaries = [
-        GroupSummary(group, term, None if voted_for == _NO_VOTE else voted_for, released, last, tombstones.get(group))
-        for group, term, voted_for, released, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size : end])
+        GroupSummary(
+            group, term, None if voted_for == _NO_VOTE else voted_for, compacted_index, last, tombstones.get(group)
+        )
+        for group, term, voted_for, compacted_index, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size : end])
     ]
     if encode_checkpoint(summaries) != payload:
         raise ValueError("the tombstones in the segment header do not match its version or its groups")
@@ -226,17 +230,17 @@ class Run:
 class GroupLog:
     """The journal's bookkeeping for one group: its term, its vote and the locations of its live entries.
 
-    Invariants: `runs` are contiguous, ascending and cover exactly (released, last]. `released` never decreases,
-    except that a tombstone resets it and `last` to 0.
+    Invariants: `runs` are contiguous, ascending and cover exactly (released, last]. `compacted_index` never decreases,
+    except that a tombstone resets it and `last_index` to 0.
     """
 
-    __slots__ = ("_open_run", "last", "released", "runs", "term", "tombstone", "voted_for")
+    __slots__ = ("_open_run", "compacted_index", "last_index", "runs", "term", "tombstone", "voted_for")
 
     def __init__(self) -> None:
         self.term = 0
         self.voted_for: int | None = None
-        self.released = 0
-        self.last = 0
+        self.compacted_index = 0
+        self.last_index = 0
         """The last index of the log, or 0 before the first ENTRY or START record."""
         self.tombstone: Tombstone | None = None
         """The tombstone of the deleted replica, until a snapshot starts a new log."""
@@ -250,43 +254,43 @@ class GroupLog:
             run.last = index
             run.size_bytes += size_bytes
         else:
-            if self.last == 0:
-                self.released = index - 1
+            if self.last_index == 0:
+                self.compacted_index = index - 1
             self._open_run = Run(segment, index, index, term, size_bytes)
             self.runs.append(self._open_run)
-        self.last = index
+        self.last_index = index
 
     def term_at(self, index: int) -> int | None:
         return next((run.term for run in reversed(self.runs) if run.first <= index <= run.last), None)
 
     def truncate(self, from_index: int) -> None:
-        assert self.released < from_index, "released entries are committed and must not be truncated"
-        self._shrink_runs(self.released + 1, from_index - 1)
-        self.last = min(self.last, from_index - 1)
+        assert self.compacted_index < from_index, "released entries are committed and must not be truncated"
+        self._shrink_runs(self.compacted_index + 1, from_index - 1)
+        self.last_index = min(self.last_index, from_index - 1)
 
-    def start(self, index: int, *, kept: bool) -> None:
-        if index <= self.released:
+    def restart_at_snapshot(self, index: int, *, kept: bool) -> None:
+        if index <= self.compacted_index:
             return
         if kept:
-            self.release(index)
+            self.mark_compacted(index)
         else:
             self.runs.clear()
             self._open_run = None
-            self.released = self.last = index
+            self.compacted_index = self.last_index = index
             self.tombstone = None
 
     def delete(self, tombstone: Tombstone) -> None:
         """Replace the log with a tombstone. The term and the vote stay."""
         self.runs.clear()
         self._open_run = None
-        self.released = self.last = 0
+        self.compacted_index = self.last_index = 0
         self.tombstone = tombstone
 
-    def release(self, index: int) -> None:
-        index = min(index, self.last)
-        if index > self.released:
-            self.released = index
-            self._shrink_runs(index + 1, self.last)
+    def mark_compacted(self, index: int) -> None:
+        index = min(index, self.last_index)
+        if index > self.compacted_index:
+            self.compacted_index = index
+            self._shrink_runs(index + 1, self.last_index)
 
     def _shrink_runs(self, first: int, last: int) -> None:
         for run in self.runs:
@@ -299,7 +303,7 @@ class GroupLog:
         run = next((run for run in self.runs if run.first <= index <= run.last), None)
         return run is not None and run.segment == segment and run.term == term
 
-    def carry(self, index: int, segment: int, size_bytes: int) -> None:
+    def relocate(self, index: int, segment: int, size_bytes: int) -> None:
         """Record that the entry at `index` has been copied to `segment`."""
         position = next(position for position, run in enumerate(self.runs) if run.first <= index <= run.last)
         old = self.runs[position]
@@ -323,12 +327,12 @@ class GroupLog:
 
     def prepend(self, records: Iterable[tuple[int, int, int, int]]) -> None:
         """Insert entries, given as (index, term, segment, bytes), before the first run."""
-        later_runs, last = self.runs, self.last
+        later_runs, last = self.runs, self.last_index
         self.runs, self._open_run = [], None
         for record in records:
             self.append(*record)
         self.runs += later_runs
-        self.last, self._open_run = last, None
+        self.last_index, self._open_run = last, None
 
     def summary(self, group: int) -> GroupSummary:
-        return GroupSummary(group, self.term, self.voted_for, self.released, self.last, self.tombstone)
+        return GroupSummary(group, self.term, self.voted_for, self.compacted_index, self.last_index, self.tombstone)

@@ -340,7 +340,7 @@ class SnapshotStore:
             except SnapshotDamaged as error:
                 first_error = first_error or error
             else:
-                if tombstone is None or tombstone.admits(snapshot.index, snapshot.term):
+                if tombstone is None or tombstone.is_covered_by(snapshot.index, snapshot.term):
                     return snapshot
                 if first_error is None:
                     self.remove_all()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.job import _job, _orphans
 from holdfast.cli.job.foreground import Foreground
 from holdfast.cluster import Guardian
@@ -44,10 +44,10 @@ async def test_variables_are_added_to_inherited_environment(guardian: Guardian, 
 
 
 async def test_missing_or_unexecutable_command_gives_shell_exit_code(guardian: Guardian, tmp_path: Path) -> None:
-    with pytest.raises(Stop) as missing:
+    with pytest.raises(CommandError) as missing:
         await Foreground(["no-such-command"], {}, guardian).run()
     assert missing.value.code == Exit.NOT_FOUND
-    with pytest.raises(Stop) as forbidden:
+    with pytest.raises(CommandError) as forbidden:
         await Foreground([str(tmp_path)], {}, guardian).run()
     assert forbidden.value.code == Exit.CANNOT_RUN
 

@@ -66,7 +66,7 @@ def life_of_a_mark_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.raise_mark
 
     def raise_mark(self: LockTable, mark: Mark, value: int, until: int) -> None:
-        mark.until = mark.until and until
+        mark.expires_at = mark.expires_at and until
         real(self, mark, value, until)
 
     monkeypatch.setattr(LockTable, "raise_mark", raise_mark)
@@ -80,7 +80,7 @@ def mark_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def mark_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, LockTable, "raise_mark", LockTable, "touch", lambda self, lock: None)
+    during(monkeypatch, LockTable, "raise_mark", LockTable, "before_lock_change", lambda self, lock: None)
 
 
 @MUTANTS.add
@@ -122,7 +122,7 @@ def claims_out_of_order(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def new_claim_overtakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Claims, "claim", Backlog, "serve", lambda self: None)
+    during(monkeypatch, Claims, "claim", Backlog, "grant_freed_locks", lambda self: None)
 
 
 @MUTANTS.add
@@ -165,7 +165,7 @@ def folder_starved(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def file_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Tree, "is_awaited_below", lambda self, name: False)
+    monkeypatch.setattr(Tree, "has_waiting_descendant", lambda self, name: False)
 
 
 @MUTANTS.add
@@ -190,7 +190,7 @@ def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def stale_proclaim(monkeypatch: pytest.MonkeyPatch) -> None:
-    during(monkeypatch, Leases, "proclaim", Lock, "find_hold", lambda self, token: next(iter(self.holders), None))
+    during(monkeypatch, Leases, "set_metadata", Lock, "find_hold", lambda self, token: next(iter(self.holders), None))
 
 
 @MUTANTS.add
@@ -209,7 +209,7 @@ def repeated_write_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Dispatcher.apply
 
     def operate(self: Dispatcher, client: Client, stamped: Stamped) -> Answers:
-        client.tenant.account.writes += sum(seq in client.answers for seq in stamped.batch.seqs)
+        client.tenant.stats.writes += sum(seq in client.answers for seq in stamped.batch.seqs)
         return real(self, client, stamped)
 
     monkeypatch.setattr(Dispatcher, "apply", operate)

@@ -59,7 +59,7 @@ def clock_moves_back(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def base_counted_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     def reading_ms(self: BaseMachine, elapsed_ms: int) -> int:
-        return max(self.clock_ms, 2 * self.base_ms + elapsed_ms)
+        return max(self.clock_ms, 2 * self.term_start_ms + elapsed_ms)
 
     monkeypatch.setattr(BaseMachine, "clock_at", reading_ms)
 
@@ -92,7 +92,7 @@ def wait_deadline_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.enqueue
 
     def enqueue(self: LockTable, lock: Lock, waiter: Waiter) -> None:
-        waiter.until += 1 << 40
+        waiter.deadline += 1 << 40
         real(self, lock, waiter)
 
     monkeypatch.setattr(LockTable, "enqueue", enqueue)

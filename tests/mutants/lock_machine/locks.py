@@ -74,12 +74,12 @@ def clients_counted_for_all_tenants_together(monkeypatch: pytest.MonkeyPatch) ->
 
 @MUTANTS.add
 def permits_overdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable.fits
+    real = LockTable.is_compatible
 
     def fits(self: LockTable, lock: Lock, mode: int, permits: int) -> bool:
         return real(self, lock, mode, permits - 1 if mode == PERMITS else permits)
 
-    monkeypatch.setattr(LockTable, "fits", fits)
+    monkeypatch.setattr(LockTable, "is_compatible", fits)
 
 
 @MUTANTS.add
@@ -89,12 +89,12 @@ def another_capacity_taken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def readers_beside_a_writer(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable.fits
+    real = LockTable.is_compatible
 
     def fits(self: LockTable, lock: Lock, mode: int, permits: int) -> bool:
         return real(self, lock, mode, permits) or (mode == SHARED and lock.holders[0].mode == EXCLUSIVE)
 
-    monkeypatch.setattr(LockTable, "fits", fits)
+    monkeypatch.setattr(LockTable, "is_compatible", fits)
 
 
 @MUTANTS.add
@@ -116,7 +116,7 @@ def one_release_undoes_every_reentry(monkeypatch: pytest.MonkeyPatch) -> None:
         lock = self._lock_table.find(client.tenant, slot, name)
         hold = lock and lock.find_hold(token)
         if hold:
-            hold.count = 1
+            hold.acquire_count = 1
         return real(self, client, slot, name, token, on_behalf)
 
     monkeypatch.setattr(Release, "release", release)
@@ -152,7 +152,7 @@ def writer_starved(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def waiter_granted_after_its_lease_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LockTable, "has_wait_ended", lambda self, waiter: waiter.until <= self.clock)
+    monkeypatch.setattr(LockTable, "has_wait_ended", lambda self, waiter: waiter.deadline <= self.clock)
 
 
 @MUTANTS.add
@@ -160,8 +160,10 @@ def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.grant_next
 
     def pass_on(self: LockTable, lock: Lock) -> None:
-        if lock.queue is not None and lock.closed_until <= self.clock:
-            fitting = [key for key, waiter in lock.queue.items() if self.fits(lock, waiter.mode, waiter.permits)]
+        if lock.queue is not None and lock.delayed_until <= self.clock:
+            fitting = [
+                key for key, waiter in lock.queue.items() if self.is_compatible(lock, waiter.mode, waiter.permits)
+            ]
             if fitting:
                 lock.queue.move_to_end(fitting[0], last=False)
         real(self, lock)
@@ -175,7 +177,7 @@ def missed_grant_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def grant_ticket(self: LockTable, lock: Lock, waiter: Waiter) -> Hold:
         hold = real(self, lock, waiter)
-        waiter.lease.change -= 1
+        waiter.lease.change_number -= 1
         return hold
 
     monkeypatch.setattr(LockTable, "grant_ticket", grant_ticket)
@@ -205,9 +207,9 @@ def steal_leaves_the_change_number(monkeypatch: pytest.MonkeyPatch) -> None:
     real = LockTable.revoke
 
     def revoke(self: LockTable, hold: Hold, reason: int, text: str, until: int = 0) -> None:
-        change = hold.lease.change
+        change = hold.lease.change_number
         real(self, hold, reason, text, until)
-        hold.lease.change = change
+        hold.lease.change_number = change
 
     monkeypatch.setattr(LockTable, "revoke", revoke)
 
@@ -244,7 +246,7 @@ def stolen_hold_is_extended(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def ended_session_gets_its_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_void(self: LockTable, waiter: Waiter) -> bool:
-        return waiter.lease.end_reason != 0 or waiter.until <= self.clock
+        return waiter.lease.end_reason != 0 or waiter.deadline <= self.clock
 
     monkeypatch.setattr(LockTable, "has_wait_ended", is_void)
 
@@ -264,12 +266,12 @@ def cache_not_invalidated(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def acquired_beside_a_cacher(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = LockTable.fits
+    real = LockTable.is_compatible
 
     def fits(self: LockTable, lock: Lock, mode: int, permits: int) -> bool:
         return real(self, lock, mode, permits) or all(hold.mode == CACHE for hold in lock.holders)
 
-    monkeypatch.setattr(LockTable, "fits", fits)
+    monkeypatch.setattr(LockTable, "is_compatible", fits)
 
 
 @MUTANTS.add
@@ -318,13 +320,13 @@ def expired_waiter_counted_out_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def older_share_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Tenant.allot
+    real = Tenant.set_quota_share
 
     def allot(self: Tenant, quota_share: QuotaShare) -> None:
         self.version = -1
         real(self, quota_share)
 
-    monkeypatch.setattr(Tenant, "allot", allot)
+    monkeypatch.setattr(Tenant, "set_quota_share", allot)
 
 
 @MUTANTS.add

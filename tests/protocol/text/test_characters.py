@@ -8,7 +8,13 @@ import unicodedata
 import pytest
 
 from holdfast.protocol.text.character_tables import DECIMAL, NEVER_PRINTABLE, PRINTABLE
-from holdfast.protocol.text.characters import LATER, PYTHONS, decimal_in, is_version_dependent, printable_in
+from holdfast.protocol.text.characters import (
+    FUTURE_PYTHONS,
+    PYTHONS,
+    is_version_dependent,
+    pythons_where_decimal,
+    pythons_where_printable,
+)
 
 RUNNING = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -43,22 +49,28 @@ def test_table_of_unprintable_characters_covers_all_that_unicode_has_assigned():
         ("\u2ffc", "3.13"),
         ("\U0001fa77\U0001fae9", "3.14"),
         ("\U0001faea", "3.15"),
-        ("\U00050000", LATER),
+        ("\U00050000", FUTURE_PYTHONS),
     ],
 )
 def test_string_is_printable_in_every_python_version_that_knows_its_newest_character(text, oldest):
-    versions = (*PYTHONS, LATER)
-    assert printable_in(text) == versions[versions.index(oldest) :]
-    assert is_version_dependent(printable_in(text)) == (oldest != "3.11")
+    versions = (*PYTHONS, FUTURE_PYTHONS)
+    assert pythons_where_printable(text) == versions[versions.index(oldest) :]
+    assert is_version_dependent(pythons_where_printable(text)) == (oldest != "3.11")
 
 
 @pytest.mark.parametrize("character", ["\n", "\xa0", "\u200d", "\ud800", "\ue000", "\uffff", "\U0010ffff"])
 def test_every_python_version_rejects_a_string_with_a_character_that_is_never_printable(character):
-    assert printable_in(f"\U0001fa77{character}") == ()
+    assert pythons_where_printable(f"\U0001fa77{character}") == ()
 
 
 def test_digit_counts_as_decimal_starting_with_the_python_version_that_added_it():
-    assert decimal_in("70\u0661") == (*PYTHONS, LATER)
-    assert decimal_in("7\U00011f50") == (*PYTHONS[1:], LATER)
-    assert decimal_in("7\U00050000") == (LATER,)
-    assert decimal_in("") == decimal_in("7a") == decimal_in("\U00011f50\n") == decimal_in("\U0001fa77") == ()
+    assert pythons_where_decimal("70\u0661") == (*PYTHONS, FUTURE_PYTHONS)
+    assert pythons_where_decimal("7\U00011f50") == (*PYTHONS[1:], FUTURE_PYTHONS)
+    assert pythons_where_decimal("7\U00050000") == (FUTURE_PYTHONS,)
+    assert (
+        pythons_where_decimal("")
+        == pythons_where_decimal("7a")
+        == pythons_where_decimal("\U00011f50\n")
+        == pythons_where_decimal("\U0001fa77")
+        == ()
+    )

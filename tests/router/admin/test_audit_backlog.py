@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
-from holdfast.protocol.messages import Beat, Msg
+from holdfast.protocol.messages import MetaHeartbeat, Msg
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin import audit
@@ -28,7 +28,7 @@ class Router:
     def __init__(self) -> None:
         directory = Directory(lambda: 0.0)
         directory.apply_record(meta_of())
-        directory.on_beat(Beat(1, 1))
+        directory.on_beat(MetaHeartbeat(1, 1))
         self.submitted: list[int] = []
         self.told: asyncio.Queue[Outcome] = asyncio.Queue()
         self.auditor = Auditor(

@@ -16,7 +16,7 @@ from holdfast.protocol.frames import (
     SessionPage,
     SessionView,
 )
-from holdfast_router.admin.locks import HOLDERS_MAX, StateBefore, merge_states
+from holdfast_router.admin.locks import HOLDERS_MAX, PriorStateReader, merge_states
 from holdfast_router.meta.client import InternalClient
 
 SESSION = b"s" * 16
@@ -37,8 +37,8 @@ class Groups:
         return Answers(b"\0", [0], [0], {0: detail})
 
     @property
-    def state_before(self) -> StateBefore:
-        return StateBefore(
+    def state_before(self) -> PriorStateReader:
+        return PriorStateReader(
             cast(InternalClient, self), lambda: list(range(1, len(self.details) + 1)), lambda tenant, name: (1, 0)
         )
 

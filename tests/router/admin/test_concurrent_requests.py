@@ -10,7 +10,7 @@ import pytest
 from holdfast.errors import Overloaded
 from holdfast.protocol.admin.requests import AuditList, ListAudit
 from holdfast.protocol.changes import AuditFilter, AuditPage
-from holdfast.protocol.messages import Beat
+from holdfast.protocol.messages import MetaHeartbeat
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 from holdfast_router.admin import service
 from holdfast_router.admin.locks import LockAdmin
@@ -38,7 +38,7 @@ async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch
     monkeypatch.setattr(service, "REQUESTS_MAX", 2)
     directory, slow = Directory(lambda: 0.0), Slow()
     directory.apply_record(meta_of())
-    directory.on_beat(Beat(1, 1))
+    directory.on_beat(MetaHeartbeat(1, 1))
     admin_limiter = AdminLimiter(directory.quotas, lambda: 0.0)
     asked = Administration(
         directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, None, None, None, None, None

@@ -13,12 +13,12 @@ from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import HoldfastError, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Answers, Kind, Options, Status
 from holdfast.protocol.tenants import PLANS, KeyRole, Principal
-from holdfast_router.admin.locks import LockAdmin, StateBefore
+from holdfast_router.admin.locks import LockAdmin, PriorStateReader
 from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import InternalClient, MetadataClient
 from holdfast_router.operations import Caller, requests, sessions
 from holdfast_router.operations.local_transport import Answer
-from holdfast_router.operations.signed_text import SESSION, SessionKey, TextSigner
+from holdfast_router.operations.signed_text import SESSION_PREFIX, SessionKey, TextSigner
 from tests.support.tenants import key_of, key_text, tenant_of
 
 OK, GONE, SILENT = int(Status.OK), int(Status.LEASE_ENDED), -1
@@ -48,7 +48,7 @@ class Groups:
         return LockAdmin(
             cast(InternalClient, self),
             cast(MetadataClient, self),
-            StateBefore(cast(InternalClient, self), list, lambda tenant, name: (1, 0)),
+            PriorStateReader(cast(InternalClient, self), list, lambda tenant, name: (1, 0)),
             lambda: list(range(1, len(self.ends) + 1)),
             lambda tenant, name: (1, 0),
             AdminLimiter({}, lambda: 0.0),
@@ -101,7 +101,7 @@ async def test_partial_end_of_a_session_without_notes_has_unknown_outcome(
     core = SimpleNamespace(all_groups=lambda: groups, group=lambda number: groups[number - 1])
     signer = TextSigner("secret")
     operations = sessions.SessionOperations(lambda _: cast(ClientCore, core), signer, lambda _: PLANS["free"].quotas)
-    asked = requests.EndSession(session=signer.sign(1, SESSION, SessionKey(bytes(16), 1000)))
+    asked = requests.EndSession(session=signer.sign(1, SESSION_PREFIX, SessionKey(bytes(16), 1000)))
     with pytest.raises(error) as caught:
         await operations.end(Caller(Principal(1, "key", KeyRole.LOCKS), 0.0), asked)
     assert type(caught.value) is error

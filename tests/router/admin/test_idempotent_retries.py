@@ -12,10 +12,10 @@ from holdfast.protocol.changes import AuditRecord, Note
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, NotFound, OutcomeUnknown
 from holdfast.protocol.frames import Kind, decode_answer_list, decode_group_request, encode
 from holdfast.protocol.limits import CLIENT_IDLE_MS
-from holdfast.protocol.messages import Beat, GroupRecord, Msg, Refusal
+from holdfast.protocol.messages import GroupRecord, MetaHeartbeat, Msg, Refusal
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.tenants import KeyRole, Principal
-from holdfast_router.admin.locks import LockAdmin, StateBefore
+from holdfast_router.admin.locks import LockAdmin, PriorStateReader
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.client import InternalCall, InternalClient, MetadataClient
 from holdfast_router.meta.directory import Directory
@@ -57,10 +57,10 @@ class Service:
         loop = asyncio.get_running_loop()
         directory = Directory(loop.time)
         directory.apply_record(self.meta.record)
-        directory.on_beat(Beat(1, 1))
+        directory.on_beat(MetaHeartbeat(1, 1))
         internal = InternalClient(self._submit, loop.time)
         self.metadata.append(MetadataClient(internal, directory, self._draw))
-        state_before = StateBefore(internal, _groups, _place)
+        state_before = PriorStateReader(internal, _groups, _place)
         return LockAdmin(internal, self.metadata[-1], state_before, _groups, _place, None)
 
     def _draw(self, size: int) -> bytes:

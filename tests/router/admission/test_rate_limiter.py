@@ -162,7 +162,7 @@ async def test_task_cancelled_while_waiting_for_redis_leaves_nothing_in_flight(
     tenants = Tenants(in_flight=10)
     slow = Slow()
     monkeypatch.setattr(tenants.limiter, "_backend", slow)
-    monkeypatch.setattr(tenants.limiter, "_shared", slow)
+    monkeypatch.setattr(tenants.limiter, "_redis_limiter", slow)
     task = asyncio.create_task(tenants.limiter.admit(1, 1))
     while not slow.waiting:
         await asyncio.sleep(0)
@@ -205,11 +205,11 @@ def test_operations_in_flight_to_one_group_do_not_count_in_another() -> None:
 
 def test_unpaid_operations_are_limited_in_flight_and_cost_nothing_until_charged() -> None:
     limiter = Tenants(in_flight=30, held=40, waiters=5, sessions=5).limiter
-    assert limiter.admit_unpaid(1, 30, 1, priority=False)
-    assert not limiter.admit_unpaid(1, 1, 1, priority=False)
-    assert limiter.admit_unpaid(1, 19, 1, priority=True)
-    assert limiter.admit_unpaid(1, 1, 1, priority=True)
-    assert not limiter.admit_unpaid(1, 1, 1, priority=True)
+    assert limiter.admit_uncharged(1, 30, 1, priority=False)
+    assert not limiter.admit_uncharged(1, 1, 1, priority=False)
+    assert limiter.admit_uncharged(1, 19, 1, priority=True)
+    assert limiter.admit_uncharged(1, 1, 1, priority=True)
+    assert not limiter.admit_uncharged(1, 1, 1, priority=True)
     assert limiter.rate_limit_status(1).remaining == 200
-    limiter.charge_unpaid(1, 50)
+    limiter.charge_afterwards(1, 50)
     assert limiter.rate_limit_status(1).remaining == 150

@@ -179,10 +179,12 @@ async def test_lua_script_matches_python_model(server: RedisServer) -> None:
         before, took[step % 3] = took[step % 3], time.time() - clock.now
         doubt_s = before + took[step % 3] + 0.002
         assert abs(real.tokens - expected.tokens) <= 1 + row.rate * doubt_s
-        assert real.tokens + real.left == pytest.approx(expected.tokens + expected.left, abs=row.rate * doubt_s)
+        assert real.tokens + real.tokens_left == pytest.approx(
+            expected.tokens + expected.tokens_left, abs=row.rate * doubt_s
+        )
         assert real.booked_s == pytest.approx(expected.booked_s, abs=0.1 + 2 * doubt_s)
         assert real.booked_s <= BOOKED_S_MAX + (1 + 2 * row.burst) / row.rate
-        model.buckets[row.tenant].set(real.left, clock.now)
+        model.buckets[row.tenant].set(real.tokens_left, clock.now)
         await asyncio.sleep(0.005)
     await buckets.close()
 

@@ -29,7 +29,7 @@ class Router:
 
     def __init__(self, world, is_peer):
         self.world, self.listeners, self.side = world, {}, 0
-        self.me = RouterRecord(str(next(world.numbers)), "host", is_peer=is_peer)
+        self.own_record = RouterRecord(str(next(world.numbers)), "host", is_peer=is_peer)
         self.local = LocalLimiter(world.clock)
         self.limiter = RateLimiter(world.quotas, self.local)
         self.changed = lambda: self.local.set_routers(len(world.routers))
@@ -37,7 +37,7 @@ class Router:
             self.sharing = Sharing(world.quotas, self.local, self, world.clock, world.later)
 
     def others(self):
-        return [each.me for each in self.world.routers if each is not self]
+        return [each.own_record for each in self.world.routers if each is not self]
 
     def on_change(self, observer):
         self.changed = observer
@@ -48,12 +48,12 @@ class Router:
     def publish(self, notice, content, *, to=""):
         world, received = self.world, notice.decode(encode(content))
         for other in world.routers:
-            if other is not self and notice.name in other.listeners and to in ("", other.me.identity):
+            if other is not self and notice.name in other.listeners and to in ("", other.own_record.identity):
                 world.messages += 1
                 world.entries += len(content.used) if notice is REPORT else 0
                 if world.random.random() >= world.loss and self.side == other.side:
                     listener = other.listeners[notice.name]
-                    world.later(world.delay(), lambda listener=listener: listener(self.me.identity, received))
+                    world.later(world.delay(), lambda listener=listener: listener(self.own_record.identity, received))
 
     def send(self, operations=1, tenant=1):
         decision = self.limiter.ask(tenant, operations)

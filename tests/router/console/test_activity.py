@@ -60,9 +60,9 @@ async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
     tenants.used[2] = (7, 1, 0)
     for tenant in range(3):
         tenants.ask(tenant, 1)
-    await tenants.activity.watch_usage([2])
+    await tenants.activity.view_usage([2])
     assert tenants.activity.used(2) == (7, 1, 0)
-    await tenants.pass_by(activity.WATCHED_SAMPLES + activity.FULL_QUERY_EVERY)
+    await tenants.pass_by(activity.VIEWED_FOR_SAMPLES + activity.FULL_QUERY_EVERY)
     assert set(map(tuple, tenants.asked)) == {(2,), (0, 1, 2)}
     tenants.asked.clear()
     await tenants.pass_by(2 * activity.FULL_QUERY_EVERY)
@@ -78,13 +78,13 @@ async def test_history_is_kept_for_a_limited_number_of_tenants_including_those_b
     kept = [tenant for tenant in tenants.counts if tenants.points(tenant)]
     assert len(kept) == activity.TENANTS_KEPT
     late = next(tenant for tenant in tenants.counts if tenant not in kept)
-    await tenants.activity.watch_usage([late])
+    await tenants.activity.view_usage([late])
     await tenants.pass_by()
     tenants.ask(late, 3)
     await tenants.pass_by()
     last = tenants.points(late)[-1]
     assert last == Point(10, {"admitted": 3}, {}, (0, 0, 0), (0, 0, 0))
-    assert tenants.activity.history(late).since > 0
+    assert tenants.activity.history(late).complete_after > 0
     assert len([tenant for tenant in tenants.counts if tenants.points(tenant)]) == activity.TENANTS_KEPT
 
 
@@ -94,10 +94,10 @@ async def test_viewing_works_for_more_tenants_than_the_history_has_room_for() ->
     def known() -> int:
         return sum(tenants.activity.used(tenant) is not None for tenant in tenants.counts)
 
-    await tenants.activity.watch_usage(list(tenants.counts))
+    await tenants.activity.view_usage(list(tenants.counts))
     tenants.activity.sample()
     assert known() == len(tenants.counts)
-    await tenants.pass_by(activity.WATCHED_SAMPLES + 1)
+    await tenants.pass_by(activity.VIEWED_FOR_SAMPLES + 1)
     assert known() == activity.TENANTS_KEPT
 
 
@@ -115,7 +115,7 @@ async def test_history_of_deleted_tenant_is_removed() -> None:
 async def test_failures_in_the_groups_are_counted_once_from_the_first_query_on() -> None:
     tenants = Tenants(1)
     tenants.failures = {"timeouts": 1000}
-    await tenants.activity.watch_usage([0])
+    await tenants.activity.view_usage([0])
     for totals in ({"timeouts": 1002, "held": 5}, {"timeouts": 1001}, {"timeouts": 1003, "held": 5}):
         tenants.failures = totals
         await tenants.pass_by(2)

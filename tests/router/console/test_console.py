@@ -224,7 +224,7 @@ def test_queries_to_all_routers_are_limited_per_tenant() -> None:
 
 def test_routers_count_as_missing_if_no_node_relays_messages() -> None:
     peers = Peers("a")
-    coverage = Routers(peers, lambda: 3, lambda: 0.0).coverage(Gathered({peers.me: None}), True)
+    coverage = Routers(peers, lambda: 3, lambda: 0.0).coverage(Gathered({peers.own_record: None}), True)
     assert (coverage.responded, coverage.missing) == (1, 2)
 
 

@@ -15,7 +15,7 @@ from holdfast.protocol.messages import GroupRole, Msg, Refusal, decode_group_req
 from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.queues import (
     LIMIT_MAX,
-    NEAR_S,
+    NEARBY_RTT_S_MAX,
     QUEUE_BYTES_MAX,
     REQUESTS_IN_FLIGHT_MAX,
 )
@@ -39,8 +39,8 @@ def test_batches_arriving_while_window_is_full_are_sent_together() -> None:
         dispatch.submit(batch(request))
         group_requests += sent(dispatch)
     assert len(group_requests) == REQUESTS_IN_FLIGHT_MAX
-    answer(dispatch, group_requests[0], 2 * NEAR_S)
-    (gathered,) = sent(dispatch, 2 * NEAR_S)
+    answer(dispatch, group_requests[0], 2 * NEARBY_RTT_S_MAX)
+    (gathered,) = sent(dispatch, 2 * NEARBY_RTT_S_MAX)
     assert count_of(gathered) == 20
 
 

@@ -11,10 +11,10 @@ from holdfast_router.dispatch.group import POSTPONED_READ_ROWS, PROBE_S_MIN, RES
 from holdfast_router.dispatch.queues import (
     LIMIT_MAX,
     LIMIT_MIN,
-    MARGIN,
-    NEAR_S,
+    NEARBY_RTT_S_MAX,
     REQUESTS_IN_FLIGHT_MAX,
     WAIT_S_MAX,
+    WAIT_SAFETY_FACTOR,
 )
 from tests.router.dispatch.driver import answer, batch, filled, led, outcomes, requests_of, sent
 
@@ -27,8 +27,8 @@ def test_tenants_take_turns_regardless_of_backlog() -> None:
     for request in range(100):
         dispatch.submit(batch(request, tenant=1))
     dispatch.submit(batch(100, tenant=2))
-    answer(dispatch, group_requests[0], 2 * NEAR_S)
-    (group_request,) = sent(dispatch, 2 * NEAR_S)
+    answer(dispatch, group_requests[0], 2 * NEARBY_RTT_S_MAX)
+    (group_request,) = sent(dispatch, 2 * NEARBY_RTT_S_MAX)
     assert requests_of(group_request, dispatch).index(100) <= 1
 
 
@@ -80,7 +80,7 @@ def test_batch_that_would_miss_deadline_is_rejected_immediately_with_retry_after
     (out,) = dispatch.outcomes
     assert out.refusal is not None
     assert out.refusal.code == Code.OVERLOADED
-    lacks_ms = 80 - (80 - 5) / MARGIN
+    lacks_ms = 80 - (80 - 5) / WAIT_SAFETY_FACTOR
     assert lacks_ms <= out.refusal.retry_after_ms < lacks_ms + 10
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_router.dispatch.group import MEMORY_S, RESEND_RATIO, RESENDS_MIN, ResendBudget
+from holdfast_router.dispatch.group import RESEND_DECAY_S, RESEND_RATIO, RESENDS_MIN, ResendBudget
 
 
 def taken(budget: ResendBudget, now: float) -> int:
@@ -26,6 +26,6 @@ def test_budget_grows_by_tenth_of_sent_batches() -> None:
 def test_budget_decays_instead_of_accumulating() -> None:
     budget = ResendBudget()
     budget.count_sent(100_000, 0.0)
-    assert taken(budget, 20 * MEMORY_S) == RESENDS_MIN
-    assert not budget.take(20 * MEMORY_S)
-    assert 0.6 * RESENDS_MIN < taken(budget, 21 * MEMORY_S) < 0.7 * RESENDS_MIN
+    assert taken(budget, 20 * RESEND_DECAY_S) == RESENDS_MIN
+    assert not budget.take(20 * RESEND_DECAY_S)
+    assert 0.6 * RESENDS_MIN < taken(budget, 21 * RESEND_DECAY_S) < 0.7 * RESENDS_MIN

@@ -13,7 +13,7 @@ from holdfast_router.dispatch.groups import Groups
 from holdfast_router.dispatch.pacing import DELAY_S_MAX
 from holdfast_router.dispatch.queues import (
     COLLECT_S_MAX,
-    NEAR_S,
+    NEARBY_RTT_S_MAX,
     SMALL_REQUEST_OPERATIONS,
 )
 from holdfast_router.dispatch.records import PendingBatch
@@ -42,7 +42,7 @@ def test_small_writes_to_near_group_wait_for_response_and_share_one_request() ->
 @pytest.mark.parametrize(
     ("round_trip_s", "operations", "kind", "later_s"),
     [
-        pytest.param(2 * NEAR_S, 1, Msg.OPS, 0.0, id="distant group"),
+        pytest.param(2 * NEARBY_RTT_S_MAX, 1, Msg.OPS, 0.0, id="distant group"),
         pytest.param(0.001, SMALL_REQUEST_OPERATIONS, Msg.OPS, 0.0, id="large request"),
         pytest.param(0.001, 1, Msg.READ, 0.0, id="read"),
         pytest.param(0.001, 1, Msg.OPS, 1.5 * COLLECT_S_MAX, id="stuck request"),
@@ -64,7 +64,7 @@ def test_lost_response_does_not_delay_writes_after_a_later_response() -> None:
 
 def write(at: float, interval_s: float, *, operations: int = 1, time_left_s: float = 5.0) -> PendingBatch:
     made = batch(arrived=at, deadline=at + time_left_s, operations=operations)
-    made.interval_s = interval_s
+    made.write_interval_s = interval_s
     return made
 
 

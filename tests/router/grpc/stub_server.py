@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import cast
 
-from holdfast.protocol.messages import Beat, MetaRecord
+from holdfast.protocol.messages import MetaHeartbeat, MetaRecord
 from holdfast_router.grpc import GrpcServer
 from holdfast_router.meta.directory import Directory
 from holdfast_router.operations import Caller, Operations
@@ -75,7 +75,7 @@ class StubServer:
     def __init__(self) -> None:
         self.directory = Directory(lambda: 0.0)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(Beat(1, 1))
+        self.directory.on_beat(MetaHeartbeat(1, 1))
         self.failing = Failing(self.directory)
         self.is_ready = True
         self.front = GrpcServer(cast(Operations, self.failing), self.directory, lambda: self.is_ready)

@@ -192,7 +192,7 @@ async def test_cancelled_handler_can_send_final_chunk_while_write_buffer_is_full
     await loop.create_connection(lambda: connection, sock=mine)
     theirs.send(b"GET / HTTP/1.1\r\n\r\n")
     async with asyncio.timeout(10):
-        while connection.drained is None:
+        while connection.drain_waiter is None:
             await asyncio.sleep(0)
         connection.cancel()
         theirs.setblocking(False)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.errors import Forbidden, HoldfastError, Unauthenticated, Unavailable
-from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord, delta_between
+from holdfast.protocol.messages import MetaDelta, MetaHeartbeat, MetaRecord, delta_between
 from holdfast.protocol.security.api_keys import is_secret_of
 from holdfast.protocol.tenants import ApiKey, KeyRole, Principal, Tenant
 from holdfast_router.meta import directory as directory_module
@@ -32,7 +32,7 @@ def clock() -> Clock:
 def directory(clock: Clock) -> Directory:
     directory = Directory(clock)
     directory.apply_record(meta_of())
-    directory.on_beat(Beat(1, 3))
+    directory.on_beat(MetaHeartbeat(1, 3))
     return directory
 
 
@@ -97,15 +97,15 @@ def test_directory_is_fresh_only_while_leader_heartbeats_arrive(directory: Direc
         directory.check_fresh()
     directory.apply_record(meta_of(version=2))
     assert not directory.is_fresh, "a record may come from a follower that is cut off"
-    directory.on_beat(Beat(3, 1))
+    directory.on_beat(MetaHeartbeat(3, 1))
     assert not directory.is_fresh, "the directory has missed a change"
-    directory.on_beat(Beat(2, 1))
+    directory.on_beat(MetaHeartbeat(2, 1))
     directory.check_fresh()
 
 
 def test_directory_is_stale_until_a_heartbeat_matches_its_version(clock: Clock) -> None:
     directory = Directory(clock)
-    directory.on_beat(Beat(0, 1))
+    directory.on_beat(MetaHeartbeat(0, 1))
     assert not directory.is_fresh
     directory.apply_record(meta_of())
     assert not directory.is_fresh

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.errors import Unauthenticated
-from holdfast.protocol.messages import Beat, delta_between
+from holdfast.protocol.messages import MetaHeartbeat, delta_between
 from holdfast_router import metrics
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
 from holdfast_router.meta import _key_expiry, directory
@@ -27,7 +27,7 @@ class Router:
         self.elapsed_ms = self.clock_error_ms = 0
         self.directory = directory.Directory(lambda: self.elapsed_ms / 1000)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(Beat(1, 1))
+        self.directory.on_beat(MetaHeartbeat(1, 1))
         self.gone: dict[str, Exception] = {}
         self.directory.on_keys_invalid(self.gone.update)
 
@@ -68,7 +68,7 @@ async def test_key_expires_on_time_despite_one_wrong_clock_and_no_more_heartbeat
 ) -> None:
     errors_ms = {"router": 0, "leader": 0, "median": 0, wrong: error_ms}
     router.clock_error_ms = errors_ms["router"]
-    router.directory.on_beat(Beat(1, 1, NOW_MS + errors_ms["leader"], NOW_MS + errors_ms["median"]))
+    router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + errors_ms["leader"], NOW_MS + errors_ms["median"]))
     router.expire_at(NOW_MS + HOUR_MS)
     router.elapsed_ms = HOUR_MS - 1
     router.assert_valid()

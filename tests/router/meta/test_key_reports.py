@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.protocol.errors import Code, OutcomeUnknown
 from holdfast.protocol.frames import Answers, decode_group_request, encode
-from holdfast.protocol.levels import COORDINATING, DELEGATING
+from holdfast.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL
 from holdfast.protocol.messages import GroupRole, Refusal
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.usage import ADDRESSES_MAX, KEYS_PER_REPORT_MAX, RouterReport, decode_router_report
@@ -24,7 +24,7 @@ from tests.support.tenants import meta_of
 
 class Router:
     def __init__(self) -> None:
-        self.now, self.level, self.answers = 0.0, COORDINATING, True
+        self.now, self.level, self.answers = 0.0, COORDINATING_LEVEL, True
         self.sent: list[RouterReport] = []
         self.has_sent = asyncio.Event()
         self.directory = Directory(lambda: self.now)
@@ -59,10 +59,10 @@ async def router() -> AsyncIterator[Router]:
 
 
 async def test_nothing_is_sent_below_level_4_or_when_idle(router: Router) -> None:
-    router.level = DELEGATING
+    router.level = DELEGATING_LEVEL
     router.read(5)
     assert await router.report() == []
-    router.level = COORDINATING
+    router.level = COORDINATING_LEVEL
     router.read(2)
     assert await router.report() == await router.report() == [(1, 2)]
 

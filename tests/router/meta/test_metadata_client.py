@@ -18,8 +18,8 @@ from holdfast.protocol.changes import (
 )
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Kind, OperationBatch, Options, decode_group_request, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
-from holdfast.protocol.messages import Beat, GroupRole, Refusal
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, NEWEST
+from holdfast.protocol.messages import GroupRole, MetaHeartbeat, Refusal
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.audit import audited_indexes
 from holdfast_router.dispatch.records import Outcome, PendingBatch
@@ -40,7 +40,7 @@ class Meta:
         self.got: list[Change] = []
         self.directory = Directory(asyncio.get_running_loop().time)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(Beat(1, 1))
+        self.directory.on_beat(MetaHeartbeat(1, 1))
         self.metadata = MetadataClient(
             InternalClient(self._submit, lambda: 1.0),  # No pause of the machine can use up a short wait.
             self.directory,
@@ -56,7 +56,7 @@ class Meta:
     def _submit(self, group: int, batch: PendingBatch) -> None:
         (stamped,) = decode_group_request(b"\x91" + batch.body)
         assert (group, stamped.tenant, stamped.batch.kinds) == (0, 0, bytes([Kind.CHANGE]))
-        assert batch.deadline > batch.arrived > 0
+        assert batch.deadline > batch.arrived_at > 0
         self.got.append(decode_change(stamped.batch.options[0].change))
         reply = self.replies.pop(0)
         refusal = reply if isinstance(reply, Refusal) else None
@@ -84,7 +84,7 @@ async def test_change_with_unknown_outcome_is_resent_with_same_id() -> None:
     assert len(meta.got) == 3
 
 
-@pytest.mark.parametrize("level", [0, COORDINATING])
+@pytest.mark.parametrize("level", [0, COORDINATING_LEVEL])
 async def test_label_that_depends_on_python_version_is_rejected_below_level_5(level: int) -> None:
     meta = Meta(Changed(1, 1), level=level)
     with pytest.raises(InvalidArgument, match=r"U\+1FA77.*holdfast upgrade"):
@@ -98,7 +98,7 @@ async def test_label_that_depends_on_python_version_waits_until_level_is_known()
     making = asyncio.create_task(meta.metadata.apply(OPERATOR_ADMIN, "", SetTenant("tenant1", "Shop \U0001fa77")))
     await asyncio.sleep(0)
     assert meta.got == []
-    meta.roles = [GroupRole(0, 1, 1, True, HARDENED)]
+    meta.roles = [GroupRole(0, 1, 1, True, HARDENED_LEVEL)]
     assert await making == Changed(1, 1)
 
 
@@ -186,7 +186,7 @@ def test_exactly_the_operations_that_need_auditing_are_picked_from_a_batch() -> 
 
 
 async def test_overlap_is_rejected_below_level_6_without_reaching_the_log() -> None:
-    meta = Meta(level=HARDENED)
+    meta = Meta(level=HARDENED_LEVEL)
     with pytest.raises(Conflict, match="level 6 on: run 'holdfast upgrade'"):
         await meta.metadata.apply(OPERATOR_ADMIN, "", RotateKeyWithExpiry("old", "new", b"", b"", 1000))
     assert meta.got == []

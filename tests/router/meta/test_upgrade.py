@@ -60,7 +60,7 @@ _OLDER = Refusal(Code.CONFLICT, "router 10.0.0.1 does not know level 3")
 async def test_failed_upgrade_has_unknown_outcome_unless_nothing_changed(
     refuses: dict[tuple[int, Msg], Refusal | None], kind: type[HoldfastError], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upgrade, "RISE_S", 0.01)
+    monkeypatch.setattr(upgrade, "RAISE_LEVEL_TIMEOUT_S", 0.01)
     monkeypatch.setattr(upgrade, "RETRY_S", 0.001)
     with pytest.raises(HoldfastError, match=why) as raised:
         await Nodes(refuses).upgrade()

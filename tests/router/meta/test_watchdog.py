@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.protocol.messages import Beat
+from holdfast.protocol.messages import MetaHeartbeat
 from holdfast_router.meta.directory import Directory, MetaWatchdog
 from tests.support.tenants import meta_of
 
@@ -25,7 +25,7 @@ class Heard:
         self.watch = MetaWatchdog(self._directory)
 
     def beat(self, version: int = 1) -> None:
-        self._directory.on_beat(Beat(version, 1))
+        self._directory.on_beat(MetaHeartbeat(version, 1))
         self.watch.on_message()
 
 

@@ -39,7 +39,7 @@ class Router(Peer):
     def __init__(self, world: World) -> None:
         super().__init__(world, 1, 5000.0)
         self.core = ClientCore(self, self.clock, 5000.0, Random(1))
-        self.core.vouched = True
+        self.core.sessions_verified = True
         signer = TextSigner("secret")
         self.locks_of = LockOperations(lambda _: self.core, lambda _: self.core, signer, HoldSecrets("secret"))
         self.sessions_of = SessionOperations(lambda _: self.core, signer, lambda _: PLANS["unlimited"].quotas)

@@ -39,7 +39,7 @@ def take(key, value=b"mine", ttl_ms=60_000):
 
 
 def release(key, value=b"mine", steps=0):
-    key.steps += steps
+    key.lua_steps += steps
     if key.value != value:
         return False
     key.delete()

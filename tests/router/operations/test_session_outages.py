@@ -31,7 +31,7 @@ from holdfast_router.operations.requests import (
     ListSessions,
     Release,
 )
-from holdfast_router.operations.signed_text import SESSION, SessionKey
+from holdfast_router.operations.signed_text import SESSION_PREFIX, SessionKey
 from tests.router.routers import Node
 
 TTL_MS = 60_000
@@ -112,7 +112,9 @@ class Session:
     def rewrite(self, **fields):
         """Change the session's handle, to get one that another router could have issued."""
         signer = self.cluster.signer
-        self.text = signer.sign(1, SESSION, replace(signer.verify(1, SESSION, self.text, SessionKey), **fields))
+        self.text = signer.sign(
+            1, SESSION_PREFIX, replace(signer.verify(1, SESSION_PREFIX, self.text, SessionKey), **fields)
+        )
 
 
 @pytest.fixture(params=[2, pytest.param(3, marks=pytest.mark.long)], ids=["two groups", "three groups"])

@@ -6,8 +6,8 @@ import pytest
 
 from holdfast.protocol.limits import METADATA_BYTES_MAX, NAME_BYTES_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, KeyState, Locked
-from holdfast_router.resp.commands import FREE_ARGUMENTS, Context
-from holdfast_router.resp.names import key_of, lock_name, signalled_key
+from holdfast_router.resp.commands import UNCHARGED_ARGUMENTS, Context
+from holdfast_router.resp.names import key_of, lock_key_for_signal, lock_name
 from holdfast_router.resp.replies import OK, Double, Error, Refused, Status
 
 NOW_S = 1_800_000_000
@@ -179,12 +179,12 @@ def test_largest_sorted_set_can_get_a_ttl_but_not_another_member():
 
 def test_many_arguments_and_large_sets_are_charged_as_steps():
     context = context_of()
-    call(context, "EXISTS" + " k" * (FREE_ARGUMENTS - 1))
-    assert context.key.steps == 0
+    call(context, "EXISTS" + " k" * (UNCHARGED_ARGUMENTS - 1))
+    assert context.key.lua_steps == 0
     call(context, "ZADD k" + "".join(f" 1 {member}" for member in range(40)))
-    assert context.key.steps == 82 - FREE_ARGUMENTS
+    assert context.key.lua_steps == 82 - UNCHARGED_ARGUMENTS
     call(context, "ZCARD k")
-    assert context.key.steps == 82 - FREE_ARGUMENTS + 20
+    assert context.key.lua_steps == 82 - UNCHARGED_ARGUMENTS + 20
 
 
 def test_damaged_sorted_set_is_refused_and_can_be_deleted():
@@ -200,7 +200,7 @@ def test_writes_to_a_signal_list_are_ignored():
         call(context, line)
     assert (context.key.name, context.key.has_write) == (None, False)
     assert call(context, "DEL lock-signal:x lock:x") == 1
-    assert signalled_key(b"lock-signal:x") == context.key.name.encode()
+    assert lock_key_for_signal(b"lock-signal:x") == context.key.name.encode()
 
 
 def test_signal_list_cannot_be_taken_as_a_lock():

@@ -423,7 +423,7 @@ async def test_light_connection_waits_for_only_one_heavy_one():
         order.append(at)
 
     for heavy in pacers[:3]:
-        heavy.spend(pacing.HEAVY_STEPS + 1)
+        heavy.charge_steps(pacing.HEAVY_STEPS + 1)
         heavy.budget = pacers[3].budget
     await asyncio.gather(*map(take_turn, range(4)))
     assert order == [0, 3, 1, 2]

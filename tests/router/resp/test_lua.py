@@ -174,11 +174,13 @@ def test_values_of_a_script_are_freed_without_the_garbage_collector(script):
 
 def test_parsing_and_steps_are_counted_even_if_the_script_fails():
     cache, key = ScriptCache(), Key(KeyState())
-    parsed = [cache.prepare(1, [b"EVAL", script, b"0"]).parsed for script in (b"return 1", b"return 1", b"return 1 +")]
+    parsed = [
+        cache.prepare(1, [b"EVAL", script, b"0"]).parsed_tokens for script in (b"return 1", b"return 1", b"return 1 +")
+    ]
     assert parsed == [2, 0, 3]
     with pytest.raises(Refused):
         evaluate("for i = 1, 1e9 do end", key)
-    assert key.steps == 2000
+    assert key.lua_steps == 2000
 
 
 def test_scripts_belong_to_their_tenant():

@@ -9,7 +9,7 @@ from holdfast.protocol.limits import (
     META_SILENCE_S,
     PROTOCOL_VERSION,
 )
-from holdfast.protocol.messages import Beat, Hello, MetaRecord, Msg, Role, decode_refusal
+from holdfast.protocol.messages import Hello, MetaHeartbeat, MetaRecord, Msg, Role, decode_refusal
 from holdfast.protocol.stream import Connection, pack
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.connection import ClientConnection
@@ -55,7 +55,7 @@ class Router:
     def hears(self, record: MetaRecord = META) -> None:
         """Deliver a record and a heartbeat from the meta group's leader."""
         self.directory.apply_record(record)
-        self.directory.on_beat(Beat(record.version, 1))
+        self.directory.on_beat(MetaHeartbeat(record.version, 1))
 
     def hears_nothing(self) -> None:
         self.now += META_SILENCE_S

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.protocol.errors import Code, Overloaded
 from holdfast.protocol.frames import LockView, encode
-from holdfast.protocol.messages import Refusal, Watched, WatchRequest, decode_watch, decode_watched
+from holdfast.protocol.messages import Refusal, WatchRequest, WatchUpdate, decode_watch, decode_watched
 from holdfast_router.sdk import watches as module
 from holdfast_router.sdk.watches import Watches
 
@@ -18,7 +18,7 @@ from holdfast_router.sdk.watches import Watches
 class Sdk:
     def __init__(self) -> None:
         self.reads = True
-        self.told: list[tuple[int, Watched]] = []
+        self.told: list[tuple[int, WatchUpdate]] = []
         self.refused: list[tuple[int, int]] = []
 
     def watched(self, group: int, request: int, body: bytes) -> bool:
@@ -63,7 +63,7 @@ class Router:
 
     def say(self, node: int, request: int, *names: str, fresh: bool = False, refusal: Refusal | None = None) -> None:
         views = [LockView(name, 0, 0, []) for name in names]
-        self.watches.on_watched(node, request, encode(Watched(fresh, views, refusal)))
+        self.watches.on_watched(node, request, encode(WatchUpdate(fresh, views, refusal)))
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def test_release_precedes_the_next_acquire_in_one_batch(world: World, peer: Peer
     lock.acquire()
     assert sent(peer) == [[(Kind.RELEASE, A), (Kind.ACQUIRE, name)]]
     world.settle()
-    assert (lock.state(), peer.core.deferred, peer.core.is_settled) == (State.HELD, {}, True)
+    assert (lock.state(), peer.core.deferred_channels, peer.core.can_save) == (State.HELD, {}, True)
     world.check()
 
 
@@ -72,11 +72,11 @@ def test_limit_holds_when_another_timer_fires_first(world: World, peer: Peer) ->
 @pytest.mark.parametrize("ending", ["release_all", "release_renewed", "send_deferred"])
 def test_release_is_sent_at_once_when_the_client_ends(world: World, peer: Peer, ending: str) -> None:
     released(peer.lock(A))
-    assert (peer.core.keeps_alive, peer.core.is_settled) == (True, False)
+    assert (peer.core.needs_exit_cleanup, peer.core.can_save) == (True, False)
     getattr(peer.core, ending)()
     assert sent(peer) == [[(Kind.RELEASE, A)]]
     world.settle()
-    assert (peer.core.keeps_alive, peer.core.is_settled) == (False, True)
+    assert (peer.core.needs_exit_cleanup, peer.core.can_save) == (False, True)
 
 
 def test_recall_ends_the_wait(world: World, peer: Peer, other: Peer) -> None:

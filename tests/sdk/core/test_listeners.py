@@ -19,11 +19,11 @@ class Dropped:
 
 @pytest.mark.parametrize(
     "replace",
-    [lambda hold: hold.release(None), lambda hold: hold.hand_over(), lambda hold: hold.listen(object())],
+    [lambda hold: hold.release(None), lambda hold: hold.hand_over(), lambda hold: hold.set_listener(object())],
     ids=["release", "hand over", "listen"],
 )
 def test_listener_that_is_being_freed_is_no_longer_reachable_from_its_hold(peer, replace):
     hold, seen = held(peer.lock("a")).hold, []
-    hold.listen(Dropped(hold, seen))
+    hold.set_listener(Dropped(hold, seen))
     replace(hold)
     assert seen == [False]

@@ -73,7 +73,7 @@ def test_fetching_the_held_locks_does_not_vouch_for_a_later_keepalive(world: Wor
     world.step(TTL / 3 + 20)
     world.flush()
     keepalive = peer.up.popleft()
-    part.fetch()
+    part.fetch_holds()
     world.flush()
     world.deliver_up(peer)
     old_view = peer.down.pop()
@@ -92,7 +92,7 @@ def test_fetching_the_held_locks_does_not_undo_a_reentrant_acquire_in_flight(wor
     session = peer.session(TTL)
     first = held(peer.lock(A, session=session, reentrant=True))
     assert first.hold.lease is not None
-    first.hold.lease.fetch()
+    first.hold.lease.fetch_holds()
     world.flush()
     arrive(peer)
     second = peer.lock(A, session=session, reentrant=True)
@@ -109,7 +109,7 @@ def test_fetching_the_held_locks_detects_one_that_was_acquired_and_lost_meanwhil
     session = peer.session(TTL)
     part = held(peer.lock(A, session=session)).hold.lease
     assert part is not None
-    part.fetch()
+    part.fetch_holds()
     world.flush()
     look = peer.up.popleft()
     late = held(peer.lock(B, session=session))
@@ -140,7 +140,7 @@ def test_acquire_raises_lock_lost_if_the_loss_is_reported_before_the_grant(
     thief.acquire()
     world.settle()
     if told != "by event":
-        part.fetch()
+        part.fetch_holds()
         world.settle()
     peer.down.append(answer)
     world.settle()
@@ -315,7 +315,7 @@ def test_lock_is_kept_when_the_request_to_fetch_held_locks_is_redirected(world: 
     lock = held(peer.lock(A, TTL))
     moved_once(world)
     assert lock.hold.lease is not None
-    lock.hold.lease.fetch()
+    lock.hold.lease.fetch_holds()
     world.pass_time(1000)
     assert lock.losses == []
     assert lock.believed

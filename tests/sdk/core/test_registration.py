@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.grant import State
-from holdfast.protocol.frames import REGISTRATION, Kind, decode_batch
-from holdfast.protocol.levels import HARDENED, NEWEST
+from holdfast.protocol.frames import REGISTRATION_INDEX, Kind, decode_batch
+from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from tests.sdk.service import Leader, name_in
 from tests.sdk.world import Peer, World, held
@@ -18,10 +18,10 @@ def test_only_the_first_batch_carries_the_registration(world: World) -> None:
     held(world.peer().lock(NAME)).release()
     world.settle()
     assert world.kinds() == [Kind.ACQUIRE, Kind.RELEASE]
-    assert [REGISTRATION in decode_batch(batch).options for _, batch in world.copies] == [True, False]
+    assert [REGISTRATION_INDEX in decode_batch(batch).options for _, batch in world.copies] == [True, False]
 
 
-@pytest.mark.parametrize(("level", "router_ms"), [(HARDENED, 1), (NEWEST, 0)])
+@pytest.mark.parametrize(("level", "router_ms"), [(HARDENED_LEVEL, 1), (NEWEST, 0)])
 def test_older_group_or_router_gets_a_separate_registration(world: World, level: int, router_ms: int) -> None:
     world.leaders[1] = Leader(1, lambda: world.now_ms, level)
     peer = world.peer()

@@ -153,7 +153,7 @@ def test_throttling_delays_ending_the_sessions_of_other_clients_but_not_the_clie
 
 
 def test_router_has_priority_when_it_ends_a_session_by_id_for_a_caller(world: World, peer: Peer) -> None:
-    peer.core.vouched = True
+    peer.core.sessions_verified = True
     throttle(world, 1000, times=1, code=Code.OVERLOADED)
     peer.lock(C).acquire()
     ended = Promise()
@@ -367,7 +367,7 @@ def test_retry_budget_delays_retries_without_dropping_them() -> None:
     assert [budget.spend(0.0) for _ in range(int(RETRIES_SAVED_MAX))] == [0.0] * int(RETRIES_SAVED_MAX)
     assert budget.spend(0.0) == pytest.approx(1000 / RETRIES_PER_S)
     assert budget.spend(0.0) == pytest.approx(2000 / RETRIES_PER_S)
-    budget.sent += int(4 / RETRIES_PER_SEND)
+    budget.batches_sent += int(4 / RETRIES_PER_SEND)
     assert budget.spend(0.0) == 0.0
     assert budget.spend(10_000.0) == 0.0
 

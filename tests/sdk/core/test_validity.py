@@ -6,8 +6,8 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.grant import State
-from holdfast.core.lease import RENEWALS_TOGETHER, batched_renewal_ms
-from holdfast.core.runtime import GRAIN_MS
+from holdfast.core.lease import RENEWAL_DELAY_DIVISOR, batched_renewal_ms
+from holdfast.core.runtime import BUCKET_MS
 from holdfast.errors import LockLost
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import EventKind, Kind, Mode, Options, QuotaShare, Reason, encode
@@ -269,7 +269,7 @@ def test_leases_acquired_close_together_share_keepalive_batches(world: World, pe
         locks.append(held(peer.lock(name_in(1, f"lock{number}"), TTL)))
         world.pass_time(4, grain_ms=4)
     renewals = []
-    while world.now_ms < began + TTL / 3 * (1 + 1 / RENEWALS_TOGETHER) + 32 * 4 + 2 * GRAIN_MS:
+    while world.now_ms < began + TTL / 3 * (1 + 1 / RENEWAL_DELAY_DIVISOR) + 32 * 4 + 2 * BUCKET_MS:
         world.step(4)
         world.flush()
         renewals += [len(section.kinds) for section in peer.sent]
@@ -286,7 +286,7 @@ def test_renewal_delay_is_bounded_and_differs_between_clients(every_ms: int) -> 
     for client in range(1, 9):
         waits = [batched_renewal_ms(at, at + every_ms, client) - at - every_ms for at in range(1000)]
         assert min(waits) >= 0
-        assert max(waits) <= every_ms / RENEWALS_TOGETHER
+        assert max(waits) <= every_ms / RENEWAL_DELAY_DIVISOR
         moments.add(batched_renewal_ms(0, every_ms, client))
     assert len(moments) == 8
 
@@ -338,7 +338,7 @@ def test_session_ended_by_another_client_loses_its_locks(world: World, peer: Pee
     world.settle()
     assert two.a.losses == two.b.losses == [Reason.SESSION_ENDED]
     assert two.session.losses == [(Reason.SESSION_ENDED, (two.name_a, two.name_b))]
-    assert two.a.hold.text == "maintenance"
+    assert two.a.hold.reason_text == "maintenance"
 
 
 def test_unrelated_messages_do_not_affect_lock(world: World, peer: Peer) -> None:

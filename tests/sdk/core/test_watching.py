@@ -16,7 +16,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch
 from holdfast.errors import Overloaded
 from holdfast.protocol.frames import HolderView, Kind, LockPage, LockView, Status, encode
-from holdfast.protocol.messages import Watched
+from holdfast.protocol.messages import WatchUpdate
 from tests.sdk.world import Promise
 
 
@@ -59,7 +59,7 @@ class Core:
         """Do nothing, because the test delivers all messages itself."""
 
     def tell(self, *views: LockView, fresh: bool = False) -> None:
-        self.receiver.on_response(7, encode(Watched(fresh, list(views))))
+        self.receiver.on_response(7, encode(WatchUpdate(fresh, list(views))))
 
     def answer(self, at: int, detail: LockView | LockPage) -> None:
         call, kind = self.asked[at]

@@ -58,13 +58,13 @@ def test_cancelled_write_is_left_out_of_a_refused_batch(world: World, peer: Peer
     world.pass_time(2000)
     assert kept.result[0] == Status.OK
     assert (is_offered(peer), is_offered(peer, OTHER)) == (False, True)
-    assert peer.core.is_settled
+    assert peer.core.can_save
 
 
 def test_write_cancelled_before_sending_is_never_sent(world: World, peer: Peer) -> None:
     write(peer, Kind.MARK).drop()
     world.settle()
-    assert (world.log, peer.core.is_settled, peer.core.group(1).writes.order.queues) == ([], True, {})
+    assert (world.log, peer.core.can_save, peer.core.group(1).writes.order.queues) == ([], True, {})
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])

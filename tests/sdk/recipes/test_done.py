@@ -7,10 +7,10 @@ import pytest
 
 import holdfast
 from holdfast.cli.commands.lock import run_under_lock
-from holdfast.cli.exits import Stop
+from holdfast.cli.exits import CommandError
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, decode_batch, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.messages import Msg, Refusal, decode_request
 
 from .wire import in_use
@@ -22,7 +22,7 @@ WORK = {
 }
 
 
-@pytest.fixture(params=[COORDINATING, HARDENED], autouse=True)
+@pytest.fixture(params=[COORDINATING_LEVEL, HARDENED_LEVEL], autouse=True)
 async def level(request, client, other):
     """Set the level that the client assumes for its groups."""
     await other.offer("{q}/1")
@@ -45,7 +45,7 @@ async def test_calling_done_records_the_work_and_releases_the_lock(client, other
     grant = await work(client).acquire()
     wire.batches.clear()
     await grant.done()
-    assert [len(batch) for batch in wire.batches] == ([1] if level == HARDENED else [1, 1])
+    assert [len(batch) for batch in wire.batches] == ([1] if level == HARDENED_LEVEL else [1, 1])
     assert await in_use(other) == []
     assert not await comes_back(work, other)
 
@@ -120,5 +120,5 @@ async def test_command_fails_if_its_success_was_not_recorded(sim, monkeypatch):
 
     monkeypatch.setattr("holdfast.cli.commands.lock._run", succeed_and_lose)
     monkeypatch.setattr("holdfast.cli.commands.lock.handle", lambda *_: None)
-    with pytest.raises(Stop, match="lost"):
+    with pytest.raises(CommandError, match="lost"):
         await run_under_lock("{q}/1", lambda client, _: WORK["run"](client).acquire(), [sys.executable], 20)

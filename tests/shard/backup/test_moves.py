@@ -239,7 +239,7 @@ def test_restore_keeps_the_wanted_shape_and_gives_a_drained_group_only_sessions(
         history.step(0, encode(Move(number, 2, 1, slots[at : at + 32])))
         history.step(0, encode(MoveEnd(number, slots[at : at + 32])))
     new = Restored(history.back_up(tmp_path / "file"))
-    assert (new.meta.layout.lock_groups, new.meta.layout.pause_ms, new.meta.quota_shares.drained) == (1, 70, {2})
+    assert (new.meta.layout.lock_groups, new.meta.layout.pause_ms, new.meta.quota_shares.drained_groups) == (1, 70, {2})
     quotas = new.meta.record.tenants[1].quotas
     shares = [tuple(each.machine.share_of(1)) for each in new.groups.values()]
     assert [share[:2] for share in shares] == [(quotas.held, quotas.waiters), (0, 0)]

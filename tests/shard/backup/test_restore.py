@@ -175,7 +175,7 @@ def test_group_postpones_grants_and_marks_until_its_clock_has_counted_the_closed
 
     group.pass_time(CLOSED_MS - 1)
     group.restart()
-    assert group.machine.is_timing
+    assert group.machine.has_running_timers
     assert statuses() == {Status.MOVED}
     group.pass_time(1)
     assert statuses() == {Status.OK}

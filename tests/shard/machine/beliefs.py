@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from holdfast.protocol.frames import (
-    BY_HOLDER,
-    FOLLOWS_TABLE_UNHELD,
+    FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
+    RELEASED_BY_HOLDER,
     SDK_HELD,
     Event,
     EventKind,
@@ -87,7 +87,7 @@ class Beliefs:
                 self._asked[tenant, client, asked.seq] = clock
                 new.append(at)
                 marks = asked.token == SDK_HELD or (level >= 3 and asked.token > SDK_HELD)
-                marks &= level < 5 or (asked.kind, asked.token) != (Kind.CLAIM, FOLLOWS_TABLE_UNHELD)
+                marks &= level < 5 or (asked.kind, asked.token) != (Kind.CLAIM, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD)
                 if level >= 2 and asked.kind in (Kind.ACQUIRE, Kind.CLAIM) and marks:
                     self._believers.add((tenant, client, asked.seq))
         for event in events:
@@ -136,7 +136,7 @@ class Beliefs:
         elif asked.kind == Kind.KEEPALIVE and status in (Status.OK, Status.CHANGED) and first:
             if not asked.options.session:  # a keepalive by session id implies nothing about the session's holds
                 self._alive(clock, lease, asked, status, deadline)
-        elif asked.kind == Kind.RELEASE and asked.lease == BY_HOLDER and self._level >= 5:
+        elif asked.kind == Kind.RELEASE and asked.lease == RELEASED_BY_HOLDER and self._level >= 5:
             self._forget_token(tenant, asked)
         elif asked.kind in (Kind.RELEASE, Kind.FINISH):
             # Any client with the token may release the hold, unless a lock object relies on it.

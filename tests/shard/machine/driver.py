@@ -9,7 +9,6 @@ import msgspec
 
 from holdfast.protocol.frames import (
     Answers,
-    Attributed,
     Event,
     EventKind,
     Kind,
@@ -19,6 +18,7 @@ from holdfast.protocol.frames import (
     Options,
     QuotaShare,
     Stamped,
+    StampedWithCaller,
     Status,
     decode_answer_list,
     encode,
@@ -67,7 +67,7 @@ def stamped(tenant: int, sec: OperationBatch) -> Stamped:
 
 def frame(tenant: int, *sections: OperationBatch, caller: str = "") -> bytes:
     batches = [stamped(tenant, sec) for sec in sections]
-    return encode([Attributed(tenant, each.slots, each.batch, caller) if caller else each for each in batches])
+    return encode([StampedWithCaller(tenant, each.slots, each.batch, caller) if caller else each for each in batches])
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class Cluster:
         """Advance the clock, and apply empty entries until the machine has no backlog."""
         self.elapsed += ms
         self.entry()
-        while self.machine.backlog:
+        while self.machine.has_backlog:
             self.entry()
 
     def client(self, tenant: int = 1) -> Client:

@@ -8,8 +8,8 @@ from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
+    CLAIM_POOL_SLOT,
     OFFER,
-    POOL_SLOT,
     DelegatedHold,
     Hold,
     Lease,
@@ -20,7 +20,7 @@ from holdfast_shard.machine.table.rows import (
     Waiter,
 )
 from holdfast_shard.machine.table.timers import NEVER
-from holdfast_shard.machine.table.work import SERVE
+from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 from tests.shard.machine.reference_book import are_nested
 
 
@@ -36,9 +36,11 @@ def deadlines(machine: LockMachine) -> dict[Lease | Mark, int]:
     """Return when each lease and each mark ends."""
     lock_table = machine._lock_table
     clients = [client for bucket in filter(None, lock_table.clients) for client in bucket.values()]
-    locks = [lock for table in filter(None, lock_table.tables) for names in table.values() for lock in names.values()]
+    locks = [
+        lock for table in filter(None, lock_table.locks_by_slot) for names in table.values() for lock in names.values()
+    ]
     leases = {lease: lease.deadline for client in clients for lease in client.leases.values()}
-    return leases | {mark: mark.until or NEVER for lock in locks for mark in (lock.marks or {}).values()}
+    return leases | {mark: mark.expires_at or NEVER for lock in locks for mark in (lock.marks or {}).values()}
 
 
 def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:
@@ -47,29 +49,35 @@ def is_behind(lock_table: LockTable, tenant: Tenant) -> bool:
 
 
 def has_backlog(lock_table: LockTable, tenant: Tenant) -> bool:
-    return bool(lock_table.unfreed) or tenant.number in lock_table.work.deferred or is_behind(lock_table, tenant)
+    return (
+        bool(lock_table.pending_frees)
+        or tenant.number in lock_table.work_budget.deferred
+        or is_behind(lock_table, tenant)
+    )
 
 
 def check_rows(machine: LockMachine) -> None:
     lock_table = machine._lock_table
     assert not lock_table.newly_claimable
-    assert not lock_table.unblocked
-    assert not lock_table.sweeps
-    marked = {item for queue in lock_table.unfreed.values() for item in queue}
+    assert not lock_table.unblocked_ancestors
+    assert not lock_table.descendant_scans
+    marked = {item for queue in lock_table.pending_frees.values() for item in queue}
     rows: dict[int, list[Lock]] = {}
     held: dict[int, int] = {}
     waiting: dict[int, int] = {}
     handed_over: dict[tuple[int, int, int], Hold] = {}
     delegated: dict[int, set[Hold]] = {}
-    for slot, table in compress(enumerate(lock_table.tables), lock_table.tables):
+    for slot, table in compress(enumerate(lock_table.locks_by_slot), lock_table.locks_by_slot):
         for tenant, names in table.items():
             for name, lock in names.items():
                 assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
-                assert slot == POOL_SLOT or machine.owns(slot), "a slot leaves with all its rows"
+                assert slot == CLAIM_POOL_SLOT or machine.owns(slot), "a slot leaves with all its rows"
                 assert lock_table.tenants.get(tenant) is lock.tenant
-                assert lock.is_closed == (lock.bucket is not None)
-                assert lock.is_closed == (lock.closed_until > lock_table.clock) or is_behind(lock_table, lock.tenant)
-                assert lock.holders or lock.queue or lock.marks or lock.is_closed, "a free lock leaves no row"
+                assert lock.in_lock_delay == (lock.timer_bucket is not None)
+                assert lock.in_lock_delay == (lock.delayed_until > lock_table.clock) or is_behind(
+                    lock_table, lock.tenant
+                )
+                assert lock.holders or lock.queue or lock.marks or lock.in_lock_delay, "a free lock leaves no row"
                 rows.setdefault(tenant, []).append(lock)
                 held[tenant] = held.get(tenant, 0) + len(lock.marks or ())
                 tokens = [hold.token for hold in lock.holders]
@@ -81,8 +89,8 @@ def check_rows(machine: LockMachine) -> None:
                 assert lock.used == sum(hold.permits for hold in lock.holders if hold.mode == Mode.PERMITS)
                 assert Mode.PERMITS not in modes or lock.used <= lock.capacity
                 for hold in lock.holders:
-                    if isinstance(hold.lease, Session) and hold.token in hold.lease.origins:
-                        handed_over[(tenant, *hold.lease.origins[hold.token])] = hold
+                    if isinstance(hold.lease, Session) and hold.token in hold.lease.original_acquires:
+                        handed_over[(tenant, *hold.lease.original_acquires[hold.token])] = hold
                     assert hold in hold.lease.holds()
                     if isinstance(hold, DelegatedHold):
                         assert hold.token <= hold.last_token <= lock.tenant.last_token
@@ -100,26 +108,24 @@ def check_rows(machine: LockMachine) -> None:
                     assert waiter.uses_quota != lock_table.has_wait_ended(waiter) or is_behind(lock_table, lock.tenant)
                     if waiter.uses_quota:
                         waiting[tenant] = waiting.get(tenant, 0) + 1
-                if queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
+                if queue and not has_backlog(lock_table, lock.tenant) and lock.delayed_until <= lock_table.clock:
                     assert not lock_table.has_wait_ended(queue[0])
-                    assert queue[0].order or not lock_table.fits(lock, queue[0].mode, queue[0].permits), (
+                    assert queue[0].arrival or not lock_table.is_compatible(lock, queue[0].mode, queue[0].permits), (
                         "whoever can be granted is granted"
                     )
-    assert lock_table.handed_over == handed_over
+    assert lock_table.handed_over_holds == handed_over
     _check_moves(machine)
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.held == held.get(number, 0)
-        assert list(tenant_row.delegated) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
+        assert list(tenant_row.delegated_holds) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
         assert tenant_row.waiters == waiting.get(number, 0)
         assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
         locks = rows.get(number, [])
-        assert set(tenant_row.awaited) == {lock for lock in locks if lock.queue}
-        assert tenant_row.account.active_holds == sum(
-            hold.mode != Mode.CACHE for lock in locks for hold in lock.holders
-        )
-        _check_keys(tenant_row, [lock.key for lock in locks if lock.key is not None])
+        assert set(tenant_row.awaited_locks) == {lock for lock in locks if lock.queue}
+        assert tenant_row.stats.active_holds == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)
+        _check_keys(tenant_row, [lock.redis_key for lock in locks if lock.redis_key is not None])
         _check_claims(lock_table, tenant_row, locks)
-        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOL_SLOT])
+        _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != CLAIM_POOL_SLOT])
     clients: dict[int, int] = {}
     for bucket in lock_table.clients:
         for key, client in bucket.items():
@@ -129,7 +135,7 @@ def check_rows(machine: LockMachine) -> None:
             assert client.nonce or 0 < client.number <= client.tenant.last_client
             assert all(seq >= client.watermark for seq in client.answers)
             holds = [lease.sole_item for lease in client.leases.values() if isinstance(lease.sole_item, DelegatedHold)]
-            assert (client.recalled or set()) == {hold.lease.number for hold in holds if hold.recall_deadline}
+            assert (client.recalled_leases or set()) == {hold.lease.number for hold in holds if hold.recall_deadline}
             for lease in client.leases.values():
                 is_late = not lease.end_reason and lease.deadline <= lock_table.clock
                 assert not is_late or is_behind(lock_table, client.tenant), "what has run out is marked"
@@ -137,8 +143,8 @@ def check_rows(machine: LockMachine) -> None:
                     _check_session(lease)
                 assert lease.session or lease.size() == 1, "a plain lease goes with what it has"
     for number, tenant_row in lock_table.tenants.items():
-        assert tenant_row.clients == clients.get(number, 0)
-        assert (tenant_row.bucket is not None) == tenant_row.is_deleted
+        assert tenant_row.client_count == clients.get(number, 0)
+        assert (tenant_row.timer_bucket is not None) == tenant_row.is_deleted
 
 
 def _check_moves(machine: LockMachine) -> None:
@@ -152,52 +158,54 @@ def _check_moves(machine: LockMachine) -> None:
 
 
 def _check_keys(tenant: Tenant, keys: list[Hold]) -> None:
-    assert tenant.key_owner().leases == {key.lease.number: key.lease for key in keys}
+    assert tenant.redis_key_client().leases == {key.lease.number: key.lease for key in keys}
     for key in keys:
-        assert key.lease.number <= tenant.last_order
-        assert (key.lease.bucket is None) == bool(key.lease.end_reason)
+        assert key.lease.number <= tenant.last_arrival
+        assert (key.lease.timer_bucket is None) == bool(key.lease.end_reason)
         assert key.revocation is None or key.revocation.until == key.lease.deadline, "a key ends with its lease"
 
 
 def _check_session(session: Session) -> None:
     assert session.held_by_seq == {hold.seq: hold for hold in session.holds() if hold.seq}
     assert session.end_reason or session.uncounted_holds == sum(not hold.uses_quota for hold in session.holds())
-    if not session.end_reason and not session.revoked:
+    if not session.end_reason and not session.revoke_reason:
         assert session.uncounted_waiters == sum(not waiter.uses_quota for waiter in session.waiters())
 
 
 def _check_claims(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
     marks = [mark for lock in locks for mark in (lock.marks or {}).values()]
-    unserved = {name for kind, _, name in lock_table.work.deferred.get(tenant.number, ()) if kind == SERVE}
+    unserved = {
+        name for kind, _, name in lock_table.work_budget.deferred.get(tenant.number, ()) if kind == GRANT_TO_CLAIM
+    }
     offered: dict[str, int] = {}
-    for mark in sorted(marks, key=lambda mark: mark.order):
-        assert not mark.until or mark.until > lock_table.clock or is_behind(lock_table, tenant)
-        assert mark.bucket is not None
+    for mark in sorted(marks, key=lambda mark: mark.arrival):
+        assert not mark.expires_at or mark.expires_at > lock_table.clock or is_behind(lock_table, tenant)
+        assert mark.timer_bucket is not None
         is_free = mark.kind == OFFER and lock_table.is_free(mark.lock)
-        assert bool(mark.order) == is_free or (is_free and mark.lock.name in unserved), "free offers are in line"
+        assert bool(mark.arrival) == is_free or (is_free and mark.lock.name in unserved), "free offers are in line"
         for end, letter in enumerate(mark.lock.name, start=1):
-            if mark.order and letter in "/:":
-                offered.setdefault(mark.lock.name[:end], mark.order)
-    assert tenant.offers == {mark.order: mark for mark in marks if mark.order}
+            if mark.arrival and letter in "/:":
+                offered.setdefault(mark.lock.name[:end], mark.arrival)
+    assert tenant.offers == {mark.arrival: mark for mark in marks if mark.arrival}
     assert {prefix: tenant.offer_index.earliest_under(prefix) for prefix in offered} == offered
-    assert tenant.pools == {lock.name: lock for lock in locks if lock.slot == POOL_SLOT}
-    assert not any(pool.holders or pool.marks for pool in tenant.pools.values())
+    assert tenant.claim_pools == {lock.name: lock for lock in locks if lock.slot == CLAIM_POOL_SLOT}
+    assert not any(pool.holders or pool.marks for pool in tenant.claim_pools.values())
     wanted: dict[str, set[Lock]] = {}
-    for key, pool in tenant.pools.items():
+    for key, pool in tenant.claim_pools.items():
         for name in key.split("\n")[1:]:
             wanted.setdefault(name, set()).add(pool)
-    assert {name: set(tenant.pools_waiting_for(name)) for name in tenant.pools_by_name} == wanted
-    assert offered.keys().isdisjoint(tenant.pools), "no claim waits while an offer is free"
+    assert {name: set(tenant.pools_waiting_for(name)) for name in tenant.claim_pools_by_name} == wanted
+    assert offered.keys().isdisjoint(tenant.claim_pools), "no claim waits while an offer is free"
     taken = {lock.name for lock in locks if not lock_table.is_free(lock)}
     assert set(wanted) <= taken | unserved, "nor while a name is free"
-    for hold in tenant.delegated:
+    for hold in tenant.delegated_holds:
         assert lock_table.has_ended(hold) or not lock_table.is_claimable(hold.lock), "no agent keeps what claims want"
 
 
 def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> None:
     items: list[Hold | Waiter] = [item for lock in locks for item in (*lock.holders, *(lock.queue or {}).values())]
-    requests = sorted((item for item in items if item.order), key=lambda item: item.order)
-    assert tenant.tree.names == {item.order: item.lock.name for item in requests}
+    requests = sorted((item for item in items if item.arrival), key=lambda item: item.arrival)
+    assert tenant.tree.names == {item.arrival: item.lock.name for item in requests}
     blocked = {
         later
         for earlier, later in combinations(requests, 2)
@@ -205,6 +213,8 @@ def _check_tree(lock_table: LockTable, tenant: Tenant, locks: list[Lock]) -> Non
     }
     assert not any(isinstance(item, Hold) for item in blocked), "no tree lock is held beside an earlier rival"
     for lock in locks:
-        if lock.queue and not has_backlog(lock_table, lock.tenant) and lock.closed_until <= lock_table.clock:
+        if lock.queue and not has_backlog(lock_table, lock.tenant) and lock.delayed_until <= lock_table.clock:
             head = next(iter(lock.queue.values()))
-            assert head in blocked or not lock_table.fits(lock, head.mode, head.permits), "nobody waits for nothing"
+            assert head in blocked or not lock_table.is_compatible(lock, head.mode, head.permits), (
+                "nobody waits for nothing"
+            )

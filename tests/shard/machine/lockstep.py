@@ -15,26 +15,26 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import (
+    CALLER_PER_OPERATION,
     CHOSEN_CLIENT_MIN,
     DELETED_VERSION,
-    EACH_CALLER,
-    FOLLOWS_TABLE_UNHELD,
-    LEFT_TO_USER,
+    FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
+    HAND_OVER_FLAG,
     NONCE_BYTES,
-    REGISTRATION,
+    REGISTRATION_INDEX,
     SDK_HELD,
-    Attributed,
     HoldsView,
     Kind,
     Options,
     QuotaShare,
     Stamped,
+    StampedWithCaller,
     Status,
     decode_answer_list,
     decode_group_request,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DISTRIBUTED, STAMP_MIN
+from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER
@@ -72,7 +72,7 @@ from tests.shard.machine.steps import (
     Swap,
 )
 
-FLAGS = (SDK_HELD, 0, SDK_HELD + 3, SDK_HELD + 1, SDK_HELD + DELEGATED_TOKENS_MAX + 1, FOLLOWS_TABLE_UNHELD)
+FLAGS = (SDK_HELD, 0, SDK_HELD + 3, SDK_HELD + 1, SDK_HELD + DELEGATED_TOKENS_MAX + 1, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD)
 """The token column of an acquire or a claim, by ``Do.back``."""
 
 
@@ -179,7 +179,7 @@ class World:
     def end(self) -> None:
         """Free the backlog, compare the results of all reads, and check any snapshot in progress."""
         self._close()
-        while self.machine.backlog:
+        while self.machine.has_backlog:
             self._close()
         for who, caller in enumerate(self.callers):
             for name in range(3):
@@ -217,11 +217,11 @@ class World:
         caller.watermark = max(caller.watermark, caller.seq - step.unanswered)
         stamp = stamped(caller.tenant, section(caller.number, caller.watermark, [op]))
         if caller.registration is not None and caller.seq <= 3:
-            stamp.batch.options[REGISTRATION] = caller.registration
-        if self.reference.level >= COORDINATING and step.who != 2:
+            stamp.batch.options[REGISTRATION_INDEX] = caller.registration
+        if self.reference.level >= COORDINATING_LEVEL and step.who != 2:
             # The third client uses a router that does not know about the new level yet.
-            who = EACH_CALLER if op.options and op.options.change else f"key{step.who} 10.0.0.{op.seq % 3}"
-            stamp = Attributed(stamp.tenant, stamp.slots, stamp.batch, who)
+            who = CALLER_PER_OPERATION if op.options and op.options.change else f"key{step.who} 10.0.0.{op.seq % 3}"
+            stamp = StampedWithCaller(stamp.tenant, stamp.slots, stamp.batch, who)
         self.sent.append(stamp)
         if not step.late:
             self.pending.append(stamp)
@@ -260,7 +260,7 @@ class World:
             case Kind.RENEW:
                 op.token = back_in(tokens, step.back)
             case Kind.SETTLE:
-                op.lease = (SDK_HELD, 0, LEFT_TO_USER)[min(step.lease, 2)]
+                op.lease = (SDK_HELD, 0, HAND_OVER_FLAG)[min(step.lease, 2)]
                 op.token = back_in(tokens, step.back)
             case Kind.FORCE | Kind.WITHDRAW:
                 op.token = back_in(tokens, step.back - 1) if step.back else 0
@@ -313,7 +313,7 @@ class World:
     def _join(self, step: Join, instead: int | None = None) -> Caller:
         """Register a new client, or re-register one that has expired."""
         self._close()
-        if self.reference.level >= DISTRIBUTED and self.index % 4:
+        if self.reference.level >= DISTRIBUTED_LEVEL and self.index % 4:
             registration = Options(request=self.index.to_bytes(NONCE_BYTES), limit=1 + self.real_ms)
             caller = Caller(CHOSEN_CLIENT_MIN + self.index, step.tenant, registration=registration)
         else:
@@ -420,7 +420,7 @@ class World:
         assert (machine.clock_ms, machine.stamp) == (reference.clock, reference.stamp)
         status = machine.move_status()
         assert (status.last, status.claims_to_end) == (reference.moving.last, reference.moving.claims_to_end)
-        assert machine.backlog or not reference.backlog(), "a leader goes on until nothing is left"
+        assert machine.has_backlog or not reference.backlog(), "a leader goes on until nothing is left"
         counted = {tenant: counts for tenant, counts in machine._inspection.tenants() if tenant in TENANTS}
         for tenant, counts in counted.items():
             assert counts == {
@@ -439,7 +439,7 @@ class World:
         due, true = machine.due_ms(), reference.due()
         assert (due is None) == (true is None)
         if true is not None and true <= reference.clock:  # A deleted tenant waits for its keys to be freed.
-            assert machine.backlog
+            assert machine.has_backlog
             return
         assert due is None or true is None or reference.clock < due <= true, "the next deadline is never slept through"
 

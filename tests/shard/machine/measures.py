@@ -7,13 +7,17 @@ import sys
 
 from holdfast.protocol import limits
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.table.work import TREE_STEPS
+from holdfast_shard.machine.table.work import TREE_CHECK_STEPS
 
 
 def bytes_of(machine: LockMachine, number: int) -> int:
     """Return the size of all objects that belong to a tenant's rows and indexes."""
     table = machine._lock_table
-    pending = [table.tenants.get(number), table.sessions.get(number), *(slot.get(number) for slot in table.tables)]
+    pending = [
+        table.tenants.get(number),
+        table.sessions.get(number),
+        *(slot.get(number) for slot in table.locks_by_slot),
+    ]
     # All tenants share the group's timers and its index of request ids, so only this tenant's entries count.
     pending += [key for in_slot in table.request_index.values() for key in in_slot if key[0] == number]
     seen, size = {id(table.timers), *map(id, table.timers._buckets), id(table.request_index)}, 0
@@ -33,4 +37,4 @@ def work_max(operations: int) -> int:
     A step or a freed row counts up to four times: for example, a lease expires, its hold is freed, and a waiter is
     examined and dequeued. An operation on a crowded name also adds the number of its holders or waiters.
     """
-    return 4 * (limits.STEPS_PER_ENTRY_MAX + TREE_STEPS + limits.FREED_PER_ENTRY_MAX + operations)
+    return 4 * (limits.STEPS_PER_ENTRY_MAX + TREE_CHECK_STEPS + limits.FREED_PER_ENTRY_MAX + operations)

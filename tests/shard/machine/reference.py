@@ -12,14 +12,13 @@ from math import inf
 import msgspec
 
 from holdfast.protocol.frames import (
-    BY_HOLDER,
     DELETED_VERSION,
-    FOLLOWS_TABLE,
-    FOLLOWS_TABLE_UNHELD,
-    FOR_OTHER,
-    LEFT_TO_USER,
+    FOLLOWS_SLOT_TABLE,
+    FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
+    HAND_OVER_FLAG,
+    RELEASED_BY_HOLDER,
+    RELEASED_ON_BEHALF,
     SDK_HELD,
-    Attributed,
     Kind,
     MarkKind,
     Mode,
@@ -27,6 +26,7 @@ from holdfast.protocol.frames import (
     QuotaShare,
     Reason,
     Stamped,
+    StampedWithCaller,
     Status,
 )
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS
@@ -150,7 +150,7 @@ class Reference(Book):
         client.seen = self.clock
         client.watermark = max(client.watermark, section.watermark)
         client.answers = {seq: answer for seq, answer in client.answers.items() if seq >= client.watermark}
-        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        caller = stamped.caller if isinstance(stamped, StampedWithCaller) else ""
         return [self._once(client, asked) for asked in operations_of(section, caller)]
 
     def _choose(self, tenant: int, number: int, chosen: tuple[int, bytes]) -> Client | None:
@@ -373,14 +373,16 @@ class Reference(Book):
         if self.is_over(hold):
             self.release_dead(hold)
             return NOT_HELD
-        for_other = self.level >= 5 and asked.lease == FOR_OTHER
+        for_other = self.level >= 5 and asked.lease == RELEASED_ON_BEHALF
         is_foreign = for_other or hold.lease.client is not client
         if hold.last_token and not hold.revocation and is_foreign:
             self.recall(hold)
             return ASK_AGAIN
         if self.never_ends(name):
             return INVALID
-        if hold.key_type or (hold.believed and is_foreign and not (self.level >= 5 and asked.lease == BY_HOLDER)):
+        if hold.key_type or (
+            hold.believed and is_foreign and not (self.level >= 5 and asked.lease == RELEASED_BY_HOLDER)
+        ):
             is_keeper = hold.kept is not None and hold.kept[0] == client.number and not for_other
             until = hold.kept[1] if hold.kept is not None and is_keeper else hold.lease.deadline
             if until > self.clock:
@@ -478,7 +480,7 @@ class Reference(Book):
             hold.kept = (client.number, 0)
         is_keeper = hold.kept and hold.kept[0] == client.number and hold.kept[1] <= self.clock
         if asked.lease != SDK_HELD and (hold.lease.client is client or is_keeper):
-            if asked.lease != LEFT_TO_USER:
+            if asked.lease != HAND_OVER_FLAG:
                 hold.believed = False
             elif hold.believed:
                 hold.kept = (0, 0)
@@ -571,7 +573,7 @@ class Reference(Book):
 
     def _claim(self, client: Client, asked: Asked) -> Answer:
         tenant, options = client.tenant, asked.options
-        self.moving.note_claim(client, is_old=self.level >= 5 and asked.token < FOLLOWS_TABLE)
+        self.moving.note_claim(client, is_old=self.level >= 5 and asked.token < FOLLOWS_SLOT_TABLE)
         if any([asked.lease, options.mode, options.session, options.request, options.steal, options.reentrant]):
             return INVALID
         wrong = self._wrong_request(client, asked)
@@ -584,7 +586,7 @@ class Reference(Book):
             return INVALID
         tagged = [(tenant, asked.name)] if self.level >= 5 and tag_of(asked.name) != asked.name else []
         if not all(map(self.owns, names or tagged)):
-            return ASK_AGAIN if self.level >= 5 and asked.token >= FOLLOWS_TABLE else INVALID
+            return ASK_AGAIN if self.level >= 5 and asked.token >= FOLLOWS_SLOT_TABLE else INVALID
         self.serve()
         offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
         name = next(filter(self.is_free, names or offered), None)
@@ -756,7 +758,7 @@ class Reference(Book):
         return (Status.OK, first, asked.ttl, hold.last_token)
 
     def _is_believed(self, asked: Asked) -> bool:
-        if self.level >= 5 and (asked.kind, asked.token) == (Kind.CLAIM, FOLLOWS_TABLE_UNHELD):
+        if self.level >= 5 and (asked.kind, asked.token) == (Kind.CLAIM, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD):
             return False
         return (self.level >= 2 and asked.token == SDK_HELD) or (self.level >= 3 and asked.token > SDK_HELD)
 

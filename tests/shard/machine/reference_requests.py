@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
-    EACH_CALLER,
+    CALLER_PER_OPERATION,
     Mode,
     OperationBatch,
     Options,
@@ -50,7 +50,7 @@ def operations_of(section: OperationBatch, caller: str = "") -> list[Asked]:
     found = []
     for at, row in enumerate(columns):
         options = section.options.get(at, Options())
-        found.append(Asked(*row, options, options.change.decode() if caller == EACH_CALLER else caller))
+        found.append(Asked(*row, options, options.change.decode() if caller == CALLER_PER_OPERATION else caller))
     return found
 
 

@@ -18,7 +18,7 @@ from holdfast.protocol.changes import (
     SuspendTenant,
 )
 from holdfast.protocol.errors import Code
-from holdfast.protocol.levels import DISTRIBUTED, OLDEST
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, OLDEST
 from holdfast.protocol.limits import API_KEY_LIFETIME_MS_MAX, API_KEY_LIFETIME_MS_MIN, KEYS_PER_TENANT_MAX, TENANTS_MAX
 from holdfast.protocol.tenants import KeyRole
 from holdfast_shard.machine.meta_state import tenancy
@@ -70,7 +70,7 @@ def test_rotation_keeps_the_attributes_is_audited_and_is_applied_once(meta: Time
     assert meta.state() == state
 
 
-@pytest.mark.parametrize("level", range(OLDEST, DISTRIBUTED))
+@pytest.mark.parametrize("level", range(OLDEST, DISTRIBUTED_LEVEL))
 def test_earlier_levels_cannot_decode_an_expiry(level: int) -> None:
     for action in (expiring(B, 5000), rotation(OWNER, B, 1)):
         assert Meta(level=level).code(action) == Code.BAD_MESSAGE

@@ -58,7 +58,7 @@ def test_meta_machine_has_no_clients_or_deadlines() -> None:
     machine = Meta().machine
     assert not machine.has_client(1, 1)
     assert machine.due_ms() is None
-    assert not machine.backlog
+    assert not machine.has_backlog
     assert set(machine.counts().values()) == {0}
 
 

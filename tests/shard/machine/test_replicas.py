@@ -145,12 +145,12 @@ def run_out(machine: LockMachine) -> bytes:
     machine.apply(machine.applied_index + 1, term, None)
     for elapsed_ms in (100_000, 200_000):
         machine.apply(machine.applied_index + 1, term, build_entry(term, elapsed_ms, []))
-        while machine.backlog:
+        while machine.has_backlog:
             machine.apply(machine.applied_index + 1, term, build_entry(term, elapsed_ms, []))
             invariants.check(machine)
     counts = machine.counts()
     assert (counts["held"], counts["waiters"], counts["sessions"]) == (0, 0, 0)
-    assert not any(machine._lock_table.tables)
+    assert not any(machine._lock_table.locks_by_slot)
     return machine.digest
 
 
@@ -281,7 +281,7 @@ def test_expired_but_unfreed_items_are_freed_after_restore(monkeypatch: pytest.M
         client.acquire(f"name{n}", ttl=1000)
     cluster.elapsed = 1000
     cluster.entry()
-    assert cluster.machine.backlog
+    assert cluster.machine.has_backlog
     machine = LockMachine(GENESIS)
     machine.restore(cluster.machine.export())
     restored = Cluster(machine, term=cluster.term + 1)
@@ -363,11 +363,11 @@ def test_mass_lease_expiry_is_spread_over_log_entries_without_blocking_other_req
     cluster.elapsed += 1000
     result = cluster.entry()
     assert len(result.events) <= 1000
-    assert cluster.machine.backlog
+    assert cluster.machine.has_backlog
     assert other.acquire("b9/999").status == 0
     for _ in range(11):
         cluster.entry()
-    assert len(cluster.machine._lock_table.unfreed) == 0
+    assert len(cluster.machine._lock_table.pending_frees) == 0
     assert cluster.machine.counts()["held"] == 1
 
 
@@ -396,7 +396,7 @@ def test_released_locks_leave_no_rows() -> None:
         held = client.acquire(f"name/{n}", ttl=30_000)
         client.release(f"name/{n}", held.token)
     lock_table = cluster.machine._lock_table
-    assert not any(lock_table.tables)
+    assert not any(lock_table.locks_by_slot)
     assert not client_leases(client)
     assert sum(len(bucket.items) for bucket in lock_table.tenants[1].timers._buckets) <= 1
 

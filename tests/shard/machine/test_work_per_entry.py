@@ -118,7 +118,7 @@ def test_mass_expiry_is_processed_with_bounded_work(cluster, one, kind, fields) 
     many(one, kind, "q/#/", ttl=100, **fields)
     work_off(cluster, 100)
     work_off(cluster, 100)
-    assert not any(cluster.machine._lock_table.tables)
+    assert not any(cluster.machine._lock_table.locks_by_slot)
 
 
 def test_ending_a_large_session_frees_its_quota_at_once_and_its_locks_with_bounded_work(cluster, one) -> None:
@@ -127,7 +127,7 @@ def test_ending_a_large_session_frees_its_quota_at_once_and_its_locks_with_bound
     one.op(Kind.END, lease=lease)
     assert cluster.machine.usage_of(1) == (0, 0, 0)
     work_off(cluster)
-    assert not any(cluster.machine._lock_table.tables)
+    assert not any(cluster.machine._lock_table.locks_by_slot)
 
 
 def test_delegated_holds_are_recalled_with_bounded_work(cluster, one) -> None:
@@ -148,7 +148,7 @@ def test_offers_of_a_deleted_tenant_are_removed_with_bounded_work(cluster, one) 
     cluster.restart()
     work_off(cluster)
     assert 1 not in cluster.machine.tenant_numbers()
-    assert not any(cluster.machine._lock_table.tables)
+    assert not any(cluster.machine._lock_table.locks_by_slot)
 
 
 def test_one_log_entry_breaks_at_most_one_lock_with_many_holders_per_tenant(cluster, one) -> None:
@@ -172,7 +172,7 @@ def test_tenants_take_turns_at_deferred_grants(cluster, one, monkeypatch) -> Non
         for client, token in zip((one, other), tokens, strict=True)
     ]
     assert sum(event.tenant == 2 for event in cluster.entry(*batches).events) == 5
-    assert cluster.machine.backlog
+    assert cluster.machine.has_backlog
 
 
 @pytest.mark.parametrize("shape", ["offers", "sessions", "unfreed"])

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
-from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
+from holdfast.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, NEWEST
 from holdfast.protocol.redis_keys import FOREVER, KeyType, key_digest
 from tests.shard.machine.steps import (
     NAMES,
@@ -64,7 +64,9 @@ class Leaning:
 
 def trace(rng: Random, length: int) -> list[Step]:
     leaning = _leaning(rng)
-    steps: list[Step] = [Rise(rng.choice([2, DELEGATING, COORDINATING, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
+    steps: list[Step] = (
+        [Rise(rng.choice([2, DELEGATING_LEVEL, COORDINATING_LEVEL, NEWEST, NEWEST]))] if rng.random() < 0.7 else []
+    )
     if leaning.narrow:
         steps.append(_allot(rng))
     return _filled(rng, leaning, steps, length, [lambda: _do(rng, leaning)] * 22)
@@ -90,7 +92,9 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
     ]
     steps: list[Step] = [_allot(rng)] if leaning.narrow else []
     if rng.random() < 0.2:
-        steps = _filled(rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING, COORDINATING]))], length // 3, makers)
+        steps = _filled(
+            rng, leaning, [*steps, Rise(rng.choice([1, 2, DELEGATING_LEVEL, COORDINATING_LEVEL]))], length // 3, makers
+        )
     steps.append(Rise())
     while len(steps) < length:
         steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []

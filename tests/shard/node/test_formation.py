@@ -19,8 +19,8 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.security.api_keys import is_secret_of, split_key
 from holdfast.servers.formation import FormationError
 from holdfast_shard.formation import (
+    CATCHING_UP_MARKER_FILE,
     FORMATION_FILE,
-    FRESH_FILE,
     IDENTITY_FILE,
     JOURNAL_MARKER_FILE,
     Formation,
@@ -217,7 +217,7 @@ def test_replacing_node_updates_its_identity_and_rejects_old_disk(tmp_path: Path
     identity = replace_node(2, survivors, new)
     for path in (*survivors, new):
         assert load_directory(RealDisk(path))[0].node(2).identity == identity
-    assert (new / FRESH_FILE).exists()
+    assert (new / CATCHING_UP_MARKER_FILE).exists()
     (lost / FORMATION_FILE).write_bytes((new / FORMATION_FILE).read_bytes())
     with pytest.raises(FormationError, match="was replaced"):
         load_directory(RealDisk(lost))
@@ -229,7 +229,7 @@ def test_replacement_directory_is_rejected_if_its_marker_file_is_missing(tmp_pat
     replace_node(2, [paths[0], paths[2]], new)
     formation, record = load_directory(RealDisk(new))
     require_journal(RealDisk(new), formation, 2, has_journal=False)
-    mark = new / FRESH_FILE
+    mark = new / CATCHING_UP_MARKER_FILE
     mark.rename(aside := tmp_path / "aside")
     for has_journal in (False, True):
         with pytest.raises(FormationError, match="replace this node again"):
@@ -290,14 +290,14 @@ def test_created_directories_and_markers_survive_power_loss(tmp_path: Path, monk
     _, paths = formed(tmp_path / "a" / "b")
     new = tmp_path / "new"
     replace_node(2, [paths[0], paths[2]], new)
-    assert directories.kept[new] == {FORMATION_FILE, IDENTITY_FILE, FRESH_FILE}
+    assert directories.kept[new] == {FORMATION_FILE, IDENTITY_FILE, CATCHING_UP_MARKER_FILE}
     assert directories.kept[tmp_path / "a" / "b"] >= {"node-1"}
     assert "b" in directories.kept[tmp_path / "a"]
     assert "new" in directories.kept[tmp_path]
     note_journal(RealDisk(new))
     assert JOURNAL_MARKER_FILE in directories.kept[new]
     note_caught_up(RealDisk(new))
-    assert FRESH_FILE not in directories.kept[new]
+    assert CATCHING_UP_MARKER_FILE not in directories.kept[new]
 
 
 def test_replacing_node_syncs_surviving_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,7 +316,7 @@ def test_marker_file_of_a_new_directory_is_synced_before_the_node_identity_is_wr
 
     def look() -> None:
         if (new / IDENTITY_FILE).exists():
-            assert FRESH_FILE in directories.kept[new]
+            assert CATCHING_UP_MARKER_FILE in directories.kept[new]
 
     directories.at_sync = look
     replace_node(2, [paths[0], paths[2]], new)

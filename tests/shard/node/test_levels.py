@@ -9,7 +9,7 @@ import msgspec
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import NEWEST
-from holdfast.protocol.messages import Msg, decode_outcome, decode_roles
+from holdfast.protocol.messages import Msg, decode_optional_refusal, decode_roles
 from holdfast_shard.formation import FORMATION_FILE, VERSION_OF_LEVEL_1, new_formation, write_directory
 from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
 from tests.shard.node.processes import Caller, NodeProcess
@@ -34,12 +34,12 @@ async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: P
                 pass
             return answer[3]
 
-        refusal = decode_outcome(await upgrade())
+        refusal = decode_optional_refusal(await upgrade())
         assert refusal is not None
         assert refusal.code == Code.UNAVAILABLE
         assert "cannot write the level to its disk" in refusal.message
         in_the_way.rmdir()
-        assert decode_outcome(await upgrade()) is None
+        assert decode_optional_refusal(await upgrade()) is None
     finally:
         await Caller.close_all()
         assert node.stop() == 0

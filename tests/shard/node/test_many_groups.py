@@ -37,4 +37,4 @@ def test_geneses_of_all_groups_split_the_quotas_once(monkeypatch: pytest.MonkeyP
 
 def test_new_group_has_no_table_for_each_slot() -> None:
     machine = LockMachine(new_formation(["127.0.0.1:7001"], 2, 1, 0).formation.genesis(1))
-    assert len({id(table) for table in machine._lock_table.tables}) == 1
+    assert len({id(table) for table in machine._lock_table.locks_by_slot}) == 1

@@ -35,7 +35,7 @@ from holdfast.protocol.messages import (
     decode_refusal,
 )
 from holdfast.protocol.stream import pack
-from holdfast_shard.formation import FRESH_FILE, JOURNAL_MARKER_FILE
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE, JOURNAL_MARKER_FILE
 from holdfast_shard.raft.segments import SYNC_RECORD
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
@@ -144,7 +144,7 @@ async def test_replacement_for_lost_disk_catches_up(cluster: Cluster) -> None:
     }
     caller = await cluster.leader()
     assert await operate(caller, acquire) == first
-    fresh = cluster.root / "node-2-new" / FRESH_FILE
+    fresh = cluster.root / "node-2-new" / CATCHING_UP_MARKER_FILE
     digests: set[str] = set()
     while fresh.exists() or len(digests) != 1:
         digests = set()

@@ -7,10 +7,10 @@ import time
 from types import SimpleNamespace
 
 from holdfast.protocol.frames import decode_group_request
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine import META_GROUP
-from holdfast_shard.machine.meta_state.quota_shares import NOTHING, QuotaShares, Report, Usage, decode_report
+from holdfast_shard.machine.meta_state.quota_shares import ZERO_AMOUNTS, QuotaShares, Report, Usage, decode_report
 from holdfast_shard.node import quotas
 
 TENANTS, GROUPS = 100, 6
@@ -23,7 +23,7 @@ class Leader:
         limits = Quotas(**dict.fromkeys(Quotas.__struct_fields__, 1200))
         self.shares = QuotaShares([1, 2], dict.fromkeys(range(1, TENANTS + 1), limits))
         self.shares.set_empty_groups(set(range(3, GROUPS + 1)), set())
-        self.machine = SimpleNamespace(quota_shares=self.shares, applied_index=0, level=HARDENED)
+        self.machine = SimpleNamespace(quota_shares=self.shares, applied_index=0, level=HARDENED_LEVEL)
         self.written = {group: [] for group in range(GROUPS + 1)}
         services = {group: SimpleNamespace(is_leader=True, write=each.append) for group, each in self.written.items()}
         self.balancer = quotas.QuotaBalancer(
@@ -41,28 +41,30 @@ class Leader:
         reports = [decode_report(option.change) for option in self.take(META_GROUP)]
         counts = [sum(len(report.uses) for report in reports)]
         for report in reports:
-            self.shares.report(report, HARDENED)
+            self.shares.report(report, HARDENED_LEVEL)
         for group in self.shares.groups:
             shares = [option.quota_share for option in self.take(group)]
             counts.append(len(shares))
-            self.balancer.report(Report(group, [Usage(each.tenant, each.version, NOTHING, NOTHING) for each in shares]))
+            self.balancer.report(
+                Report(group, [Usage(each.tenant, each.version, ZERO_AMOUNTS, ZERO_AMOUNTS) for each in shares])
+            )
         self.machine.applied_index += 1
         self.balancer.after_turn()
         return max(counts)
 
 
 async def test_added_groups_get_their_shares_in_bounded_entries(monkeypatch):
-    monkeypatch.setattr(quotas, "GATHER_S", 0)
+    monkeypatch.setattr(quotas, "BATCH_DELAY_S", 0)
     monkeypatch.setattr(quotas, "SHARES_PER_ROUND_MAX", 20 * GROUPS)
     leader, largest = Leader(), 0
     shares = leader.shares
     async with asyncio.timeout(60):
-        while any(next(shares.unreported(group), None) for group in shares.groups):
+        while any(next(shares.unconfirmed_shares(group), None) for group in shares.groups):
             largest = max(largest, leader.turn())
             await asyncio.sleep(0.001)
     leader.balancer.close()
     assert largest == 20
-    assert all(shares.has_initial_shares(group) for group in shares.filling)
+    assert all(shares.has_initial_shares(group) for group in shares.groups_awaiting_slots)
     assert min(shares.quota_share(TENANTS, group).held for group in shares.groups) >= 1200 // GROUPS // 4
 
 
@@ -71,7 +73,7 @@ async def test_report_without_effect_is_repeated_at_growing_intervals():
     leader = Leader(lambda: second)
     leader.balancer.after_turn()
     for second in range(24):
-        leader.balancer.report(Report(1, [Usage(1, leader.shares.quota_share(1, 1).version, (5, 0, 0), NOTHING)]))
+        leader.balancer.report(Report(1, [Usage(1, leader.shares.quota_share(1, 1).version, (5, 0, 0), ZERO_AMOUNTS)]))
         leader.balancer._run_round()  # Its timers run on the real clock.
         sent_at += [second] * len(leader.take(META_GROUP))
     leader.balancer.close()

@@ -54,7 +54,7 @@ class Machine:
 
 @pytest.fixture
 async def machine(monkeypatch):
-    monkeypatch.setattr(members, "GATHER_S", 0)
+    monkeypatch.setattr(members, "PUBLISH_DELAY_S", 0)
     machine = Machine()
     yield machine
     await machine.node.close()

@@ -265,7 +265,7 @@ class Cluster:
 
     @staticmethod
     def _wants(node: Node) -> float:
-        wakeup = node.host.wakeup
+        wakeup = node.host.next_step_at
         return wakeup if node.syncing_until is None else min(wakeup, node.syncing_until)
 
     def _due(self) -> list[int]:
@@ -291,7 +291,7 @@ class Cluster:
         assert self.turns < TURNS_MAX, "the cluster is stuck in a busy loop"
         for (source, target), until in self._busy_until.items():
             if target == node.number and until > self.now:
-                node.host.receiving(source)
+                node.host.on_partial_message(source)
         node.host.step(self.now)
         self._sync(node)
         node.host.step(self.now)

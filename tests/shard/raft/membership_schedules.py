@@ -49,10 +49,10 @@ class WatchedCluster(Cluster):
                 self._check_leader(replica)
 
     def _check_vote(self, replica: Replica) -> None:
-        key = (replica.me, replica.group)
+        key = (replica.node_id, replica.group)
         term, vote = self.votes.get(key, (0, None))
-        assert replica.term >= term, f"node {replica.me} forgot term {term}"
-        assert replica.term > term or vote in (None, replica.log.voted_for), f"node {replica.me} forgot its vote"
+        assert replica.term >= term, f"node {replica.node_id} forgot term {term}"
+        assert replica.term > term or vote in (None, replica.log.voted_for), f"node {replica.node_id} forgot its vote"
         if replica.durability.term_is_durable():
             self.votes[key] = (replica.term, replica.log.voted_for)
 
@@ -64,7 +64,7 @@ class WatchedCluster(Cluster):
             self.check_possible_elections()
 
     def _check_leader(self, leader: Replica) -> None:
-        assert leader.is_voter, f"node {leader.me} leads, but is not a voter"
+        assert leader.is_voter, f"node {leader.node_id} leads, but is not a voter"
         assert not leader.replication.diverged, "a follower lost entries that it had acknowledged"
 
     def check_possible_elections(self) -> None:
@@ -74,11 +74,13 @@ class WatchedCluster(Cluster):
         """
         for group, (index, term) in self.commits.items():
             replicas = [node.host.replicas[group] for node in self.alive() if group in node.host.replicas]
-            willing = {each.me: (each.log.last_term, each.last_index) for each in replicas if each.may_vote}
+            willing = {each.node_id: (each.log.last_term, each.last_index) for each in replicas if each.may_vote}
             for each in replicas:
                 if each.elections.may_campaign() and index >= each.log.first_index and each.log.term_at(index) != term:
-                    votes = sum(voter in willing and willing[voter] <= willing[each.me] for voter in each.voters)
-                    assert not each.is_majority(votes), f"node {each.me} could lead without the committed entry {index}"
+                    votes = sum(voter in willing and willing[voter] <= willing[each.node_id] for voter in each.voters)
+                    assert not each.is_majority(votes), (
+                        f"node {each.node_id} could lead without the committed entry {index}"
+                    )
 
 
 @dataclass
@@ -185,7 +187,7 @@ class MembershipSchedule(Schedule):
 
     def teach(self, group: int) -> None:
         for leader in self.leaders(group):
-            self.cluster.nodes[leader.me].host.set_learners(group, self.records[group].newcomers, self.cluster.now)
+            self.cluster.nodes[leader.node_id].host.set_learners(group, self.records[group].newcomers, self.cluster.now)
 
     def plan_change(self, group: int) -> None:
         """Plan to add or remove up to two voters. A newcomer is added only if its node knows that it is wanted."""
@@ -209,7 +211,7 @@ class MembershipSchedule(Schedule):
 
     def configure(self, group: int, present_index: int, voters: set[int], version: int) -> None:
         for leader in self.leaders(group):
-            node, before = self.cluster.nodes[leader.me], len(leader.voters)
+            node, before = self.cluster.nodes[leader.node_id], len(leader.voters)
             if not node.host.configure(group, present_index, voters, version, self.cluster.now):
                 self.reached[f"from {before} to {len(voters)}"] += 1
                 self.strike(node)
@@ -270,7 +272,7 @@ class MembershipSchedule(Schedule):
     def check(self) -> None:
         super().check()
         for group, record in self.records.items():
-            assert {replica.me for replica in self.running(group)} == record.voters
+            assert {replica.node_id for replica in self.running(group)} == record.voters
             assert {replica.voters for replica in self.running(group)} == {tuple(sorted(record.voters))}
             for node in self.cluster.nodes.values():
                 files = [name for name in node.disk.names() if name.startswith(f"snapshot-{group}-")]
@@ -283,7 +285,7 @@ class RecklessSchedule(MembershipSchedule):
     def step(self) -> None:
         group, node = self.rng.choice(list(self.records)), self.rng.choice(list(self.cluster.nodes.values()))
         replica = node.host.replicas.get(group) if node.alive and not node.paused else None
-        with_state = {each.me for each in self.running(group) if each.has_state}
+        with_state = {each.node_id for each in self.running(group) if each.has_state}
         # A group that stops early shows nothing, so leave a majority of the voters that this replica knows.
         if replica and self.rng.random() < 0.06 and replica.is_majority(len(with_state.intersection(replica.peers))):
             self.set_replica(node, group, wanted=False)

@@ -7,8 +7,8 @@ import pytest
 from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.recovery import JournalDamaged, Recovery
 from holdfast_shard.raft.segments import (
+    COMPACTED,
     ENTRY,
-    RELEASE,
     SEGMENT,
     TOMBSTONE,
     TRUNCATE,
@@ -34,9 +34,9 @@ def disk_of(*records: tuple[bytes, int]) -> SimDisk:
 
 def test_journal_that_truncates_a_committed_entry_is_rejected() -> None:
     entries = [(ENTRY, index) for index in (1, 2, 3)]
-    assert Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 3))).recovered()[1].released == 2
+    assert Recovery(disk_of(*entries, (COMPACTED, 2), (TRUNCATE, 3))).recovered()[1].compacted_index == 2
     with pytest.raises(JournalDamaged, match=r"byte \d+: group 1: committed entry 2 is truncated"):
-        Recovery(disk_of(*entries, (RELEASE, 2), (TRUNCATE, 2)))
+        Recovery(disk_of(*entries, (COMPACTED, 2), (TRUNCATE, 2)))
 
 
 def test_gap_between_entries_is_rejected() -> None:

@@ -66,7 +66,7 @@ def test_term_and_vote_outlive_the_replica(restarted: bool) -> None:
     recreate(cluster, follower)
     if restarted:
         restart(cluster, follower)
-    assert (cluster.replica(follower).term, cluster.replica(follower).log.voted_for) == (leader.term, leader.me)
+    assert (cluster.replica(follower).term, cluster.replica(follower).log.voted_for) == (leader.term, leader.node_id)
 
 
 @pytest.mark.parametrize("restarted", [False, True])

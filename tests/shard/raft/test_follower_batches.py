@@ -64,6 +64,6 @@ def test_follower_applies_everything_when_its_leader_disconnects(cluster):
 
 def test_follower_with_unapplied_entries_takes_over_without_delay(cluster):
     replica = lagging(cluster)
-    cluster.leader().host.transfer(1, replica.me, cluster.now)
+    cluster.leader().host.transfer(1, replica.node_id, cluster.now)
     cluster.run_until(lambda: replica.ready, 4 * ROUND_TRIP_S)
-    assert cluster.machine(replica.me).payloads() == [b"x"] * (BATCH_ENTRIES // 2)
+    assert cluster.machine(replica.node_id).payloads() == [b"x"] * (BATCH_ENTRIES // 2)

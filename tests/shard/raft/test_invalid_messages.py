@@ -96,20 +96,20 @@ def test_resigned_and_timeout_now_messages_are_ignored_unless_the_leader_sent_th
 
 
 def test_leader_rejects_second_leader_in_same_term(talk: Talk) -> None:
-    term, before, refused = replica(talk.leader).term, state(talk.leader), replica(talk.leader).refused
+    term, before, refused = replica(talk.leader).term, state(talk.leader), replica(talk.leader).protocol_violations
     last = replica(talk.leader).last_index
     chunk = SnapshotChunk(1, term, last + 9, term, 1, 1, 0, zlib.crc32(b"x"), b"x")
     talk.say(talk.one, talk.leader, Append(1, term, last, term, last, []), Beat([(1, term, last, last)]), chunk)
     assert state(talk.leader) == before
-    assert replica(talk.leader).refused == refused + 3
+    assert replica(talk.leader).protocol_violations == refused + 3
 
 
 def test_entries_of_unknown_type_are_rejected(talk: Talk) -> None:
     found, before = replica(talk.one), state(talk.one)
-    refused = found.refused
+    refused = found.protocol_violations
     talk.say(talk.leader, talk.one, Append(1, found.term, found.last_index, found.term, 0, [(found.term, b"\x7fx")]))
     assert state(talk.one) == before
-    assert found.refused == refused + 1
+    assert found.protocol_violations == refused + 1
 
 
 def test_append_that_starts_in_the_compacted_log_is_matched_from_the_first_remaining_index(talk: Talk) -> None:
@@ -125,7 +125,7 @@ def test_append_that_starts_in_the_compacted_log_is_matched_from_the_first_remai
 
 
 def test_responses_to_requests_never_sent_are_ignored(talk: Talk) -> None:
-    found, before, refused = replica(talk.leader), state(talk.leader), replica(talk.leader).refused
+    found, before, refused = replica(talk.leader), state(talk.leader), replica(talk.leader).protocol_violations
     term, last = found.term, found.last_index
     talk.say(
         talk.one, talk.leader, Ack(1, term, last + 5), BeatReply([(1, term, last + 5), (7, term, 1)]),
@@ -133,7 +133,7 @@ def test_responses_to_requests_never_sent_are_ignored(talk: Talk) -> None:
         PreVote(1, term, term), SnapshotProgress(1, term, last + 9, 0, False),
     )  # fmt: skip
     assert state(talk.leader) == before
-    assert found.refused >= refused + 2
+    assert found.protocol_violations >= refused + 2
 
 
 def test_late_chunk_of_old_snapshot_is_ignored(talk: Talk) -> None:
@@ -166,7 +166,7 @@ def test_incoming_snapshot_is_dropped_once_follower_has_applied_its_index(talk: 
     talk.say(talk.leader, talk.one, SnapshotChunk(1, found.term, index, found.term, 9, 7, 0, zlib.crc32(b"a"), b"a"))
     assert found.snapshot_transfer._incoming is not None
     talk.go_on()
-    found.snapshot_transfer.forget_covered(index - 1)
+    found.snapshot_transfer.drop_obsolete_incoming(index - 1)
     assert found.snapshot_transfer._incoming is not None
     assert found.compaction.begin() is not None
     assert found.snapshot_transfer._incoming is None

@@ -135,7 +135,7 @@ def busy(journal: Journal, first: int, count: int) -> None:
     for index in range(first, first + count):
         journal.append_entry(1, index, 1, bytes(500))
         commit(journal)
-        journal.release(1, index - 1)
+        journal.mark_compacted(1, index - 1)
 
 
 def test_open_fails_if_recovered_records_cannot_be_rewritten() -> None:

@@ -148,7 +148,7 @@ class Schedule:
         index = old.released + self.rng.randint(1, 12)
         held = next((entry[1] for entry in old.entries if entry[0] == index), None)
         term = self.rng.choice((held or 0, old.term))
-        self.journal.append_start(group, index, term)
+        self.journal.append_snapshot_start(group, index, term)
         entries = tuple(entry for entry in old.entries if entry[0] > index) if held == term else ()
         last = old.last if held == term else index
         self.became(group, replace(old, released=index, last=last, entries=entries, tombstone=None))
@@ -165,7 +165,7 @@ class Schedule:
         group, old = self.pick()
         if old.entries:
             index = self.rng.randint(old.released, old.last)
-            self.journal.release(group, index)
+            self.journal.mark_compacted(group, index)
             entries = tuple(entry for entry in old.entries if entry[0] > index)
             self.became(group, replace(old, released=index, entries=entries))
 
@@ -206,7 +206,7 @@ class Schedule:
             found = recovered[group]
             assert (found.term, found.voted_for) == (model.term, model.voted_for)
             assert tuple(found.entries) == model.entries
-            assert found.released == model.released
+            assert found.compacted_index == model.released
             assert found.tombstone == model.tombstone
 
 
@@ -292,12 +292,12 @@ def test_torn_tail_is_truncated_reported_and_overwritten() -> None:
     disk.rot(segments(disk)[-1], end + 5)
     journal, recovered = Journal.open(disk)
     assert indices(recovered) == list(range(1, 11))
-    assert journal.torn is not None
-    assert (journal.torn.file, journal.torn.offset) == (segments(disk)[-1], end)
+    assert journal.torn_tail is not None
+    assert (journal.torn_tail.file, journal.torn_tail.offset) == (segments(disk)[-1], end)
     journal.append_entry(1, 11, 2, b"again")
     commit(journal)
     journal, recovered = Journal.open(disk)
-    assert journal.torn is None
+    assert journal.torn_tail is None
     assert recovered[1].entries[-1] == (11, 2, b"again")
 
 
@@ -312,7 +312,7 @@ def test_preallocated_zeros_are_not_reported_as_torn_tail(tmp_path: Path) -> Non
     assert all(sizes[name] <= 10_000 for name in sealed), "sealed segments are trimmed"
     # Reopen without closing, as after a kill.
     journal, recovered = Journal.open(RealDisk(tmp_path))
-    assert journal.torn is None
+    assert journal.torn_tail is None
     assert indices(recovered) == list(range(1, 31))
     journal.close()
     assert (tmp_path / last).stat().st_size <= 10_000
@@ -324,8 +324,8 @@ def test_zeros_beyond_the_preallocation_limit_count_as_a_torn_tail() -> None:
     disk.append(segments(disk)[-1]).write(bytes(PREALLOCATED_BYTES + 1))
     journal, recovered = Journal.open(disk)
     assert indices(recovered) == list(range(1, 11))
-    assert journal.torn is not None
-    assert journal.torn.size_bytes == PREALLOCATED_BYTES + 1
+    assert journal.torn_tail is not None
+    assert journal.torn_tail.size_bytes == PREALLOCATED_BYTES + 1
 
 
 def test_zeroed_last_record_of_a_segment_is_detected_from_the_next_segment() -> None:
@@ -383,7 +383,7 @@ def test_terms_and_votes_survive_deletion_of_their_segment() -> None:
     journal.append_vote(2, 9, None)
     for index in range(1, 100):
         journal.append_entry(1, index, 7, b"x" * 100)
-        journal.release(1, index)
+        journal.mark_compacted(1, index)
         commit(journal)
     assert len(segments(disk)) <= 2
     _, recovered = Journal.open(disk)
@@ -395,11 +395,11 @@ def test_terms_and_votes_survive_deletion_of_their_segment() -> None:
 def test_start_record_keeps_later_entries_only_if_snapshot_term_matches(term: int, kept: list[int]) -> None:
     disk = SimDisk()
     journal = written(disk, 5)
-    journal.append_start(1, 4, term)
+    journal.append_snapshot_start(1, 4, term)
     commit(journal)
     journal, recovered = Journal.open(disk)
     assert indices(recovered) == kept
-    assert recovered[1].released == 4
+    assert recovered[1].compacted_index == 4
     journal.append_entry(1, len(kept) + 5, 3, b"next")
     commit(journal)
     assert indices(Journal.open(disk)[1]) == [*kept, len(kept) + 5]
@@ -417,7 +417,7 @@ def test_entries_of_an_idle_group_are_copied_forward_so_that_old_segments_can_be
         journal.append_entry(1, index, 1, bytes(500))
         commit(journal)
         if index % 20 == 0:
-            journal.release(1, index - 5)
+            journal.mark_compacted(1, index - 5)
     assert len(segments(disk)) <= 6
     assert segments(disk)[0] > f"journal-{2:016x}.log", "the idle group's first segment is gone"
     disk.crash(Random(3))
@@ -444,7 +444,7 @@ def test_large_segments_are_copied_forward_incrementally(busy_bytes: int) -> Non
         journal.append_entry(1, index, 1, bytes(busy_bytes))
         longest = max(longest, journal.appended - before)
         commit(journal)
-        journal.release(1, index - 1)
+        journal.mark_compacted(1, index - 1)
     assert segments(disk)[0] > f"journal-{3:016x}.log", "the idle group's segments are gone"
     assert sum(len(disk.read(name)) for name in segments(disk)) <= 7 * 300_000
     if busy_bytes == 500:
@@ -526,7 +526,7 @@ def test_concurrent_sync_confirms_records_in_order(tmp_path: Path) -> None:
         journal.append_entry(1, index, 1, b"x" * 200)
         journal.flush()
         if index % 100 == 0:
-            journal.release(1, index - 50)
+            journal.mark_compacted(1, index - 50)
     finished.set()
     thread.join(10)
     assert failures == []

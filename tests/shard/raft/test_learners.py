@@ -117,7 +117,7 @@ def test_first_snapshot_is_resumed_after_a_reconnect() -> None:
     cluster.put(b"x")
     cluster.heal()
     cluster.settle()
-    assert cluster.replica(1).compaction.taken == 1
+    assert cluster.replica(1).compaction.snapshots_taken == 1
 
 
 @pytest.mark.parametrize(("written", "snapshots"), [(LOG_OVERRUN_FACTOR - 2, 1), (3 * LOG_OVERRUN_FACTOR, 2)])
@@ -128,7 +128,7 @@ def test_leader_keeps_the_entries_that_a_learner_needs_within_a_bound(written: i
     cluster.isolate(2)
     for _ in range(written * SMALL.snapshot_log_bytes // 2000):
         cluster.put(bytes(2000))
-    assert cluster.replica(1).compaction.taken > 1
+    assert cluster.replica(1).compaction.snapshots_taken > 1
     assert cluster.replica(1).log.size_bytes <= (LOG_OVERRUN_FACTOR + 2) * SMALL.snapshot_log_bytes
     cluster.heal()
     cluster.settle()
@@ -197,7 +197,7 @@ def test_learner_is_kept_while_the_leader_writes_a_snapshot_that_takes_long() ->
     cluster.put(b"x")
     cluster.snapshot_jobs = True
     cluster.run_until(lambda: cluster.replica(1).learners[2])
-    assert cluster.replica(1).compaction.taken == 1
+    assert cluster.replica(1).compaction.snapshots_taken == 1
 
 
 def loading_newcomer(voters: int = 1, config: ReplicaConfig = SMALL):

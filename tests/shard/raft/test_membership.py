@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast_shard.raft import Role, VoterList
-from holdfast_shard.raft.log import CONFIG, known_type
+from holdfast_shard.raft.log import CONFIG, has_known_type
 from tests.shard.raft.cluster import Cluster
 from tests.shard.raft.schedules import SMALL
 
@@ -195,8 +195,8 @@ def test_newcomer_is_refused_until_it_has_caught_up_as_a_learner() -> None:
 
 def test_malformed_list_of_voters_is_not_a_known_entry() -> None:
     command = CONFIG + VoterList((1, 2), 5, 0).encode()
-    assert known_type(command)
-    assert not any(map(known_type, (CONFIG, command[:-1], CONFIG + VoterList((2, 1), 5, 0).encode())))
+    assert has_known_type(command)
+    assert not any(map(has_known_type, (CONFIG, command[:-1], CONFIG + VoterList((2, 1), 5, 0).encode())))
 
 
 # Replicas whose lists differ.

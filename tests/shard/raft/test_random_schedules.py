@@ -28,7 +28,7 @@ def reached_by(seed: int) -> tuple[int, int, int, int]:
         len(schedule.acknowledged),
         len(schedule.cluster.leaders),
         sum(replica.snapshot_transfer.installed for replica in replicas),
-        sum(replica.compaction.taken for replica in replicas),
+        sum(replica.compaction.snapshots_taken for replica in replicas),
     )
 
 

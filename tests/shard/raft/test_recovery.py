@@ -60,7 +60,7 @@ def test_compaction_bounds_log_memory_under_load() -> None:
     for n in range(300):
         cluster.put(b"%d:" % n + bytes(400))
         largest = max(largest, *(node.host.replicas[1].log.size_bytes for node in cluster.alive()))
-    assert all(node.host.replicas[1].compaction.taken >= 3 for node in cluster.alive())
+    assert all(node.host.replicas[1].compaction.snapshots_taken >= 3 for node in cluster.alive())
     snapshot = cluster.nodes[1].host.replicas[1].compaction.snapshot
     assert snapshot is not None
     assert largest < SMALL.kept_tail_bytes + 2 * max(SMALL.snapshot_log_bytes, snapshot.size)
@@ -324,5 +324,5 @@ def test_entries_compacted_during_probe_are_sent_as_snapshot() -> None:
 def test_snapshot_older_than_compacted_entries_prevents_start() -> None:
     journal, _ = Journal.open(SimDisk())
     with pytest.raises(LogDamaged, match="up to 50 were compacted"):
-        Log(1, journal, RecoveredGroup(term=1, released=50), (10, 1))
-    assert Log(1, journal, RecoveredGroup(term=1, released=50), (50, 1)).first_index == 50
+        Log(1, journal, RecoveredGroup(term=1, compacted_index=50), (10, 1))
+    assert Log(1, journal, RecoveredGroup(term=1, compacted_index=50), (50, 1)).first_index == 50

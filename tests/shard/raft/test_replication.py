@@ -160,7 +160,7 @@ def test_acknowledgement_beyond_end_of_log_is_ignored() -> None:
     proposal = leader.host.propose(1, b"acknowledged by nobody", cluster.now)
     cluster.run(0.01)
     assert replica.commit_index < proposal.index
-    assert replica.refused == 2
+    assert replica.protocol_violations == 2
 
 
 def test_follower_that_lost_acknowledged_entries_is_marked_diverged() -> None:

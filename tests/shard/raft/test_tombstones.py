@@ -31,7 +31,7 @@ def fill_segments(journal: Journal) -> None:
     """Fill several segments with entries of another group that are not needed any longer."""
     for index in range(2, 30):
         journal.append_entry(1, index, 1, bytes(200))
-        journal.release(1, index)
+        journal.mark_compacted(1, index)
         commit(journal)
 
 
@@ -61,10 +61,10 @@ def test_snapshot_of_later_term_starts_new_log_even_at_lower_index() -> None:
     disk = SimDisk()
     journal = with_replica(disk)
     journal.append_tombstone(2, 9, 5)
-    journal.append_start(2, 4, 6)
+    journal.append_snapshot_start(2, 4, 6)
     journal.append_entry(2, 5, 6, b"new")
     commit(journal)
-    assert Journal.open(disk)[1][2] == RecoveredGroup(6, 3, [(5, 6, b"new")], released=4)
+    assert Journal.open(disk)[1][2] == RecoveredGroup(6, 3, [(5, 6, b"new")], compacted_index=4)
 
 
 def test_segment_headers_stay_readable_by_earlier_releases_until_a_replica_is_deleted() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import holdfast
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.security.lockid import LockID
 from tests.simulation.loop import Process
@@ -71,7 +71,7 @@ class Recipe:
         self.watch = watch
         self.world = watch.world
         self.plan = plan
-        self.trouble = (*TROUBLE, holdfast.VersionMismatch) if plan.level < COORDINATING else TROUBLE
+        self.trouble = (*TROUBLE, holdfast.VersionMismatch) if plan.level < COORDINATING_LEVEL else TROUBLE
         self._calls = 0
 
     async def when_calm(self, program: Program) -> None:
@@ -97,7 +97,7 @@ class Recipe:
     ) -> None:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
         watch, began, wait_ms = self.watch, self.world.now, lock.wait_ms
-        floors = watch.tops.copy() if lock._for_caller().idle else {}
+        floors = watch.tops.copy() if lock._caller_handle().idle else {}
         levels = watch.levels.copy()
         asks: list[Ask] = []
         try:
@@ -105,7 +105,7 @@ class Recipe:
                 tokens = lock.tokens if isinstance(lock, holdfast.LockSet) else {lock.name: lock.token}
                 for name, token in tokens.items():
                     part = Part(grant, name, token)
-                    level = levels.get(watch.group_of(name), HARDENED)  # The group may have been added since.
+                    level = levels.get(watch.group_of(name), HARDENED_LEVEL)  # The group may have been added since.
                     terms = Terms("shared" if shared else "exclusive", confirms=level >= 2)
                     asks.append(watch.asks(program.process, part, terms, program.who, floors.get(name, 0)))
                     asks[-1].granted()

@@ -6,7 +6,7 @@ import json
 
 from holdfast.cluster import LocalCluster
 from holdfast.cluster.forming import LocalRecord
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.levels import DELEGATING_LEVEL
 
 
 class NotUpgraded(LocalCluster):
@@ -14,6 +14,8 @@ class NotUpgraded(LocalCluster):
         known = super()._form()
         for path in self.directory.rglob("formation.json"):
             path.write_text(
-                json.dumps(json.loads(path.read_text()) | {"first_level": DELEGATING, "requires": DELEGATING})
+                json.dumps(
+                    json.loads(path.read_text()) | {"first_level": DELEGATING_LEVEL, "requires": DELEGATING_LEVEL}
+                )
             )
         return known

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast_shard.formation import FRESH_FILE, load_directory
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE, load_directory
 from holdfast_shard.raft.disk import RealDisk
 from tests.support.polling import wait_until
 
@@ -48,7 +48,7 @@ def test_first_node_and_joined_node_are_replaced_and_then_carry_the_cluster(tmp_
         survivors.append(path)
 
     with LocalCluster(tmp_path) as cluster:
-        wait_until(lambda: not list(tmp_path.glob(f"*/{FRESH_FILE}")), "the new disks to have caught up")
+        wait_until(lambda: not list(tmp_path.glob(f"*/{CATCHING_UP_MARKER_FILE}")), "the new disks to have caught up")
         cluster.kill(2)
         cluster.kill(3)
         wait_until(lambda: post(cluster, "/v1/check", lock_id=lock_id).json().get("held"), "the lock to be held")

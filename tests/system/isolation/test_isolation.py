@@ -17,7 +17,7 @@ from holdfast.cluster import fetch_status
 from holdfast.errors import InvalidLockID, LockTimeout, NotHeld
 from holdfast.protocol.errors import Unauthenticated
 from holdfast.protocol.frames import Answers, Kind, OperationBatch, Options, Status, encode
-from holdfast.protocol.messages import Beat, Msg
+from holdfast.protocol.messages import MetaHeartbeat, Msg
 from holdfast.protocol.security.lockid import LockID
 from holdfast.protocol.security.signing import signing_key
 from holdfast_router.meta.directory import Directory
@@ -198,7 +198,7 @@ def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     many = [key_of(key_text(chr(ord("a") + n % 26) + chr(ord("a") + n // 26))) for n in range(500)]
     directory = Directory(lambda: 0.0)
     directory.apply_record(meta_of(tenant_of(0), tenant_of(1, *many)))
-    directory.on_beat(Beat(1, 1))
+    directory.on_beat(MetaHeartbeat(1, 1))
     texts = {"known": key_text("aa", "x"), "unknown": key_text("zzz", "x"), "no key": "hf_"}
     times: dict[str, list[float]] = {what: [] for what in texts}
     for _ in range(2_000):

@@ -14,8 +14,15 @@ from typing import Any, get_args
 import pytest
 
 from holdfast.protocol.changes import Action, decode_change
-from holdfast.protocol.frames import FIRST_READ, Kind, Options, Status, decode_answer_list, decode_attributed
-from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST
+from holdfast.protocol.frames import (
+    FIRST_READ_KIND,
+    Kind,
+    Options,
+    Status,
+    decode_answer_list,
+    decode_stamped_with_caller,
+)
+from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.machine.meta_state.layout import Record, decode_arrangement
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd, decode_move_record
@@ -24,7 +31,7 @@ from holdfast_shard.machine.move_records import ImportSlots, MovedRow, MoveStep,
 from .record import LOGS
 from .replay import LIMITS, limits_set_to, machine_for, read
 
-RELEASED = range(OLDEST, HARDENED + 1)
+RELEASED = range(OLDEST, HARDENED_LEVEL + 1)
 """The levels that a release has shipped. A later one may still change, so its logs are not kept."""
 CASES = LOGS / "level-5-cases.xz"
 META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
@@ -39,7 +46,7 @@ def test_recorded_logs_reproduce_recorded_digests(kind: str, level: int) -> None
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["locks", "meta"])
 def test_recorded_cases_of_level_5_reproduce_recorded_digests(kind: str) -> None:
-    replay(CASES, kind, HARDENED)
+    replay(CASES, kind, HARDENED_LEVEL)
 
 
 def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> None:
@@ -51,7 +58,7 @@ def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> N
 
 @pytest.mark.long
 def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
-    writes = {kind for kind in Kind if kind < FIRST_READ}
+    writes = {kind for kind in Kind if kind < FIRST_READ_KIND}
     expected = {
         "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)},
         "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd},
@@ -67,11 +74,11 @@ def successes(kind: str, known: dict[str, Any]) -> Iterator[object]:
     with limits_set_to(known.get("limits", {})):
         for index, term, payload in known["log"]:
             answers = machine.apply(index, term, payload).answers
-            if machine.level < HARDENED or not answers:
+            if machine.level < HARDENED_LEVEL or not answers:
                 continue
             for request, encoded in zip(parse_entry(payload)[2], answers, strict=True):
                 for at, answered in enumerate(decode_answer_list(encoded)):
-                    batch = decode_attributed(request)[at].batch
+                    batch = decode_stamped_with_caller(request)[at].batch
                     for position, status in enumerate(answered.statuses):
                         if status == Status.OK:
                             operation = Kind(batch.kinds[position])

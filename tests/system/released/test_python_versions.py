@@ -16,7 +16,7 @@ import holdfast_shard.machine
 from holdfast.protocol.changes import Change, Changed, CreateKey, CreateTenant, RotateKey, SetTenant
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import DISPLAY_BYTES_MAX
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES
@@ -86,15 +86,15 @@ every_label = pytest.mark.parametrize("labelled", LABELLED.values(), ids=LABELLE
 @every_label
 def test_labels_follow_the_same_rule_as_lock_names_at_level_5_and_above(labelled):
     for label in (PINK_HEART, "a\u200db\xa0", "\U00050000"):
-        assert Replica(HARDENED, "3.11").make(labelled(label)).code == 0
+        assert Replica(HARDENED_LEVEL, "3.11").make(labelled(label)).code == 0
     for label in ("a\nb", "\x7f", "\x9f", "x" * 1000):
-        assert Replica(HARDENED).make(labelled(label)).code == Code.INVALID
+        assert Replica(HARDENED_LEVEL).make(labelled(label)).code == Code.INVALID
 
 
 def test_rule_for_labels_changes_at_the_log_entry_that_raises_the_level():
-    replica = Replica(COORDINATING, "3.11")
+    replica = Replica(COORDINATING_LEVEL, "3.11")
     assert replica.make(tenant("shop", PINK_HEART)).code == Code.INVALID
-    replica.machine.apply(2, 1, build_entry(1, 10, [], Control(HARDENED)))
+    replica.machine.apply(2, 1, build_entry(1, 10, [], Control(HARDENED_LEVEL)))
     assert replica.restored().make(tenant("shop", PINK_HEART)).code == 0
     assert replica.make(tenant("shop", PINK_HEART)).code == 0
 
@@ -111,11 +111,11 @@ def test_below_level_5_an_ambiguous_label_is_validated_as_the_configured_python_
 @every_label
 def test_below_level_5_a_replica_stops_at_an_ambiguous_label_if_no_python_is_configured(labelled):
     with pytest.raises(PythonUnknown, match="U0001fa77"):
-        Replica(COORDINATING).make(labelled(PINK_HEART))
+        Replica(COORDINATING_LEVEL).make(labelled(PINK_HEART))
 
 
 def test_unambiguous_label_needs_no_configured_python_version():
-    replica = Replica(COORDINATING)
+    replica = Replica(COORDINATING_LEVEL)
     for label in (f"{PINK_HEART}\u200d", PINK_HEART * DISPLAY_BYTES_MAX):
         refusal = replica.make(tenant("shop", label)).message
         assert refusal == f"a tenant's display name is printable text of at most {DISPLAY_BYTES_MAX} bytes"
@@ -123,7 +123,7 @@ def test_unambiguous_label_needs_no_configured_python_version():
 
 
 def test_ambiguous_labels_in_a_snapshot_do_not_block_later_changes():
-    writer = Replica(COORDINATING, "3.12")
+    writer = Replica(COORDINATING_LEVEL, "3.12")
     writer.make(tenant("shop", PINK_HEART, PINK_HEART, key(PINK_HEART, PINK_HEART)))
     reader = writer.restored()
     for replica in (writer, reader):
@@ -134,16 +134,16 @@ def test_ambiguous_labels_in_a_snapshot_do_not_block_later_changes():
 
 def test_validity_of_a_port_with_new_unicode_digits_depends_on_the_level_and_the_configured_python():
     address = "b:\U00011f50"
-    assert Replica(COORDINATING, "3.11").announce(address) == Status.INVALID
-    assert Replica(COORDINATING, "3.12").announce(address) == Status.OK
-    assert Replica(HARDENED, "3.12").announce(address) == Status.INVALID
-    assert Replica(HARDENED).announce("b:2") == Replica(COORDINATING).announce("b:\u0661") == Status.OK
+    assert Replica(COORDINATING_LEVEL, "3.11").announce(address) == Status.INVALID
+    assert Replica(COORDINATING_LEVEL, "3.12").announce(address) == Status.OK
+    assert Replica(HARDENED_LEVEL, "3.12").announce(address) == Status.INVALID
+    assert Replica(HARDENED_LEVEL).announce("b:2") == Replica(COORDINATING_LEVEL).announce("b:\u0661") == Status.OK
     with pytest.raises(PythonUnknown):
-        Replica(COORDINATING).announce(address)
+        Replica(COORDINATING_LEVEL).announce(address)
 
 
 def test_refusal_quotes_prefix_identically_in_every_python_version():
-    replica, prefix = Replica(HARDENED), f"{TIRED_FACE}\u200d/"
+    replica, prefix = Replica(HARDENED_LEVEL), f"{TIRED_FACE}\u200d/"
     admin = key(prefix=prefix, role=KeyRole.ADMIN)
     replica.make(CreateKey("tenant1", admin))
     other = key_of(key_text("other"), KeyRole.LOCKS, "elsewhere/", "other")
@@ -154,7 +154,7 @@ def test_refusal_quotes_prefix_identically_in_every_python_version():
 
 def test_from_level_5_the_response_to_an_undecodable_change_does_not_quote_the_decoder():
     changes = [Op(Kind.CHANGE, options=Options(change=bad)) for bad in (b"", b"\xc1", encode([1]), b"\x91" * 5000)]
-    answers = Replica(HARDENED).apply(frame(0, section(0, 0, changes)))
+    answers = Replica(HARDENED_LEVEL).apply(frame(0, section(0, 0, changes)))
     assert len({tuple(detail[2:4]) for detail in answers.details.values()}) == 1
 
 
@@ -198,7 +198,7 @@ def earlier_node(directory, python):
 async def cluster(tmp_path):
     """The data directory of a cluster at level 4, with one node."""
     formation, _, operator_key = new_formation(free_addresses(1), 1, 1, 1)
-    formation = msgspec.structs.replace(formation, first_level=COORDINATING, requires=COORDINATING)
+    formation = msgspec.structs.replace(formation, first_level=COORDINATING_LEVEL, requires=COORDINATING_LEVEL)
     write_directory(formation, 1, tmp_path / "node")
 
     async def create(name, display):

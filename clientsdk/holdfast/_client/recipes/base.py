@@ -43,13 +43,13 @@ class RecipeSteps(BaseLock[Any], Recipe):
         self._other_handles = {}  # with None, the subclasses would acquire through this object itself
         self._is_running_steps = False
         self._was_acquired = False
-        self._replaced: list[Self] = []
+        self._superseded_handles: list[Self] = []
         """The lock objects of earlier grants that were lost. This object releases them before it acquires."""
 
     def __bool__(self) -> bool:
         """Raise ``TypeError`` before the first grant, because ``if client.once(...):`` would run the job on every
         host."""
-        handle = self._for_caller()
+        handle = self._caller_handle()
         if not (handle._was_acquired or handle._is_ambiguous):
             raise TypeError(f"{self._name!r} is not acquired yet: use a 'with' block, or test acquire(blocking=False)")
         return True
@@ -57,7 +57,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
     # One handle for each grant.
 
     @property
-    def _admits_first_block(self) -> bool:
+    def _block_may_adopt_grant(self) -> bool:
         return not self._is_acquiring  # Only the result of an acquire has a grant in the object itself.
 
     def _find_handle(self, owner: Any) -> Self:
@@ -89,10 +89,10 @@ class RecipeSteps(BaseLock[Any], Recipe):
             {} if is_alone else {key: each for key, each in (self._other_handles or {}).items() if key is not owner}
         )
         handle = self._new_handle(owner)
-        handle._replaced = replaced
+        handle._superseded_handles = replaced
         if is_alone:
             # The program may have obtained ``lost`` before this acquire.
-            handle._lost, previous._lost = previous._lost, None
+            handle._lost_signal, previous._lost_signal = previous._lost_signal, None
             handle._was_acquired = previous._was_acquired
         return handle
 
@@ -140,12 +140,12 @@ class RecipeSteps(BaseLock[Any], Recipe):
         return self._is_running_steps or super()._is_active
 
     async def run_acquire(self, wait_ms: int | None = None) -> None:
-        while self._replaced:
-            replaced = self._replaced.pop()
+        while self._superseded_handles:
+            replaced = self._superseded_handles.pop()
             if replaced._transport is self._transport:
-                replaced._hold.check_clock()
+                replaced._hold.check_expiry()
                 replaced.cancel_or_release()
-        self._hold.check_clock()
+        self._hold.check_expiry()
         if self._is_running_steps or self._hold.state is HELD:
             raise AlreadyHeld(f"the lock object for {self._name!r} is in use: create another")
         if self._hold.state is LOST or self._awaits_release:
@@ -154,9 +154,9 @@ class RecipeSteps(BaseLock[Any], Recipe):
             if self.in_block:
                 # The block was meant for the name, window or term that was acquired before it.
                 raise loss_error
-        if self._lost is not None:
+        if self._lost_signal is not None:
             self._reset_lost_signal()
-        self._released_by_id, self.handed_out = None, False
+        self._id_release_waiter, self.is_preacquired = None, False
         wait_ms = self._wait_ms if wait_ms is None else wait_ms
         self._hold = self._new_hold(self._name, wait_ms)
         self._is_running_steps = True
@@ -207,14 +207,14 @@ class RecipeSteps(BaseLock[Any], Recipe):
     async def _check_may_finish(self) -> None:
         """Check that the lock is still held. If it is not, release what remains of it and raise an error."""
         hold = self._hold
-        hold.check_clock()
+        hold.check_expiry()
         if hold.state is not HELD:
             await self.release_or_raise()  # this raises, except after a release by LockID through this client
             raise unrecorded_error(hold.name, hold.token, Reason.RELEASED)
 
     def _note_release(self) -> None:
         """Report a release that did not go through the hold."""
-        if self._lost is not None:
+        if self._lost_signal is not None:
             self._notify_release()
         if self._transport.reporter is not None:
             self._transport.reporter.lost(Reason.RELEASED, self._granted_ms)
@@ -229,7 +229,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
     def _adopt(self, hold: Hold) -> None:
         """Take over a hold that an attempt has acquired, and make it this object's hold."""
         hold.trace = None
-        hold.listen(weakref.proxy(self))
+        hold.set_listener(weakref.proxy(self))
         self._hold = hold
 
 

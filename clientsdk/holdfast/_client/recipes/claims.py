@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final, Self
 
-from holdfast._steps.claims import REMEMBERED_MAX, WITHDRAWAL, Choice, Claiming, History
+from holdfast._steps.claims import HISTORY_ENTRIES_MAX, WITHDRAWAL, Choice, Claiming, History
 from holdfast._transport.base import Transport
 from holdfast.core.call import NullWaiter
 from holdfast.errors import (
@@ -70,7 +70,7 @@ class ClaimSteps(Claiming, RecipeSteps):
         Raises:
             NotHeld: If no name has been claimed yet.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._check_unambiguous()
         hold = handle._hold
         if not hold.token:
@@ -84,7 +84,7 @@ class ClaimSteps(Claiming, RecipeSteps):
         if wait:
             await self._finish(WITHDRAWAL, waits_for_lease=False)
         else:
-            self._history.finishing = hold.group
+            self._history.last_done_group = hold.group
             self._start_finish(WITHDRAWAL, _LoggingWaiter(self._transport, hold.name), None, waits_for_lease=False)
 
     def _on_block_end(self, error: type[BaseException] | None) -> None:
@@ -105,7 +105,7 @@ class ClaimSteps(Claiming, RecipeSteps):
             self._release_after(backoff_ms)
         loss_error = await super().exit_block(lost_for_certain=lost_for_certain)
         if is_unfinished:
-            if len(backoffs_ms) >= REMEMBERED_MAX:
+            if len(backoffs_ms) >= HISTORY_ENTRIES_MAX:
                 backoffs_ms.clear()
             backoffs_ms[name] = min(2 * backoff_ms or BACKOFF_MS, BACKOFF_MS_MAX)
         return loss_error
@@ -119,7 +119,7 @@ class ClaimSteps(Claiming, RecipeSteps):
             hold.name,
             delay_ms / 1000,
         )
-        hold.listen(_NoListener())
+        hold.set_listener(_NoListener())
         transport.core.after(delay_ms, hold.cancel_or_release)
         self._hold = self._new_hold(hold.name, self._wait_ms)
         self._hold.token = hold.token
@@ -134,7 +134,7 @@ class Claim(ClaimSteps, RecipeLock):
     """
 
     @property
-    def _blocks_copies(self) -> bool:
+    def _excludes_copies(self) -> bool:
         return False  # A copy can claim another name.
 
     async def done(self, *, wait: bool = True) -> None:
@@ -153,6 +153,6 @@ class Claim(ClaimSteps, RecipeLock):
             Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
         try:
-            await self._for_caller()._done(wait=wait)
+            await self._caller_handle()._done(wait=wait)
         finally:
             self._prune_handles()

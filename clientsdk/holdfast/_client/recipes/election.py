@@ -19,7 +19,7 @@ from holdfast.errors import LockLost, NotHeld
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
 
 from .base import RecipeLock, RecipeSteps
-from .resigning import LateResignation, must_wait, note_leader, wait_for_threads
+from .resigning import LateResignation, must_delay_resignation, note_leader, wait_for_threads
 from .sigterm import exit_on_sigterm
 
 STEP_DOWN_S: Final = 5.0
@@ -41,7 +41,7 @@ class LeadershipSteps(Campaigning, RecipeSteps):
     def _copy(self) -> Self:
         return type(self)(self._transport, self._name, self._ttl_ms, self._wait_ms, self._options, self._terms)
 
-    async def _wait_ready(self, wait_ms: int | None = None) -> None:
+    async def _prepare_transport(self, wait_ms: int | None = None) -> None:
         """Start connecting without waiting for the connection, because a campaign may start during an outage."""
         self._transport.start()
 
@@ -65,8 +65,8 @@ class LeadershipSteps(Campaigning, RecipeSteps):
 
     def _resign_later(self, leaving_thread: int | None = None) -> bool:
         """Pass the lock to a :class:`LateResignation` if threads may still be working under it. Return True if so."""
-        self._hold.check_clock()
-        if not must_wait(self._hold, leaving_thread):
+        self._hold.check_expiry()
+        if not must_delay_resignation(self._hold, leaving_thread):
             return False
         LateResignation(self, self._hold, leaving_thread)
         self._note_release()
@@ -78,7 +78,7 @@ class LeadershipSteps(Campaigning, RecipeSteps):
         hold, token = self._hold, self._hold.token
         if not await proclaim(self._transport, self._name, token, value):
             hold.lose(Reason.EXPIRED, DEPOSED_MESSAGE)
-            raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.text)
+            raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.reason_text)
 
 
 AnyLeadership = TypeVar("AnyLeadership", bound=LeadershipSteps)
@@ -103,7 +103,7 @@ class Leadership(LeadershipSteps, RecipeLock):
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._for_caller()._proclaim(value)
+        await self._caller_handle()._proclaim(value)
 
     async def resign(self) -> None:
         """Give up the leadership, so that the next candidate can lead. The end of a block does this automatically.
@@ -133,7 +133,7 @@ class Leadership(LeadershipSteps, RecipeLock):
             return False
         if body.cancelling():
             return True  # a second cancellation would cut its clean-up short
-        if must_wait(self._hold):
+        if must_delay_resignation(self._hold):
             body.cancel()  # do not mark the lock as lost, which would stop the renewals
         else:
             self._hold.lose(Reason.RELEASED, "the client was closed")
@@ -199,7 +199,7 @@ class Election:
             max_duration_ms_of(max_duration)  # Reject an invalid value before the first campaign.
         self._max_duration = max_duration
         self._first_transport = link
-        self._client = link.owner()
+        self._client = link.client_ref()
         self._terms = terms
         self._ttl_ms = ttl_ms
         self.name = name

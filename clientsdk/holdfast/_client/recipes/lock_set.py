@@ -80,7 +80,7 @@ class LockSetSteps(RecipeSteps):
         contended: Contended,
     ) -> None:
         self._names = names
-        self._contended = contended
+        self._contended_until_ms = contended
         super().__init__(link, names[0], ttl_ms, wait_ms, options)
 
     def _reset(self) -> None:
@@ -88,11 +88,13 @@ class LockSetSteps(RecipeSteps):
         self._holds: list[Hold] = []
 
     def _copy(self) -> Self:
-        return type(self)(self._transport, self._names, self._ttl_ms, self._wait_ms, self._options, self._contended)
+        return type(self)(
+            self._transport, self._names, self._ttl_ms, self._wait_ms, self._options, self._contended_until_ms
+        )
 
     def __del__(self) -> None:
         for hold in getattr(self, "_holds", ()):
-            hold.listen(self)
+            hold.set_listener(self)
         super().__del__()
 
     def _describe(self) -> str:
@@ -102,7 +104,7 @@ class LockSetSteps(RecipeSteps):
 
     async def _run_steps(self, limit: WaitLimit) -> None:
         if not self._transport.core.ready:
-            await self._wait_ready(limit.left_ms)
+            await self._prepare_transport(limit.left_ms)
         for name in self._names:
             self._transport.core.check_acquire(name, self._options)
         parallel = Parallel(self._transport)
@@ -112,7 +114,7 @@ class LockSetSteps(RecipeSteps):
             await parallel.acquire("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
         except BaseException as error:
             _cancel_or_release_from(attempts, 0)
-            self._note_own_hold(error, self._hold)
+            self._annotate_timeout(error, self._hold)
             raise
         self._holds = [attempt.hold for attempt in attempts]
         for hold in reversed(self._holds):
@@ -121,21 +123,21 @@ class LockSetSteps(RecipeSteps):
     async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
         """Acquire all locks of the set. ``attempts`` always corresponds to a prefix of the sorted names."""
         names = self._names
-        contended = 0 if self._contended.get(names[0], -inf) > self._transport.core.clock() else None
-        granted = 0
+        contended_index = 0 if self._contended_until_ms.get(names[0], -inf) > self._transport.core.clock() else None
+        granted_count = 0
         while (
             held_count := next((index for index, each in enumerate(attempts) if not each.is_held), len(attempts))
         ) < len(names):
             if held_count == len(attempts):
-                batch = names[held_count : held_count + _batch_size(held_count, contended)]
+                batch = names[held_count : held_count + _batch_size(held_count, contended_index)]
                 wait_ms = limit.left_ms if len(batch) == 1 else 0
                 attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in batch]
             elif _was_delayed(attempts[held_count]) and not limit.is_over:
-                granted = await self._retry_delayed(parallel, attempts, granted, limit)
+                granted_count = await self._retry_delayed(parallel, attempts, granted_count, limit)
             elif attempts[held_count].done():
                 _check_may_wait(attempts[held_count], limit)
                 _cancel_or_release_from(attempts, held_count)
-                contended = held_count
+                contended_index = held_count
                 if held_count == 0:
                     self._remember_contention()
             else:
@@ -153,11 +155,11 @@ class LockSetSteps(RecipeSteps):
             await parallel.wait_for_change()
         missing = [index for index, attempt in enumerate(attempts) if not attempt.is_held]
         delayed = list(takewhile(lambda index: _was_delayed(attempts[index]), missing))
-        granted = len(attempts) - len(missing)
+        granted_count = len(attempts) - len(missing)
         if not delayed or limit.is_over:
-            return granted
+            return granted_count
         error = attempts[delayed[0]].error
-        if granted == granted_before:
+        if granted_count == granted_before:
             if isinstance(error, QuotaExceeded):
                 raise error
             del delayed[1:]  # A single try needs the least of the rate, and shows whether the quota is used up.
@@ -172,12 +174,12 @@ class LockSetSteps(RecipeSteps):
             await self._transport.pause(max(pause_ms, THROTTLE_BACKOFF_MS) / 1000)
         for index in delayed:
             attempts[index] = Attempt(parallel, self._new_hold(self._names[index], 0))
-        return granted
+        return granted_count
 
     def _remember_contention(self) -> None:
-        if len(self._contended) >= CONTENDED_MAX:
-            self._contended.clear()
-        self._contended[self._names[0]] = self._transport.core.clock() + CONTENDED_MS
+        if len(self._contended_until_ms) >= CONTENDED_MAX:
+            self._contended_until_ms.clear()
+        self._contended_until_ms[self._names[0]] = self._transport.core.clock() + CONTENDED_MS
 
     # Holding.
 
@@ -193,13 +195,13 @@ class LockSetSteps(RecipeSteps):
             LockLost: If one of the locks was lost.
             NotHeld: If the set was released or never acquired.
         """
-        handle, now_ms = self._for_caller(), self._transport.core.clock()
+        handle, now_ms = self._caller_handle(), self._transport.core.clock()
         holds = handle._holds
         if not holds or not handle._is_valid:
             raise handle._not_held_error()
         for hold in holds:
             if hold.until_ms <= now_ms:
-                raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
+                raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.reason_text)
         return {hold.name: hold.token for hold in holds}
 
     @property
@@ -211,8 +213,8 @@ class LockSetSteps(RecipeSteps):
         """
         raise AttributeError("each name of lock_all has its own token: use .tokens[name]")
 
-    def _remaining(self) -> float:
-        holds, left_s = self._holds, super()._remaining()
+    def _remaining_s(self) -> float:
+        holds, left_s = self._holds, super()._remaining_s()
         if not holds or not left_s or any(hold.in_doubt for hold in holds):
             return 0.0
         return max((min(hold.until_ms for hold in holds) - self._transport.core.clock()) / 1000, 0.0)
@@ -224,7 +226,7 @@ class LockSetSteps(RecipeSteps):
             lease.renew(renewal)
         for renewal in renewals.values():
             await renewal.outcome()
-        self._check_clock()
+        self._check_expiry()
         if not self._is_valid:
             raise self._not_held_error()
 
@@ -235,22 +237,22 @@ class LockSetSteps(RecipeSteps):
                 hold.lease.ttl_ms = ttl_ms
         await self._renew()
 
-    async def _locked(self) -> bool:
+    async def _query_locked(self) -> bool:
         """Return whether any client holds at least one of the names."""
         for name in self._names:
             if msgspec.convert(check_accepted(await self._transport.ask(Kind.GET, name), name)[2], LockView).holders:
                 return True
         return False
 
-    async def _owned(self) -> bool:
+    async def _query_owned(self) -> bool:
         for hold in self._holds:
             if (await self._transport.ask(Kind.CHECK, hold.name, hold.token))[0] != Status.OK:
                 return False
-        return self._remaining() > 0
+        return self._remaining_s() > 0
 
-    def _check_clock(self) -> None:
+    def _check_expiry(self) -> None:
         for hold in self._holds:
-            hold.check_clock()
+            hold.check_expiry()
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         """Report the first loss only, with its ``reason`` and ``text``.
@@ -268,7 +270,7 @@ class LockSetSteps(RecipeSteps):
 
     def _release_others(self) -> list[Pending]:
         """Send the releases of all holds except ``_hold``, which the base class releases."""
-        self._check_clock()
+        self._check_expiry()
         holds, self._holds = self._holds, []
         parallel = Parallel(self._transport)
         releases = {hold: Pending(parallel) for hold in holds if hold is not self._hold and hold.state in (HELD, LOST)}
@@ -288,8 +290,8 @@ class LockSetSteps(RecipeSteps):
 
     async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         releases = self._release_others()
-        lost = await super().exit_block(lost_for_certain=lost_for_certain)
-        for release in releases if lost is None else ():
+        loss_error = await super().exit_block(lost_for_certain=lost_for_certain)
+        for release in releases if loss_error is None else ():
             try:
                 await release.outcome()
             except LockLost as loss:
@@ -297,7 +299,7 @@ class LockSetSteps(RecipeSteps):
                 return loss
             except (OutcomeUnknown, Rejected):
                 pass
-        return lost
+        return loss_error
 
     def release_if_lost(self) -> None:
         if self._hold.state is LOST:
@@ -317,11 +319,11 @@ class LockSet(LockSetSteps, RecipeLock):
     """
 
 
-def _batch_size(held_count: int, contended: int | None) -> int:
+def _batch_size(held_count: int, contended_index: int | None) -> int:
     """Return how many locks to request next. The number doubles with the distance from the last contended lock."""
-    if contended is None:
+    if contended_index is None:
         return LOCK_SET_NAMES_MAX
-    return 1 if held_count == contended else max(held_count - contended, TRIES_AFTER_WAIT)
+    return 1 if held_count == contended_index else max(held_count - contended_index, TRIES_AFTER_WAIT)
 
 
 def _was_delayed(attempt: Attempt) -> bool:
@@ -340,7 +342,7 @@ def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
     has_time = not limit.is_over
     if error is None or isinstance(error, LockLost):
         if not has_time:
-            raise error or LockLost(hold.name, hold.token, hold.reason, hold.text)
+            raise error or LockLost(hold.name, hold.token, hold.reason, hold.reason_text)
     elif hold.wait_ms or not has_time or not isinstance(error, LockTimeout):
         raise error.after(limit.seconds) if isinstance(error, LockTimeout) else error
 

@@ -58,17 +58,17 @@ class OnceSteps(JobStart, RecipeSteps):
     @property
     def succeeded(self) -> bool:
         """Whether the run's block has ended without an exception."""
-        return self._for_caller()._succeeded
+        return self._caller_handle()._succeeded
 
     @succeeded.setter
     def succeeded(self, value: bool) -> None:
-        self._for_caller()._succeeded = value
+        self._caller_handle()._succeeded = value
 
     @property
     def window(self) -> float:
         """The Unix time at which the window of this run starts. It is in the future if the call was early by
         ``tolerance``."""
-        handle = self._for_caller()
+        handle = self._caller_handle()
         handle._check_unambiguous()
         return handle._window_ms / 1000
 
@@ -82,7 +82,7 @@ class OnceSteps(JobStart, RecipeSteps):
             while self._must_record:
                 await self._check_may_finish()
                 try:
-                    await self._mark(self._record.value)
+                    await self._mark(self._window_record.value)
                     self._must_record = False
                 except (Unavailable, OutcomeUnknown, Throttled) as error:
                     if self._transport.core.clock() >= until_ms or self._transport.core.closing:
@@ -95,13 +95,13 @@ class OnceSteps(JobStart, RecipeSteps):
 
     async def _done(self) -> None:
         if self._must_record:
-            await self._finish(self._record, waits_for_lease=True)
+            await self._finish(self._window_record, waits_for_lease=True)
             self._must_record = False
         else:
             await self.release_or_raise()
 
     async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
-        if not (self._succeeded and self._must_record and (self._is_valid or self._released_by_id is not None)):
+        if not (self._succeeded and self._must_record and (self._is_valid or self._id_release_waiter is not None)):
             return await super().exit_block(lost_for_certain=lost_for_certain)
         self.in_block = False
         try:
@@ -123,7 +123,7 @@ class Once(OnceSteps, RecipeLock):
     """
 
     @property
-    def _blocks_copies(self) -> bool:
+    def _excludes_copies(self) -> bool:
         return False  # A copy skips the run instead of waiting.
 
     async def done(self) -> None:
@@ -139,7 +139,7 @@ class Once(OnceSteps, RecipeLock):
             OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
         try:
-            await self._for_caller()._done()
+            await self._caller_handle()._done()
         finally:
             self._prune_handles()
 
@@ -151,7 +151,7 @@ class Once(OnceSteps, RecipeLock):
             NotHeld: If the lock is not held.
             OutcomeUnknown: If no response arrived in time. The job may run again in this window.
         """
-        handle = self._for_caller()
+        handle = self._caller_handle()
         if self._retry and not handle._hold.token:
             raise handle._not_held_error()
         await handle._record_success()

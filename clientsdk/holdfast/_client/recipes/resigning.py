@@ -63,7 +63,7 @@ def note_sigterm() -> None:
     _leader_state().got_sigterm = True
 
 
-def must_wait(hold: Hold, leaving_thread: int | None = None) -> bool:
+def must_delay_resignation(hold: Hold, leaving_thread: int | None = None) -> bool:
     """Return whether ``hold`` is the lock of an interrupted leader whose threads can still work."""
     is_leader = hold.state is HELD and hold in _leader_state().holds
     return is_leader and _is_interrupted() and bool(working_threads([leaving_thread]))
@@ -82,7 +82,7 @@ class LateResignation:
         self._hold = hold
         self._leaving_thread = _leader_state().holds[hold] = leaving_thread
         self._until_ms = hold.core.clock() + hold.ttl_ms
-        hold.listen(self)
+        hold.set_listener(self)
         hold.core.after(POLL_S * 1000, self._poll)
 
     def hold_lost(self, reason: Reason, text: str) -> None:

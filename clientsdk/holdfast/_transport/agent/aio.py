@@ -12,21 +12,21 @@ from typing import Final
 
 from holdfast._transport.agent import steps
 from holdfast._transport.agent.steps import Suspension
-from holdfast._transport.agent.stream import AgentStream, Lane, connect
+from holdfast._transport.agent.stream import AgentStream, MultiplexedConnection, connect
 from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.forgotten import RECHECK_S
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
-from holdfast._util.process_id import PROCESS, this_process
+from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast.core.agent import AgentCore
-from holdfast.core.agent_hold import REFRESH_AFTER, AgentHold
+from holdfast.core.agent_hold import REFRESH_AFTER_FRACTION, AgentHold
 from holdfast.core.agent_keys import KeyFollower
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.core.grant import HELD, Listener
 from holdfast.core.lease import RENEWALS_PER_TTL
-from holdfast.core.runtime import GRAIN_MS, Waiter, fail, settle
+from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, Release
 from holdfast.protocol.frames import encode
@@ -42,7 +42,7 @@ BUSY_PENDING: Final = 32
 It stays busy until a period has fewer acquires. A busy client holds its locks itself, because its batches then cost
 less than the agent's work for each lock.
 """
-RESERVE: Final = 1 - 1 / RENEWALS_PER_TTL
+TTL_LEFT_AT_RENEWAL: Final = 1 - 1 / RENEWALS_PER_TTL
 """The share of the TTL that is left when a lease is renewed. The event loop may be blocked for that long."""
 REFRESH_STEPS: Final = 100
 """Deadlines are requested at multiples of the TTL divided by this number, so that many locks share a request."""
@@ -55,44 +55,47 @@ class TaskHold(AgentHold):
     renewing it when the loop has been blocked for a TTL.
     """
 
-    __slots__ = ("_grant",)
+    __slots__ = ("_acquire_waiter",)
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
-        self._grant = waiter
-        self._max_hold_ms, self._reserve_ms = min(self.ttl_ms, self._silence_limit_ms), self.ttl_ms * RESERVE
+        self._acquire_waiter = waiter
+        self._max_hold_ms, self._min_remaining_ms = (
+            min(self.ttl_ms, self._silence_limit_ms),
+            self.ttl_ms * TTL_LEFT_AT_RENEWAL,
+        )
         super().acquire(waiter, listener)
 
     def fail_wait(self, error: HoldfastError) -> None:
         """Fail the pending acquire with ``error``. Its lock object then cancels the request."""
-        fail(self._grant, error)
+        fail(self._acquire_waiter, error)
 
     def set_deadline(self, sent_ms: float, remaining_ms: float) -> None:
         self._last_heartbeat_ms = sent_ms
         super().set_deadline(sent_ms, remaining_ms)
-        if self.refresh_ms != inf:
+        if self.refresh_due_ms != inf:
             # Ask as soon as the agent's renewal is due, and then at each step until the renewal has arrived.
-            step_ms = max(self.ttl_ms / REFRESH_STEPS, GRAIN_MS)
-            renewal_ms = max(self.deadline_ms - self.ttl_ms * RESERVE, sent_ms)
-            alive_ms = sent_ms + self._max_hold_ms * REFRESH_AFTER
-            self.refresh_ms = min(self.refresh_ms, alive_ms, (renewal_ms // step_ms + 1) * step_ms)
+            step_ms = max(self.ttl_ms / REFRESH_STEPS, BUCKET_MS)
+            renewal_ms = max(self.deadline_ms - self.ttl_ms * TTL_LEFT_AT_RENEWAL, sent_ms)
+            heartbeat_due_ms = sent_ms + self._max_hold_ms * REFRESH_AFTER_FRACTION
+            self.refresh_due_ms = min(self.refresh_due_ms, heartbeat_due_ms, (renewal_ms // step_ms + 1) * step_ms)
 
     def wants_refresh(self, now_ms: float) -> bool:
         # An early request would only get the same deadline again.
-        return self.state is HELD and self.refreshing_ms != inf
+        return self.state is HELD and self.refresh_started_ms != inf
 
     @property
     def expiry_ms(self) -> float:
         # No task relies on the lock before the acquire has returned, so the agent may still confirm a late grant.
-        return self.deadline_ms if self._grant.done() else super().expiry_ms
+        return self.deadline_ms if self._acquire_waiter.done() else super().expiry_ms
 
     @property
     def until_ms(self) -> float:
         if self.state is not HELD or self.core.closed:
             return 0.0
-        return self.deadline_ms if self.duration is None else self._limited_deadline_ms
+        return self.deadline_ms if self.duration_limit is None else self._limited_deadline_ms
 
-    def check_clock(self) -> None:
-        if self.duration is not None:
+    def check_expiry(self) -> None:
+        if self.duration_limit is not None:
             self.check_duration()
         if self.deadline_ms <= self.core.clock() and not self.core.closed:
             self.expire()
@@ -110,17 +113,19 @@ class AsyncAgentTransport:
         self._stream: AgentStream | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_connecting = False
-        self._queued: dict[Suspension, None] = {}
+        self._connect_waiters: dict[Suspension, None] = {}
         """The steps that wait for their turn to connect."""
         self._is_busy = False
-        self._acquires = 0
+        self._period_acquires = 0
         self._period_ends_ms = 0.0
-        self.on_acquires: Callable[[], None] = lambda: None
+        self.on_period_start: Callable[[], None] = lambda: None
         """A callback for the first acquire of each period."""
         keys = key_source_of(api_key)
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
-        this_process()
-        self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        current_fork_marker()
+        self.core = AgentCore(
+            self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
+        )
         if keys.has_file:
             self.core.pool.key_file = KeyFollower(keys, self.core)
         self.core.is_timer_passive = False
@@ -131,21 +136,21 @@ class AsyncAgentTransport:
         """Count an acquire that the agent could handle, and return whether to send it there."""
         core, now_ms = self.core, boottime_ms()
         if now_ms >= self._period_ends_ms:
-            self._is_busy &= self._acquires > BUSY_ACQUIRES and now_ms < self._period_ends_ms + PERIOD_MS
-            self._acquires, self._period_ends_ms = 0, now_ms + PERIOD_MS
-            self.on_acquires()
-        self._acquires += 1
+            self._is_busy &= self._period_acquires > BUSY_ACQUIRES and now_ms < self._period_ends_ms + PERIOD_MS
+            self._period_acquires, self._period_ends_ms = 0, now_ms + PERIOD_MS
+            self.on_period_start()
+        self._period_acquires += 1
         if self._is_busy:
             return False
-        if self._acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
+        if self._period_acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
             self._is_busy = True
             return False
         if self.has_routers and not self.is_there():
             return False
-        if not core.is_watched:
+        if not core.watches_losses:
             if self._transport.reporter is not None:
                 core.on_retry = self._transport.reporter.retried
-            core.watch()
+            core.watch_losses()
         return True
 
     def valid_holds(self, name: str, token: int) -> list[AgentHold]:
@@ -166,7 +171,7 @@ class AsyncAgentTransport:
 
         async def step() -> None:
             await work
-            settle(end)
+            complete(end)
 
         self.start(step())
         return end
@@ -186,7 +191,7 @@ class AsyncAgentTransport:
             self._stream.close()
         self.core.pool.close_idle()
         self._is_connecting = False
-        self._queued.clear()
+        self._connect_waiters.clear()
 
     def forked(self) -> None:
         self.core.forked()
@@ -219,7 +224,7 @@ class AsyncAgentTransport:
         core = self.core
         if core.closed:
             return
-        if core.wake_ms <= boottime_ms() or core.has_jumped:
+        if core.wake_ms <= boottime_ms() or core.has_clock_jumped:
             core.advance()
         else:
             self.wake()
@@ -231,7 +236,7 @@ class AsyncAgentTransport:
             self._transport._check_confinement()
             self.core.pool.close_idle()
             self._stream = AgentStream(self._transport.loop, self.path, on_lost, self._transport.throttle_log.note)
-        return Lane(self._stream)
+        return MultiplexedConnection(self._stream)
 
     async def pause(self, delay_ms: float) -> None:
         suspension = Suspension()
@@ -243,11 +248,11 @@ class AsyncAgentTransport:
         while self._is_connecting:
             if (left_ms := until_ms - boottime_ms()) <= 0:
                 return None
-            turn = Suspension()
-            self._queued[turn] = None
-            timer = self._call_later(left_ms, turn.resume)
-            await turn
-            self._queued.pop(turn, None)
+            suspension = Suspension()
+            self._connect_waiters[suspension] = None
+            timer = self._call_later(left_ms, suspension.resume)
+            await suspension
+            self._connect_waiters.pop(suspension, None)
             if timer is not None:
                 timer.cancel()
         self._is_connecting = True
@@ -255,13 +260,13 @@ class AsyncAgentTransport:
             return await step()
         finally:
             self._is_connecting = False
-            if self._queued:
+            if self._connect_waiters:
                 self._call_later(0.0, self._resume_queued)
 
     def _resume_queued(self) -> None:
-        for turn in [*self._queued]:
+        for suspension in [*self._connect_waiters]:
             if not self._is_connecting:
-                turn.resume()
+                suspension.resume()
 
     def is_there(self) -> bool:
         if self.core.closed:
@@ -289,15 +294,15 @@ class TransportWithAgent(AsyncTransport):
 
     def describe(self, process: bytes) -> None:
         super().describe(process)
-        self.agent.core.pool.describe(process)
+        self.agent.core.pool.set_process_info(process)
 
     def advance(self) -> None:
         super().advance()
-        if self.agent.core.has_jumped:
+        if self.agent.core.has_clock_jumped:
             self.agent.advance()
 
     async def _release_all(self) -> None:
-        if not self.agent.core.is_watched:  # The agent has never been used.
+        if not self.agent.core.watches_losses:  # The agent has never been used.
             self.agent.end()
             await super()._release_all()
             return

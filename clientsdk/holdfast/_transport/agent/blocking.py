@@ -13,7 +13,7 @@ from typing import Final
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_pool import extra_timeout_ms
 from holdfast.core.agent_refusals import error_of
-from holdfast.core.runtime import REQUEST_MAX
+from holdfast.core.runtime import REQUEST_ID_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
 from holdfast.protocol.deadlocks import REPORT_EVERY_MS
@@ -61,7 +61,7 @@ class AgentConnection:
         self.calm = 0
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
-        request_id = self._last_request_id = self._last_request_id % REQUEST_MAX + 1
+        request_id = self._last_request_id = self._last_request_id % REQUEST_ID_MAX + 1
         self.has_sent = False
         self._send(_HEADER.pack(len(body), kind, 0, request_id) + body, until_ms)
         self.has_sent = True

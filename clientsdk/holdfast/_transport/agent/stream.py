@@ -13,7 +13,7 @@ from holdfast._transport.agent.steps import Suspension
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_pool import extra_timeout_ms
 from holdfast.core.agent_refusals import error_of
-from holdfast.core.runtime import REQUEST_MAX
+from holdfast.core.runtime import REQUEST_ID_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
 from holdfast.protocol.messages import Msg, Refusal
@@ -80,7 +80,7 @@ class AgentStream:
         """Send a request, and return what to await. Raise ``OSError`` if the agent cannot have received the request."""
         if not self.is_open:
             raise BrokenPipeError(errno.EPIPE, "the connection is closed")
-        request_id = self._last_request_id = self._last_request_id % REQUEST_MAX + 1
+        request_id = self._last_request_id = self._last_request_id % REQUEST_ID_MAX + 1
         self._send(pack(kind, 0, request_id, body))
         suspension = Suspension()
         self._pending[request_id] = suspension, until_ms, kind, body
@@ -226,7 +226,7 @@ class AgentStream:
         self._socket.close()
 
 
-class Lane:
+class MultiplexedConnection:
     """A :class:`holdfast.core.agent_pool.Connection` that shares its socket with all other lanes of the client."""
 
     __slots__ = ("_stream", "has_sent", "used_ms")

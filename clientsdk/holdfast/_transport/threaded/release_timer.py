@@ -25,7 +25,7 @@ from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import LazyRelease
 from holdfast.errors import HoldfastError
-from holdfast.protocol.frames import BY_HOLDER, Kind
+from holdfast.protocol.frames import RELEASED_BY_HOLDER, Kind
 
 _HAS_TIMERFD: Final = sys.platform == "linux"
 _CLOCK_MONOTONIC: Final = 1
@@ -116,7 +116,7 @@ class ReleaseTimer:
 
     def update(self) -> None:
         """Set the alarm for the earliest lazy release. If the timer cannot run, end the wait of all of them."""
-        deferred = self._core.deferred
+        deferred = self._core.deferred_channels
         due_ms = min(deferred.values()) if deferred else inf
         if due_ms == self.due_ms or self._is_closed:
             return
@@ -201,14 +201,14 @@ def rescue_releases(core: ClientCore, new_transport: Callable[[], SpareTransport
         for group in core.groups.values()
         for release in (*group.writes.callers(), *group.writes.lazy_releases.values())
         # A repeated release must not free a reentrant lock that another lock object still uses.
-        if isinstance(release, LazyRelease) and release.token not in group.held
+        if isinstance(release, LazyRelease) and release.token not in group.leases_by_token
     }
 
     async def release_all(transport: SpareTransport) -> None:
         try:
             await transport.ready()
             for name, token in grants:
-                Call(transport.core, NullWaiter(), int(Kind.RELEASE), name, token, lease=BY_HOLDER)
+                Call(transport.core, NullWaiter(), int(Kind.RELEASE), name, token, lease=RELEASED_BY_HOLDER)
             until_ms = transport.core.clock() + transport.core.timeout_ms
             while transport.core.busy and transport.core.clock() < until_ms:
                 await transport.pause(CLOSE_POLL_S)

@@ -44,7 +44,7 @@ from holdfast._transport.threads import (
 )
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
-from holdfast.core.runtime import settle
+from holdfast.core.runtime import complete
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import Msg
@@ -58,7 +58,7 @@ OVERDUE_MS: Final = 50.0
 """How overdue a timer must be before the keeper thread assumes that the listener thread is stuck, and takes over."""
 RETRY_MS: Final = 100.0
 """The pause before retrying when the system could not start a thread."""
-UNREAD_MS: Final = 20.0
+READ_AFTER_IDLE_MS: Final = 20.0
 """The idle time after which a client without a keeper reads its socket before a call. If the router has closed the
 connection, the request is then certainly unsent, and can fail with the router's reason."""
 FIRST_DIAL_S: Final = 1.0
@@ -70,8 +70,8 @@ T = TypeVar("T")
 class BlockingTransport(Transport):
     """Drives a :class:`ClientCore` from blocking threads.
 
-    Any thread may call :meth:`run`, :meth:`call_soon`, :meth:`call_in_background` and :meth:`call_back`. The other
-    methods may be called only during a turn.
+    Any thread may call :meth:`run`, :meth:`call_soon`, :meth:`call_in_background` and :meth:`submit_user_callback`. The
+    other methods may be called only during a turn.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class BlockingTransport(Transport):
         """The mutex that a thread holds during its turn, that is, while it uses the core."""
         self._core_thread = 0
         """The id of the thread that is currently using the core, or 0."""
-        self._listener = 0
+        self._listener_thread = 0
         """The id of the thread that is reading the socket, or 0. This is only a hint: it is harmless if two threads
         listen."""
         self._alarm = Alarm()
@@ -110,10 +110,10 @@ class BlockingTransport(Transport):
         self._due_ms = inf
         self._release_timer = ReleaseTimer(self.core, self._run_turn, self.run, self.pause)
         self._has_to_flush = False
-        self._inbox: deque[Callable[[], object]] = deque()
-        self._ready: deque[BlockingCall[Any]] = deque()
-        self.waiter = partial(Waiter, self._ready)
-        self._waiting: dict[BlockingCall[Any], None] = {}
+        self._queued_callbacks: deque[Callable[[], object]] = deque()
+        self._ready_calls: deque[BlockingCall[Any]] = deque()
+        self.waiter = partial(Waiter, self._ready_calls)
+        self._sleeping_calls: dict[BlockingCall[Any], None] = {}
         """The calls whose threads sleep while another thread listens."""
         self._keeper_calls: dict[BlockingCall[Any], None] = {}
         """The calls that the keeper thread runs on behalf of their callers."""
@@ -157,14 +157,14 @@ class BlockingTransport(Transport):
         if self._core_thread == thread_id:
             self.call_soon(call.resume)
             raise OutcomeUnknown("called from __del__ during another call; it will run in the background")
-        if self._keeper is None and self._clock_ms() > self.core.now_ms + UNREAD_MS:
-            self._inbox.append(self.receive)
-        nested = self._listener == thread_id
+        if self._keeper is None and self._clock_ms() > self.core.now_ms + READ_AFTER_IDLE_MS:
+            self._queued_callbacks.append(self.receive)
+        nested = self._listener_thread == thread_id
         """Whether this call comes from a signal handler that has interrupted the listener."""
         try:
             self._run_to_end(call, thread_id)
         except BaseException:
-            self._waiting.pop(call, None)  # First, so that no later turn relies on this thread to listen.
+            self._sleeping_calls.pop(call, None)  # First, so that no later turn relies on this thread to listen.
             if self.is_broken:
                 work.close()
             else:
@@ -181,7 +181,7 @@ class BlockingTransport(Transport):
     def _run_to_end(self, call: BlockingCall[Any], thread_id: int) -> None:
         has_started = False
         while not call.is_done:
-            if has_started and self._listener != thread_id:
+            if has_started and self._listener_thread != thread_id:
                 self._listen_or_sleep(call, thread_id)
             # Check on every iteration, because a callback may have started a thread meanwhile.
             elif (
@@ -197,18 +197,18 @@ class BlockingTransport(Transport):
 
     def _listen_or_sleep(self, call: BlockingCall[Any], thread_id: int) -> None:
         """Become the listener, or sleep until the call has finished or the current listener has left."""
-        if self._listener:
+        if self._listener_thread:
             self._start_keeper()  # The listener could be interrupted before it wakes a successor.
             call.prepare_sleep()
-            self._waiting[call] = None
+            self._sleeping_calls[call] = None
         # Check last: the listener may have just left or received our response, without seeing this call.
-        if not self._listener or self._closed.is_set():
-            self._listener = thread_id
+        if not self._listener_thread or self._closed.is_set():
+            self._listener_thread = thread_id
         elif not call.is_done:
             call.sleep()
 
     def _end_call(self, call: BlockingCall[Any], thread_id: int, *, nested: bool) -> None:
-        self._waiting.pop(call, None)
+        self._sleeping_calls.pop(call, None)
         if nested:
             self._alarm.trigger()  # The interrupted call's response may have been read already.
             return
@@ -216,11 +216,11 @@ class BlockingTransport(Transport):
 
     def _stop_listening(self, thread_id: int) -> None:
         """Stop being the listener, and wake a waiting thread or the keeper to take over."""
-        if self._listener == thread_id:
-            self._listener = 0
-        if not self._listener:
-            if self._waiting:
-                for other in list(self._waiting)[:1]:
+        if self._listener_thread == thread_id:
+            self._listener_thread = 0
+        if not self._listener_thread:
+            if self._sleeping_calls:
+                for other in list(self._sleeping_calls)[:1]:
                     other.wake()
             elif self._is_keeper_idle or self._keeper_calls:
                 send_wakeup(self._keeper_wakeup)
@@ -230,9 +230,9 @@ class BlockingTransport(Transport):
         call.prepare_sleep()
         self._keeper_calls[call] = None
         try:
-            if self._listener == self._main_thread:
-                self._listener = 0
-            self._waiting.pop(call, None)
+            if self._listener_thread == self._main_thread:
+                self._listener_thread = 0
+            self._sleeping_calls.pop(call, None)
             self.call_soon(call.resume)
             # Check last: the keeper may have just exited, or another thread may have finished the call.
             if not self._closed.is_set() and not call.is_done:
@@ -260,11 +260,11 @@ class BlockingTransport(Transport):
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
             self._core_thread = get_ident()
             try:
-                if call is not None and self._standby is not None and self._listener in (0, self._core_thread):
+                if call is not None and self._standby is not None and self._listener_thread in (0, self._core_thread):
                     self._listening_call = call
                 # Run queued callbacks first, so that the cleanup of an earlier acquire cannot cancel this one.
-                while self._inbox:
-                    self._inbox.popleft()()
+                while self._queued_callbacks:
+                    self._queued_callbacks.popleft()()
                 work()
                 self._finish_turn()
             except BaseException as error:
@@ -276,17 +276,17 @@ class BlockingTransport(Transport):
     def _finish_turn(self) -> None:
         """Finish the turn: run the queued callbacks and the calls that are ready, and send their messages."""
         while True:
-            if self._inbox:
-                self._inbox.popleft()()
-            elif self._ready:
-                self._ready.popleft().resume()
+            if self._queued_callbacks:
+                self._queued_callbacks.popleft()()
+            elif self._ready_calls:
+                self._ready_calls.popleft().resume()
             elif self._has_to_flush:
                 self._has_to_flush = False
                 self.core.flush()
             else:
                 # Write last, because on a busy machine this thread may not run again for many milliseconds. Neither the
                 # timer of a release that has left nor the response must wake another thread meanwhile.
-                if self.core.deferred or self._release_timer.due_ms != inf:
+                if self.core.deferred_channels or self._release_timer.due_ms != inf:
                     self._release_timer.update()
                 if self._connection is not None and self._connection.outbox:
                     if (
@@ -301,7 +301,7 @@ class BlockingTransport(Transport):
         if self._needs_dialer:
             self._start_dialer()
         if self._standby is not None:
-            self._instruct_keeper(self._standby)
+            self._assign_socket_reader(self._standby)
         if self._due_ms < self._listener_wake_ms:
             self._alarm.trigger()
         if self._due_ms < self._keeper_wake_ms:
@@ -310,14 +310,14 @@ class BlockingTransport(Transport):
         if self._notifications.calls:
             self._notifications.start()
 
-    def _instruct_keeper(self, standby: Standby) -> None:
+    def _assign_socket_reader(self, standby: Standby) -> None:
         """Leave the connection to the keeper, unless a calling thread is going to listen.
 
         That thread either takes another turn or wakes the keeper, so the connection never stays unattended.
         """
         if self._listening_call is not None and self._listening_call.is_done:
             self._listening_call = None
-            for other in list(self._waiting):
+            for other in list(self._sleeping_calls):
                 if not other.is_done:
                     self._listening_call = other
                     break
@@ -372,7 +372,7 @@ class BlockingTransport(Transport):
         self.receive()
 
     def listen(self, callback: Callable[[bool], object]) -> None:
-        super().listen(partial(self.call_back, callback))
+        super().listen(partial(self.submit_user_callback, callback))
         self.call_in_background(self._start_if_unused)
 
     def _start_if_unused(self) -> None:
@@ -402,7 +402,7 @@ class BlockingTransport(Transport):
         self._release_timer.close()
         self._close_alarm()
         send_wakeup(self._keeper_wakeup)
-        for call in [*self._waiting, *self._keeper_calls]:
+        for call in [*self._sleeping_calls, *self._keeper_calls]:
             call.wake()
 
     def forked(self) -> None:
@@ -440,7 +440,7 @@ class BlockingTransport(Transport):
         elif start_thread("holdfast dial", self._run_dialer) is not None:
             self._is_dialing = True
         else:
-            self.core.after(RETRY_MS, partial(settle, None))  # The timer causes another turn, which retries.
+            self.core.after(RETRY_MS, partial(complete, None))  # The timer causes another turn, which retries.
             return
         self._needs_dialer = False
 
@@ -478,7 +478,7 @@ class BlockingTransport(Transport):
 
         def choose() -> None:
             nonlocal address
-            address = self._plan.choose_address(attempt.host, resolved)
+            address = self._dial_plan.choose_address(attempt.host, resolved)
             self._wake_dialer()  # The host may have more addresses than were known.
 
         self._run_turn(choose)
@@ -501,7 +501,7 @@ class BlockingTransport(Transport):
         attempt.cancel = connection.interrupt
         try:
             connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
-            while attempt in self._plan.attempts and not self._closed.is_set():
+            while attempt in self._dial_plan.attempts and not self._closed.is_set():
                 connection.flush()
                 try:
                     received = list(connection.receive())
@@ -607,16 +607,16 @@ class BlockingTransport(Transport):
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
         finished = self.waiter()
-        call = BlockingCall(work, partial(settle, finished))
-        self._ready.append(call)
-        self.core.after(seconds * 1000, partial(settle, finished))
+        call = BlockingCall(work, partial(complete, finished))
+        self._ready_calls.append(call)
+        self.core.after(seconds * 1000, partial(complete, finished))
         try:
             await finished
         finally:
             call.cancel()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        self._inbox.append(callback)
+        self._queued_callbacks.append(callback)
         self._needs_keeper = True
         if self._standby is None or self._keeper is None:  # A keeper on standby takes a turn beside any listener.
             self._alarm.trigger()
@@ -630,7 +630,7 @@ class BlockingTransport(Transport):
 
     # Threads.
 
-    def watch(self) -> None:
+    def watch_losses(self) -> None:
         """Start reporting lost locks as soon as they are lost. This requires the keeper thread."""
         self._start_keeper()
 
@@ -676,7 +676,7 @@ class BlockingTransport(Transport):
             self._needs_keeper = False  # Before the turn, which runs every callback that was queued until now.
             with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
                 self._run_turn(self._take_over_listening)
-            if self._listener:
+            if self._listener_thread:
                 self._alarm.trigger()  # This turn may have finished the listener's call.
 
     def _take_over_listening(self) -> None:
@@ -692,12 +692,12 @@ class BlockingTransport(Transport):
             is_overdue = late_ms > OVERDUE_MS
             """Whether the listener is stuck, for example in a signal handler."""
             if late_ms >= 0 or self._keeper_calls or self._call_count == calls:
-                if is_overdue or not self._listener:
-                    self._listener = thread_id
+                if is_overdue or not self._listener_thread:
+                    self._listener_thread = thread_id
             else:
                 # Calling threads listen for themselves, which avoids waking another thread.
                 self._stop_listening(thread_id)
-            if self._listener == thread_id:
+            if self._listener_thread == thread_id:
                 with contextlib.suppress(
                     OutcomeUnknown, ClientClosed
                 ):  # An interruption or a fork ended the transport.
@@ -710,19 +710,22 @@ class BlockingTransport(Transport):
                 until_ms = self._keeper_wake_ms = min(max(self._due_ms, now_ms + 1.0), now_ms + IDLE_CHECK_S * 1000)
                 self._keeper_wakeup.acquire(timeout=(until_ms - now_ms) / 1000)
                 self._keeper_wake_ms = 0.0
-            elif self._listener:  # Check last: the listener may have just left without seeing that we doze.
+            elif self._listener_thread:  # Check last: the listener may have just left without seeing that we doze.
                 overdue_s = (self._due_ms + OVERDUE_MS - self._clock_ms()) / 1000
                 self._keeper_wakeup.acquire(timeout=min(max(overdue_s, IDLE_CHECK_S), DOZE_S))
             self._is_keeper_idle = False
 
     def notify(self, callback: Callable[[T], object], value: T) -> None:
-        """Run a non-blocking callback in a background thread. Use :meth:`call_back` for the program's own callbacks."""
+        """Run a non-blocking callback in a background thread.
+
+        Use :meth:`submit_user_callback` for the program's own callbacks.
+        """
         self._notifications.submit(partial(callback, value))
 
     def log(self, level: int, text: str, *args: object) -> None:
         self._logs.submit(partial(log.log, level, text, *args))
 
-    def call_back(self, callback: Callable[[T], object], value: T) -> None:
+    def submit_user_callback(self, callback: Callable[[T], object], value: T) -> None:
         """Run a callback of the program in the callback thread, where it may block."""
         self._callbacks.submit(partial(run_user_callback, callback, value))
 

@@ -13,7 +13,7 @@ import holdfast.admin
 from holdfast._util.throttling import retry_throttled
 from holdfast.cli import credentials
 from holdfast.cli.durations import parse_time_option_ms
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
 from holdfast.cli.output import Json, format_time, note, print_json, print_rows, printable
 from holdfast.errors import Forbidden
@@ -49,7 +49,7 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
             except Forbidden as error:
                 if creds.operator_key:
                     raise
-                raise Stop(
+                raise CommandError(
                     Exit.DENIED,
                     f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY to use the operator key",
                 ) from None
@@ -58,7 +58,7 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
         return asyncio.run(call())
 
 
-def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None) -> list[T]:
+def fetch_all(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None) -> list[T]:
     async def read_items(admin: holdfast.admin.Admin) -> list[T]:
         items: list[T] = []
         async for item in operation(admin):
@@ -70,7 +70,7 @@ def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit
     return ask(read_items)
 
 
-def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
+def format_owner(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
     """Return the metadata for the "owner" column of a table."""
     return printable(metadata_bytes(detail.metadata, detail.metadata_base64))
 
@@ -78,7 +78,7 @@ def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetai
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
     """List the sessions of a tenant, with one row for each group that a session has used."""
-    details = sorted(collect(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
+    details = sorted(fetch_all(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
     if as_json:
         print_json(details)
     else:
@@ -90,7 +90,7 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
                 each.held,
                 each.waiting,
                 each.process or "",
-                owner_of(each),
+                format_owner(each),
             )
             for each in details
         ]
@@ -148,13 +148,13 @@ def audit(
         raise typer.BadParameter(
             f"--since must be before --until, got {format_time(since_ms)} and {format_time(until_ms)}"
         )
-    records = collect(
+    records = fetch_all(
         lambda admin: admin.audit(
             tenant=tenant, action=action, target=target, key=key_id, since_ms=since_ms, until_ms=until_ms
         ),
         limit,
     )
-    if tenant and not records and not collect(lambda admin: admin.audit(tenant=tenant), 1):
+    if tenant and not records and not fetch_all(lambda admin: admin.audit(tenant=tenant), 1):
         ask(lambda admin: admin.tenant(tenant))  # Raises NotFound for a mistyped id.
     if as_json:
         print_json(records)

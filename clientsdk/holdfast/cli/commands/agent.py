@@ -20,7 +20,7 @@ import typer
 from holdfast._transport.api_keys import key_of_file
 from holdfast._transport.discovery import clusters_here
 from holdfast._transport.url import Address, parse_url
-from holdfast.cli.exits import Exit, Stop, exit_code_for_error
+from holdfast.cli.exits import CommandError, Exit, exit_code_for_error
 from holdfast.cli.output import Json, print_json, print_rows
 from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
 from holdfast.protocol.agent import decode_lock_refusal
@@ -103,8 +103,8 @@ def run(
     log_start(log, configuration)
     try:
         _start(configuration.values, lambda: _load_config(options))
-    except (Stop, HoldfastError) as error:
-        code = error.code if isinstance(error, Stop) else exit_code_for_error(error)
+    except (CommandError, HoldfastError) as error:
+        code = error.code if isinstance(error, CommandError) else exit_code_for_error(error)
         log_fatal(log, code, error)
         raise typer.Exit(code) from None
     except Exception as error:
@@ -122,28 +122,31 @@ def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) 
     prepare_process(log, 1)
     address, ca_file = _resolve_service(values["url"], values["ca"])
     if not address.hosts:
-        raise Stop(Exit.CONFIG, "the agent needs a router address: set HOLDFAST_URL to holdfast://HOST:PORT")
+        raise CommandError(Exit.CONFIG, "the agent needs a router address: set HOLDFAST_URL to holdfast://HOST:PORT")
     key_files = dict(_parse_key_file(each) for each in values["key_file"])
     mode = int(values["mode"], 8)
     try:
         inherited = load_inherited_state(mode)
         # After a reload, keep running with an unusable CA file, because exiting would lose the clients' locks.
-        trust = TrustStore(ca_file, required=inherited is None) if address.tls else None
-        listener, saved = inherited or (ListeningSockets.start(values["listen"] or _socket_path(address), mode), None)
+        trust_store = TrustStore(ca_file, required=inherited is None) if address.tls else None
+        listener, saved_state = inherited or (
+            ListeningSockets.start(values["listen"] or _socket_path(address), mode),
+            None,
+        )
     except InvalidArgument as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
     make_server = partial(
         _create_server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
-        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust,
+        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust_store,
     )  # fmt: skip
-    _run_event_loop(_serve(make_server, listener, saved, values, load_config))
+    _run_event_loop(_serve(make_server, listener, saved_state, values, load_config))
 
 
 def _load_config(options: Mapping[str, Any]) -> Configuration:
     try:
         configuration = configure("agent", options)
     except SettingError as error:
-        raise Stop(Exit.USAGE, str(error)) from None
+        raise CommandError(Exit.USAGE, str(error)) from None
     if configuration.values["url"]:
         # Validate the URL before it is shown, because a user may have put an API key in it.
         _parse_address(configuration.values["url"])
@@ -160,17 +163,17 @@ def _run_event_loop(main: Coroutine[Any, Any, None]) -> None:
 
 
 def _create_server(
-    address: Address, key_files: dict[int, str], settings: Settings, trust: TrustStore | None
+    address: Address, key_files: dict[int, str], settings: Settings, trust_store: TrustStore | None
 ) -> AgentServer:
     from holdfast.agent.server import AgentServer  # noqa: PLC0415 - as above
 
-    return AgentServer(address, key_files, settings, trust)
+    return AgentServer(address, key_files, settings, trust_store)
 
 
 async def _serve(
     make_server: Callable[[], AgentServer],
     listener: ListeningSockets,
-    saved: SavedAgent | None,
+    saved_state: SavedAgent | None,
     values: Mapping[str, Any],
     load_config: Callable[[], Configuration],
 ) -> None:
@@ -191,22 +194,24 @@ async def _serve(
         if telemetry is not None:
             await telemetry.listen()
     except (SettingError, AddressUnavailable) as error:
-        if saved is None:
+        if saved_state is None:
             listener.remove()
-            raise Stop(Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)) from None
+            raise CommandError(
+                Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)
+            ) from None
         # Keep running, because exiting would lose the clients' locks.
         log.error("cannot start telemetry", extra={"why": str(error)})
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-    if saved is not None:
-        await server.resume(saved)
+    if saved_state is not None:
+        await server.resume(saved_state)
     server.serve(listener.sockets)
     log.info("the agent listens", extra={"path": str(listener.path), "instance": server.agent.instance})
     tune_collector()
     try:
         while await _next_signal(signals, server, listener) == signal.SIGHUP:
             try:
-                _check_certificates(load_config().values, server.trust, telemetry)
-            except (Stop, InvalidArgument, SettingError, AddressUnavailable, TlsUnusable) as error:
+                _check_certificates(load_config().values, server.trust_store, telemetry)
+            except (CommandError, InvalidArgument, SettingError, AddressUnavailable, TlsUnusable) as error:
                 log.error("not reloaded: %s", error)
             else:
                 await reload(server, listener, signals.empty, telemetry.flush if telemetry is not None else None)
@@ -218,29 +223,34 @@ async def _serve(
     log.info("the agent has ended")
 
 
-def _check_certificates(values: Mapping[str, Any], trust: TrustStore | None, telemetry: AgentTelemetry | None) -> None:
+def _check_certificates(
+    values: Mapping[str, Any], trust_store: TrustStore | None, telemetry: AgentTelemetry | None
+) -> None:
     """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
     address, ca_file = _resolve_service(values["url"], values["ca"])
     new_trust = TrustStore(ca_file) if address.tls else None
     if (
         new_trust is not None
-        and trust is not None
-        and new_trust.active_certificates().keys() == trust.active_certificates().keys()
+        and trust_store is not None
+        and new_trust.active_certificates().keys() == trust_store.active_certificates().keys()
     ):
-        trust.refresh(force=True)  # Unlike a first load, this refuses expired CAs in place of valid ones.
+        trust_store.refresh(force=True)  # Unlike a first load, this refuses expired CAs in place of valid ones.
     if telemetry is not None:
         telemetry.check(values)
 
 
 async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listener: ListeningSockets) -> int:
-    """Wait for a signal, recreating the socket file if it disappears. Raise :class:`Stop` if that is impossible."""
+    """Wait for a signal, recreating the socket file if it disappears.
+
+    Raise :class:`CommandError` if that is impossible.
+    """
     from holdfast.agent.listening import CHECK_S  # noqa: PLC0415 - as above
 
     while True:
         try:
             listener.restore(server.accept_from)
         except InvalidArgument as error:
-            raise Stop(Exit.CONFIG, str(error)) from None
+            raise CommandError(Exit.CONFIG, str(error)) from None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CHECK_S):
                 return await signals.get()
@@ -248,7 +258,7 @@ async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listene
 
 def _require_linux() -> None:
     if sys.platform != "linux":
-        raise Stop(Exit.CONFIG, "the agent runs only on Linux")
+        raise CommandError(Exit.CONFIG, "the agent runs only on Linux")
 
 
 def _create_telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
@@ -285,7 +295,7 @@ def _parse_address(url: str) -> Address:
     try:
         return parse_url(url)
     except InvalidArgument as error:
-        raise Stop(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None
+        raise CommandError(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None
 
 
 def _parse_key_file(text: str) -> tuple[int, str]:

@@ -19,7 +19,7 @@ from holdfast._transport.discovery import Credentials
 from holdfast.admin import Admin
 from holdfast.cli import credentials
 from holdfast.cli._streams import STDOUT, input_file, output_file
-from holdfast.cli.exits import Exit, Stop, raising_on_sigterm
+from holdfast.cli.exits import CommandError, Exit, raising_on_sigterm
 from holdfast.cli.output import Json, format_duration, format_time, note, print_json, printable
 from holdfast.errors import Forbidden, HoldfastError
 from holdfast.protocol.admin.backup import BackupRequest, BackupStarted, EndBackup, StartBackup
@@ -47,8 +47,8 @@ class _BackupClient(Admin):
         super().__init__(credentials.address_of(creds), key, RESPONSE_TIMEOUT_S, None)
         self._runner = runner
 
-    def call(self, request: BackupRequest, kind: type[T]) -> T:
-        return self._runner.run(self._request_newer(request, kind))
+    def call(self, request: BackupRequest, response_type: type[T]) -> T:
+        return self._runner.run(self._request_if_supported(request, response_type))
 
 
 def backup(
@@ -91,7 +91,9 @@ def backup(
         contextlib.nullcontext() if fill is None else input_file(fill) as earlier_backup,
     ):
         if path.exists() and not path.is_file():
-            raise Stop(Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file")
+            raise CommandError(
+                Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file"
+            )
         if not is_replaceable(path):
             _confirm(f"{file} exists and is not a backup", "choose another name, or replace it with --yes", yes=yes)
         with raising_on_sigterm():
@@ -118,7 +120,9 @@ def _back_up_cluster(file: Path, *, yes: bool) -> Summary:
             try:
                 started = router.call(StartBackup(), BackupStarted)
             except Forbidden as error:
-                raise Stop(Exit.DENIED, f"{error}. Set HOLDFAST_OPERATOR_KEY to a key with the role admin") from None
+                raise CommandError(
+                    Exit.DENIED, f"{error}. Set HOLDFAST_OPERATOR_KEY to a key with the role admin"
+                ) from None
             with BackupWriter(file, started.cluster) as writer:
                 download(router, writer, note)
                 summary = _verify_and_finish(writer, file, yes=yes)
@@ -131,24 +135,24 @@ def _back_up_cluster(file: Path, *, yes: bool) -> Summary:
             runner.run(router.close())
 
 
-def _back_up_directories(file: Path, data: list[Path], fill: Path | None, *, yes: bool) -> Summary:
+def _back_up_directories(file: Path, data_dirs: list[Path], earlier_backup_path: Path | None, *, yes: bool) -> Summary:
     from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415 - needs the server extra
 
     python_version = read_env("HOLDFAST_REPLAY_AS_PYTHON") or None
     if python_version is not None and python_version not in PYTHONS:
-        raise Stop(
+        raise CommandError(
             Exit.CONFIG, f"HOLDFAST_REPLAY_AS_PYTHON must be one of {', '.join(PYTHONS)}, got {python_version!r}"
         )
     with (
-        contextlib.nullcontext() if fill is None else Backup(fill) as earlier_backup,
-        Survivors(data, earlier_backup, note, python_version) as survivors,
+        contextlib.nullcontext() if earlier_backup_path is None else Backup(earlier_backup_path) as earlier_backup,
+        Survivors(data_dirs, earlier_backup, note, python_version) as survivors,
         BackupWriter(file, survivors.cluster) as writer,
     ):
         try:
             survivors.write(writer)
         except GroupsMissing as error:
-            raise Stop(Exit.NO, str(error)) from None
+            raise CommandError(Exit.NO, str(error)) from None
         return _verify_and_finish(writer, file, yes=yes)
 
 
@@ -170,7 +174,7 @@ def _confirm(problem: str, remedy: str, *, yes: bool) -> None:
     if yes:
         note(problem)
     elif not (sys.stdin and sys.stdin.isatty() and typer.confirm(f"{problem}. Continue?", err=True)):
-        raise Stop(Exit.NO, f"{problem}: {remedy}")
+        raise CommandError(Exit.NO, f"{problem}: {remedy}")
 
 
 @contextlib.contextmanager
@@ -180,11 +184,11 @@ def _stop_if_unusable() -> Iterator[None]:
     try:
         yield
     except (BackupUnusable, PermissionError) as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
 
 
 def verify_backup(file: Path) -> Summary:
-    """Check a backup file and return its summary. Raises :class:`Stop` (CONFIG) if the file is unusable."""
+    """Check a backup file and return its summary. Raises :class:`CommandError` (CONFIG) if the file is unusable."""
     require_server_packages()
     from holdfast_shard.backup.file import Backup  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.summary import summarize  # noqa: PLC0415 - needs the server extra

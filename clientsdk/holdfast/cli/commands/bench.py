@@ -12,7 +12,7 @@ from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.report import Quantiles
 from holdfast.bench.work import ServerWork
 from holdfast.cli import credentials, durations
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.output import Json, print_json
 
 
@@ -39,7 +39,7 @@ def bench(
     try:
         report = measure(creds.url, str(creds.api_key), spec, operator_key=creds.operator_key)
     except BenchFailed as error:
-        raise Stop(Exit.UNAVAILABLE, str(error)) from None
+        raise CommandError(Exit.UNAVAILABLE, str(error)) from None
     if as_json:
         print_json(report)
     else:

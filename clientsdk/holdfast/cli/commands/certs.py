@@ -8,7 +8,7 @@ from typing import Annotated, TypeVar
 import msgspec
 import typer
 
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
 from holdfast.cli.output import note
 from holdfast.protocol.frames import DECODE_ERRORS
@@ -58,21 +58,23 @@ def certs(
             make_certificates,
         )
     except ImportError:
-        raise Stop(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
+        raise CommandError(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
     hosts = [_parse_option("--host", certificate_host, each) for each in host or ()]
     file, directory = _parse_option("--formation", parse_path, formation), _parse_option("--out", parse_path, out)
     try:
         formation_info = msgspec.json.decode(file_text(file.read_bytes()), type=_Formation)
     except OSError as error:
-        raise Stop(Exit.CONFIG, f"cannot create certificates: cannot read {file}: {error.strerror}") from None
+        raise CommandError(Exit.CONFIG, f"cannot create certificates: cannot read {file}: {error.strerror}") from None
     except (*DECODE_ERRORS, UnicodeError) as error:
-        raise Stop(Exit.CONFIG, f"cannot create certificates: {file} is not a formation file: {error}") from None
+        raise CommandError(
+            Exit.CONFIG, f"cannot create certificates: {file} is not a formation file: {error}"
+        ) from None
     try:
         paths = make_certificates(
             directory, formation_info.cluster, [node.node for node in formation_info.nodes], hosts=hosts, days=days
         )
     except (OSError, ValueError, AuthorityUnusable) as error:
-        raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
+        raise CommandError(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in paths:
         print(path)
     note("give tenants only authority.pem, tenant.pem and tenant-key.pem; client.pem reads the metrics of all tenants")
@@ -83,4 +85,4 @@ def _parse_option(option: str, parse: Callable[[str], _T], value: str) -> _T:
     try:
         return parse(value)
     except ValueError as error:
-        raise Stop(Exit.USAGE, f"{option} {error}") from None
+        raise CommandError(Exit.USAGE, f"{option} {error}") from None

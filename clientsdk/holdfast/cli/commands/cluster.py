@@ -13,7 +13,7 @@ from holdfast._util.arguments import pause_ms_of
 from holdfast.admin import Admin
 from holdfast.cli.confirmation import Yes, confirm, require_terminal
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
 from holdfast.cli.output import Json, format_duration, format_time, note, print_json, print_rows, printable
 from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, Waiting
@@ -75,7 +75,7 @@ def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
     return Exit.OK
 
 
-def _replica_count(text: str) -> int:
+def _parse_replica_count(text: str) -> int:
     if clean_input(text) not in map(str, REPLICA_COUNTS):
         raise typer.BadParameter(f"must be 1, 3 or 5, got {quoted(text)}")
     return int(clean_input(text))
@@ -88,7 +88,8 @@ def set_(
         typer.Option(metavar="N", parser=integer(1, SLOTS), help="Number of lock groups that share the slots."),
     ] = None,
     replicas: Annotated[
-        int | None, typer.Option(metavar="1|3|5", parser=_replica_count, help="Number of replicas of each lock group.")
+        int | None,
+        typer.Option(metavar="1|3|5", parser=_parse_replica_count, help="Number of replicas of each lock group."),
     ] = None,
     leader_zone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="Region or zone in which to keep leaders; '' for any.")
@@ -118,7 +119,7 @@ def set_(
         lambda admin: admin.set_cluster(
             groups=groups, replicas=replicas, leader_zone=zone, pause=pause_s, end_old_claims=wanted.end_old_claims
         ),
-        None if yes else lambda state: "\n".join(_consequences(state, wanted)),
+        None if yes else lambda state: "\n".join(_describe_change(state, wanted)),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
@@ -134,11 +135,11 @@ def _check_change(wanted: SetCluster) -> None:
     check_zone(wanted.leader_zone or "", "--leader-zone")
 
 
-def _consequences(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
+def _describe_change(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
     if wanted.groups is not None:
-        yield _group_consequences(state, wanted.groups)
+        yield _describe_group_change(state, wanted.groups)
     if wanted.replicas is not None:
-        yield _replica_consequences(state, wanted.replicas)
+        yield _describe_replica_change(state, wanted.replicas)
     if wanted.leader_zone is not None:
         place = f"move to {wanted.leader_zone}" if wanted.leader_zone else "spread over all zones"
         yield f"The leaders of cluster {state.cluster} will {place}."
@@ -148,7 +149,7 @@ def _consequences(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
         yield "Waiting claims of SDK 0.4.0 will be cancelled after each move, and raise Rejected."
 
 
-def _group_consequences(state: ClusterInfo, groups: int) -> str:
+def _describe_group_change(state: ClusterInfo, groups: int) -> str:
     text = f"Cluster {state.cluster} will spread its slots over {_pluralize(groups, 'lock group')}"
     if groups == state.wanted.groups:
         return f"{text}, as before."
@@ -159,7 +160,7 @@ def _group_consequences(state: ClusterInfo, groups: int) -> str:
     return f"{text} instead of {state.wanted.groups}. A slot moves only while none of its locks is in use.{caveat}"
 
 
-def _replica_consequences(state: ClusterInfo, replicas: int) -> str:
+def _describe_replica_change(state: ClusterInfo, replicas: int) -> str:
     text = f"Each lock group of cluster {state.cluster} will have {_pluralize(replicas, 'replica')}"
     if replicas == state.wanted.replicas:
         return f"{text}, as before."
@@ -207,7 +208,7 @@ def _wait_until_settled(timeout_s: float, progress: _ProgressPrinter, *, as_json
         obstacles = "".join(f"{_format_obstacle(each)}; " for each in worst_first[:OBSTACLES_NAMED_MAX])
         if len(worst_first) > OBSTACLES_NAMED_MAX:
             obstacles += f"'holdfast cluster show' lists {len(worst_first) - OBSTACLES_NAMED_MAX} more; "
-        raise Stop(
+        raise CommandError(
             Exit.TIMED_OUT, f"not settled after {format_duration(timeout_s * 1000)}: {obstacles}{CONTINUES_HINT}"
         )
     return state
@@ -280,8 +281,8 @@ def _group_row(group: GroupInfo) -> tuple[object, ...]:
     return name, group.leader or "-", _format_nodes(group.voters), _format_nodes(group.learners), slots
 
 
-def _format_obstacle(waiting: Waiting) -> str:
-    return printable(waiting.detail)
+def _format_obstacle(obstacle: Waiting) -> str:
+    return printable(obstacle.detail)
 
 
 def _group_name(group: int) -> str:

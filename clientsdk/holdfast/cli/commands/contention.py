@@ -16,14 +16,14 @@ from rich.text import Text
 
 from holdfast.admin import Admin
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
 from holdfast.cli.output import Json, format_duration, format_time, print_json, print_rows, printable
 from holdfast.errors import OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.admin.requests import ContendedList, ContendedLock, HolderDetail, PastHoldDetail, WaiterDetail
 from holdfast.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
 
-from .admin import Tenant, ask, owner_of
+from .admin import Tenant, ask, format_owner
 from .inspect import Name, Prefix
 
 INTERVAL_S_MIN = 1.0
@@ -60,7 +60,7 @@ def history(
                 format_time(result.at_ms - each.held_ms),
                 format_duration(each.held_ms),
                 *_caller_cells(each),
-                owner_of(each),
+                format_owner(each),
             )
             for each in lock.holders
         ],
@@ -69,7 +69,7 @@ def history(
         "Waiters",
         ("mode", "waited", *_CALLER_COLUMNS, "owner"),
         [
-            (_format_mode(each), format_duration(each.waited_ms), *_caller_cells(each), owner_of(each))
+            (_format_mode(each), format_duration(each.waited_ms), *_caller_cells(each), format_owner(each))
             for each in result.waiters
         ],
     )
@@ -88,7 +88,7 @@ def history(
             (
                 each.token, _format_mode(each), format_time(result.at_ms - each.ago_ms),
                 format_duration(each.waited_ms),
-                format_duration(each.held_ms), *_caller_cells(each), owner_of(each),
+                format_duration(each.held_ms), *_caller_cells(each), format_owner(each),
                 f"{each.reason}: {each.text}" if each.text else each.reason,
             )
             for each in result.past
@@ -139,7 +139,7 @@ def top(
     else:
         print_rows(_TOP_COLUMNS, map(_top_row, sample.locks))
     if sample.missing_groups:
-        raise Stop(Exit.UNAVAILABLE, _missing_groups_warning(sample))
+        raise CommandError(Exit.UNAVAILABLE, _missing_groups_warning(sample))
     return Exit.OK
 
 
@@ -183,7 +183,7 @@ def _top_row(contended: ContendedLock) -> tuple[object, ...]:
         first = lock.holders[0]
         more = f"(+{lock.holder_count - 1})" if lock.holder_count > 1 else ""
         held_for = format_duration(first.held_ms)
-        words = (first.key_name or first.key, first.address, str(first.process or ""), more, owner_of(first))
+        words = (first.key_name or first.key, first.address, str(first.process or ""), more, format_owner(first))
         holder = " ".join(filter(None, words))
     return (
         lock.name,

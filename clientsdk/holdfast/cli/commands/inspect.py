@@ -13,13 +13,13 @@ import holdfast
 from holdfast._client.info import MarkInfo
 from holdfast.cli import credentials
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.output import Json, note, print_json, print_rows, printable
 from holdfast.errors import NotHeld
 from holdfast.protocol.admin.requests import HolderDetail, LockDetail
 from holdfast.protocol.text.metadata import metadata_bytes, metadata_fields
 
-from .admin import Reason, Tenant, ask, collect
+from .admin import Reason, Tenant, ask, fetch_all
 from .lock import KILL_AFTER, KillAfter, run_under_lock
 
 T = TypeVar("T")
@@ -108,7 +108,7 @@ def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "
     try:
         asyncio.run(_with_client(lambda client: client.force_release(name, token=token, reason=reason, now=now)))
     except NotHeld as error:
-        raise Stop(Exit.NO, str(error)) from None
+        raise CommandError(Exit.NO, str(error)) from None
     return Exit.OK
 
 
@@ -126,7 +126,7 @@ def _fetch_lock(name: str, tenant: str) -> LockDetail:
 
 
 def _fetch_locks(prefix: str, tenant: str) -> list[LockDetail]:
-    return sorted(collect(lambda admin: admin.locks(tenant, prefix)), key=lambda lock: lock.name)
+    return sorted(fetch_all(lambda admin: admin.locks(tenant, prefix)), key=lambda lock: lock.name)
 
 
 def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) -> int:

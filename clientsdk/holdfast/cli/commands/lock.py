@@ -20,7 +20,7 @@ from holdfast._util.arguments import MAX_DURATION_S_MAX, MAX_DURATION_S_MIN
 from holdfast._util.clock import boottime_ms
 from holdfast.cli import credentials
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Signalled, Stop
+from holdfast.cli.exits import CommandError, Exit, SignalExitCode
 from holdfast.cli.job.foreground import FORWARDED_SIGNALS, KILL_AFTER_S, Foreground, handle
 from holdfast.cli.job.lease_watch import LeaseWatch, margin_s, renew_early
 from holdfast.cli.output import note, printable
@@ -141,7 +141,8 @@ async def run_under_lock(
 ) -> int:
     """Run a command under the lock that ``acquire(client, metadata)`` returns, and return the command's exit code.
 
-    Raises :class:`Stop` if the lock was not acquired in time (TIMED_OUT), or was lost while the command ran (LOST).
+    Raises :class:`CommandError` if the lock was not acquired in time (TIMED_OUT), or was lost while the command ran
+    (LOST).
     """
     creds = credentials.find()
     # An agent would release the lock as soon as this process is killed, although the command may still be running.
@@ -149,13 +150,13 @@ async def run_under_lock(
         signals: list[int] = []
         explain_task = asyncio.create_task(_explain_wait(client, name))
         try:
-            held = await _unless_signalled(acquire(client, _holder_metadata()), signals)
+            held = await _await_unless_signalled(acquire(client, _holder_metadata()), signals)
         except NotDue as error:
             if sys.stderr.isatty():  # cron would mail this line from every other host
                 note(f"skipped: {error}")
             return 0
         except LockTimeout as error:
-            raise Stop(Exit.TIMED_OUT, str(error)) from None
+            raise CommandError(Exit.TIMED_OUT, str(error)) from None
         finally:
             explain_task.cancel()
         try:
@@ -168,10 +169,10 @@ async def run_under_lock(
             if code == 0 and isinstance(held, Once) and held.retry:
                 await held.done()  # raises unless the service has recorded the success
         except LockLost as error:
-            raise Stop(Exit.LOST, str(error)) from None
+            raise CommandError(Exit.LOST, str(error)) from None
         finally:
             await _release(held)
-    return Signalled(signals[0]) if signals else code
+    return SignalExitCode(signals[0]) if signals else code
 
 
 async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after_s: float) -> int:
@@ -182,7 +183,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
     }
     if isinstance(held, Once):
         environment["HOLDFAST_LOCK_WINDOW"] = f"{held.window:.3f}".removesuffix(".000")
-    duration = held._hold.duration
+    duration = held._hold.duration_limit
     guardian = Guardian()
     lost = asyncio.ensure_future(held.lost)
     renew_task = asyncio.create_task(renew_early(ttl_s, held.remaining, held.renew))
@@ -196,7 +197,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
             reason = lost.result().name.lower() if lost.done() else "it could not be renewed in time"
             if duration is not None and boottime_ms() + margin_s(ttl_s) * 1000 >= duration.until_ms:
                 reason = "the command has reached its --max-duration"
-            raise Stop(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {reason}")
+            raise CommandError(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {reason}")
         return code
     finally:
         renew_task.cancel()
@@ -213,9 +214,9 @@ async def _release(held: holdfast.Lock) -> None:
         pass
 
 
-async def _unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
+async def _await_unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
     """Await ``awaitable``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise
-    :class:`Stop`.
+    :class:`CommandError`.
 
     The handlers stay installed until the command's handlers replace them in the same loop iteration, so a signal can
     never terminate this process and leave the command running.
@@ -256,8 +257,8 @@ def _describe_blocker(lock: holdfast.LockInfo) -> str:
     return f"held by {owner}{others} for {holder.held_for:.0f} s"
 
 
-def _signal_error(signals: list[int]) -> Stop:
-    return Stop(Signalled(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
+def _signal_error(signals: list[int]) -> CommandError:
+    return CommandError(SignalExitCode(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
 
 
 def _holder_metadata() -> str:

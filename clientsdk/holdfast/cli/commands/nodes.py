@@ -9,7 +9,7 @@ import typer
 
 from holdfast.cli.confirmation import Yes
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
 from holdfast.cli.output import Json, format_time, note, print_json, printable
 from holdfast.protocol.admin.cluster import ClusterInfo
@@ -37,7 +37,7 @@ def remove(
     """
     state = apply_change(
         lambda admin: admin.remove_node(node, cancel=cancel),
-        None if yes else partial(_consequences, node, cancel=cancel),
+        None if yes else partial(_describe_removal, node, cancel=cancel),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
@@ -45,15 +45,17 @@ def remove(
     if all(each.node != node for each in state.nodes):
         note(f"node {node} has left the cluster: erase its disk, which still holds the cluster's secret")
     elif not (cancel or no_wait):
-        raise Stop(Exit.NO, f"node {node} stays, because its removal was cancelled: see 'holdfast audit --action node'")
+        raise CommandError(
+            Exit.NO, f"node {node} stays, because its removal was cancelled: see 'holdfast audit --action node'"
+        )
     return Exit.OK
 
 
-def _consequences(number: int, state: ClusterInfo, *, cancel: bool) -> str:
-    node = next((each for each in state.nodes if each.node == number), None)
+def _describe_removal(node_id: int, state: ClusterInfo, *, cancel: bool) -> str:
+    node = next((each for each in state.nodes if each.node == node_id), None)
     if node is None:
-        return f"Cluster {state.cluster} has no node {number}."
-    name = f"Node {number} at {printable(node.address)}, which is {'up' if node.up else 'down'},"
+        return f"Cluster {state.cluster} has no node {node_id}."
+    name = f"Node {node_id} at {printable(node.address)}, which is {'up' if node.up else 'down'},"
     if cancel:
         return f"{name} will stay in cluster {state.cluster}."
     return (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.output import Json, note, print_json
 from holdfast.protocol._key_expiry import NO_EXPIRY
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, Change, CreateKey, Note, RotateKey
@@ -57,7 +57,7 @@ def recover(
     try:
         cluster = read_formation(_parse_path("--formation", formation))
     except FormationError as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
     addresses = join_addresses or [node.address for node in cluster.nodes]
     if tls is None and not plaintext:
         _require_loopback(addresses)
@@ -75,7 +75,7 @@ def _parse_path(option: str, text: str) -> Path:
     try:
         return parse_path(text)
     except ValueError as error:
-        raise Stop(Exit.USAGE, f"{option} {error}") from None
+        raise CommandError(Exit.USAGE, f"{option} {error}") from None
 
 
 def _parse_addresses(text: str) -> list[str]:
@@ -97,13 +97,13 @@ def _load_certificates(cert: str | None, key: str | None, ca: str | None, *, pla
             TlsFiles(_parse_path("--tls-cert", cert), _parse_path("--tls-key", key), _parse_path("--tls-ca", ca))
         )
     except TlsUnusable as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
 
 
 def _require_loopback(addresses: list[str]) -> None:
     for address in addresses:
         if not is_loopback(split_address(address)[0]):
-            raise Stop(
+            raise CommandError(
                 Exit.USAGE,
                 f"{address} is not a loopback address, and without TLS, the cluster's secret would be sent "
                 "unencrypted: pass --tls-cert, --tls-key and --tls-ca, or --plaintext if the network is trusted",
@@ -114,7 +114,7 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
     """Store ``key`` as an operator key, or raise an error that says whether it may have been stored."""
     try:
         async with asyncio.timeout(WAIT_S):
-            record = await leader.record()
+            record = await leader.fetch_meta_record()
     except TimeoutError:
         raise Unavailable(
             f"found no leader of the meta group within {WAIT_S:g} s, and changed nothing: start a majority of its "
@@ -124,8 +124,8 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
         raise Unavailable(f"{error}: start the nodes, or pass --join and the TLS options that routers use") from None
     operator = next(tenant for tenant in record.tenants if tenant.number == OPERATOR)
     # The operator's last admin key without an expiry cannot be revoked, so there is always one.
-    lasting = (each for each in operator.keys if record.key_expiries.get(each.id, NO_EXPIRY).expires_ms is None)
-    lost_key = next(each for each in lasting if each.role == KeyRole.ADMIN)
+    permanent_keys = (each for each in operator.keys if record.key_expiries.get(each.id, NO_EXPIRY).expires_ms is None)
+    lost_key = next(each for each in permanent_keys if each.role == KeyRole.ADMIN)
     try:
         async with asyncio.timeout(WAIT_S):
             await _store_key(leader, operator.id, lost_key, key)
@@ -157,4 +157,4 @@ async def _store_key(leader: MetaLeader, operator: str, lost_key: ApiKey, key: A
         if not result.code:
             note(f"there was no room for another operator key, so the new key replaces key {lost_key.id}")
     if result.code:
-        raise Stop(Exit.NO, f"the meta group rejected the new key ({result.message}): run this command again")
+        raise CommandError(Exit.NO, f"the meta group rejected the new key ({result.message}): run this command again")

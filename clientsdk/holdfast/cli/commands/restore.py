@@ -13,7 +13,7 @@ import typer
 
 from holdfast.cli._streams import STDIN, input_file
 from holdfast.cli.durations import parse_seconds
-from holdfast.cli.exits import Exit, Stop, raising_on_sigterm
+from holdfast.cli.exits import CommandError, Exit, raising_on_sigterm
 from holdfast.cli.output import Json, format_duration, format_time, note, print_json, printable
 from holdfast.protocol.text.values import parse_path
 from holdfast.servers.formation import FormationError
@@ -98,9 +98,9 @@ def restore(
                     directory, lambda group: note(f"writing group {group} ({group + 1} of {count})")
                 )
         except BackupUnusable as error:
-            raise Stop(Exit.CONFIG, str(error)) from None
+            raise CommandError(Exit.CONFIG, str(error)) from None
         except FormationError as error:
-            raise Stop(Exit.NO, str(error)) from None
+            raise CommandError(Exit.NO, str(error)) from None
     if as_json:
         result = {
             "cluster": restored.formation.cluster,

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 import typer
 from typer.core import TyperCommand
 
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.protocol.installation import install_command
 
 node = typer.Typer(no_args_is_help=True, help="Form a cluster, and run, add, remove or replace its nodes.")
@@ -53,11 +53,11 @@ def router(ctx: typer.Context) -> None:
 
 
 def require_server_packages() -> None:
-    """Raise :class:`Stop` (CONFIG) if the servers' dependencies are not installed."""
+    """Raise :class:`CommandError` (CONFIG) if the servers' dependencies are not installed."""
     # The server code is part of every installation. Check for the dependency that is least likely to have been
     # installed for another reason.
     if importlib.util.find_spec("pysyncobj") is None:
-        raise Stop(Exit.CONFIG, f"the servers need more packages: {install_command('server')}")
+        raise CommandError(Exit.CONFIG, f"the servers need more packages: {install_command('server')}")
 
 
 def _exec(package: str, *arguments: str) -> NoReturn:

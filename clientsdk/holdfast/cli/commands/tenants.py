@@ -20,7 +20,7 @@ from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast.protocol.text.values import clean_input, parse_int
 
-from .admin import Tenant, TenantArgument, ask, collect
+from .admin import Tenant, TenantArgument, ask, fetch_all
 from .recover import recover
 
 _EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
@@ -71,7 +71,7 @@ def create_tenant(
 @tenant.command(name="list")
 def list_tenants(as_json: Json = False) -> int:
     """List all tenants. A tenant's key lists only its own tenant."""
-    tenants = collect(lambda admin: admin.tenants())
+    tenants = fetch_all(lambda admin: admin.tenants())
     if as_json:
         print_json(tenants)
     else:
@@ -190,11 +190,11 @@ def _choose_tenant(argument: str, option: str) -> str:
     return argument or option
 
 
-async def _fetch_tenant_and_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, KeyUsage]]:
+async def _fetch_tenant_and_usage(admin: Admin, tenant_id: str) -> tuple[TenantInfo, dict[str, KeyUsage]]:
     """Return a tenant and the usage of its keys. The usage is empty if it is unavailable."""
-    info = await admin.tenant(owner)
+    info = await admin.tenant(tenant_id)
     try:
-        return info, {each.key: each for each in await admin.key_usage(owner)}
+        return info, {each.key: each for each in await admin.key_usage(tenant_id)}
     except (Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable) as error:
         note(f"key usage is not available: {error}")
         return info, {}

@@ -18,7 +18,7 @@ from typing import Annotated
 import typer
 
 from holdfast._transport.discovery import Credentials, announce
-from holdfast.cli.exits import Exit, Signalled, Stop
+from holdfast.cli.exits import CommandError, Exit, SignalExitCode
 from holdfast.cli.job.foreground import Foreground, handle
 from holdfast.cli.output import note
 from holdfast.cluster import ClusterError, LocalCluster, Shape
@@ -91,7 +91,7 @@ def up(
                 note(f"the servers are not compiled; {advice}")
             return asyncio.run(_serve(cluster, directory))
     except ClusterError as error:
-        raise Stop(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
+        raise CommandError(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
 
 
 def _shape_from_options(nodes: int | None, groups: int | None, replicas: int | None) -> Shape | None:
@@ -112,7 +112,7 @@ def _interruptible() -> Iterator[None]:
     """Make TERM and HUP raise an exception during startup, as Ctrl-C does, so that cleanup runs."""
 
     def raise_stop(signum: int, frame: FrameType | None) -> None:
-        raise Stop(Signalled(signum), f"stopped by {signal.Signals(signum).name}")
+        raise CommandError(SignalExitCode(signum), f"stopped by {signal.Signals(signum).name}")
 
     previous_handlers = {signum: signal.getsignal(signum) for signum in STOP_SIGNALS}
     for signum, handler in previous_handlers.items():
@@ -178,7 +178,7 @@ async def _serve(cluster: LocalCluster, data_dir: Path | None) -> int:
             note(f"{name} (pid {running[name]}) has exited; logs are in {cluster.directory / 'logs'}")
         running = still_running
         if "router" not in running or len(running) == 1:
-            raise Stop(Exit.UNAVAILABLE, "the router or every node has exited")
+            raise CommandError(Exit.UNAVAILABLE, "the router or every node has exited")
     return Exit.OK
 
 

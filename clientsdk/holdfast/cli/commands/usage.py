@@ -10,7 +10,7 @@ from holdfast.cli.exits import Exit
 from holdfast.cli.output import Json, format_duration, note, print_json, print_rows
 from holdfast.protocol.admin.requests import Percentiles
 
-from .admin import collect
+from .admin import fetch_all
 
 
 def usage(
@@ -23,7 +23,7 @@ def usage(
 
     The totals survive restarts and never decrease, so bill the difference between two readings.
     """
-    usages = collect(lambda admin: admin.usage(tenant))
+    usages = fetch_all(lambda admin: admin.usage(tenant))
     if partial := list(dict.fromkeys(name for each in usages for name in each.partial)):
         reason = "a router or node has not reported"
         if "timeouts" in partial:

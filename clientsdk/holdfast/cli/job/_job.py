@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.exits import CommandError, Exit
 from holdfast.cluster import Guardian
 from holdfast.cluster.guardian import Process, kill_all, read_processes, send_signal, with_descendants
 
@@ -63,22 +63,22 @@ class Job:
         self._command = command
         self._environment = environment
         self._guardian = guardian
-        self._helpers: list[subprocess.Popen[bytes]] = []
+        self._helper_processes: list[subprocess.Popen[bytes]] = []
         """The child processes that are registered with the guardian. Their ids stay reserved until :meth:`close`."""
-        self._group: int | None = None
+        self._process_group: int | None = None
         self._reaper_pid: int | None = None
         self._reaper_has_ended = self._reaper_was_killed = False
         self._orphans = Orphans()
-        self._reports = asyncio.StreamReader()
+        self._reaper_reports = asyncio.StreamReader()
         self._transport: asyncio.Transport | None = None
-        self._pid: int | None = None
+        self._command_pid: int | None = None
         """The process id of the command while it runs."""
         self._known_members: set[tuple[int, bytes]] = set()
         self._termination_signals: dict[tuple[int, bytes], int] = {}
         """The signal that was sent to each process to terminate it."""
 
     async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
-        """Create the command's process. Raises :class:`Stop` if that fails.
+        """Create the command's process. Raises :class:`CommandError` if that fails.
 
         The process blocks all signals until :meth:`run_command`, and then gets the signal mask ``mask``. The signals
         ``relayed`` are passed to ``on_signal`` when they are sent to the command's parent.
@@ -89,13 +89,13 @@ class Job:
             raise self._start_error(error.errno or errno.EAGAIN) from None
         self._orphans.start()
         transport, _ = await asyncio.get_running_loop().create_unix_connection(
-            lambda: asyncio.StreamReaderProtocol(self._reports), sock=channel
+            lambda: asyncio.StreamReaderProtocol(self._reaper_reports), sock=channel
         )
         self._transport = transport
         command = [os.fsencode(word) for word in self._command]
         environment = {os.fsencode(name): os.fsencode(value) for name, value in self._environment.items() if name}
         transport.write(marshal.dumps((command, environment, [*map(int, mask)], [*map(int, relayed)])))
-        self._pid = await self._read_report()
+        self._command_pid = await self._read_report()
 
     def _start_reaper(self, own_group: bool) -> socket.socket:
         if own_group:
@@ -106,8 +106,8 @@ class Job:
                 process_group=0,
                 preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - system calls only, no lock is taken
             )
-            self._helpers.append(leader)
-            self._group = leader.pid
+            self._helper_processes.append(leader)
+            self._process_group = leader.pid
         all_signals = signal.valid_signals()
         parent_end, child_end = socket.socketpair()
 
@@ -122,11 +122,11 @@ class Job:
             reaper = subprocess.Popen(
                 [sys.executable, "-I", "-S", str(_REAPER), str(child_end.fileno())],
                 close_fds=False,  # The command gets inherited descriptors. Those that Python opened close on exec.
-                process_group=self._group,
+                process_group=self._process_group,
                 preexec_fn=prepare,  # noqa: PLW1509 - system calls only, no lock is taken
             )
             on_error.pop_all()
-        self._helpers.append(reaper)
+        self._helper_processes.append(reaper)
         self._reaper_pid = reaper.pid
         return parent_end
 
@@ -135,7 +135,7 @@ class Job:
         if self._reaper_has_ended:
             return None
         try:
-            while (line := await self._reports.readline()).startswith(b"signal "):
+            while (line := await self._reaper_reports.readline()).startswith(b"signal "):
                 self._on_signal(int(line.split()[1]))
         except ConnectionError:
             line = b""
@@ -150,22 +150,22 @@ class Job:
             self.kill()  # The guardian cannot find the job without the reaper.
         return None
 
-    def _start_error(self, error_number: int) -> Stop:
+    def _start_error(self, error_number: int) -> CommandError:
         if error_number == errno.ENOENT:
-            return Stop(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
-        return Stop(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(error_number)}")
+            return CommandError(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
+        return CommandError(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(error_number)}")
 
     async def run_command(self) -> int:
         """Run the command until it has ended. Return its exit code, or minus the signal that killed it.
 
-        Raises :class:`Stop` if the command cannot be run.
+        Raises :class:`CommandError` if the command cannot be run.
         """
         assert self._transport is not None, "start() comes first"
-        if self._group is None:
+        if self._process_group is None:
             self._find_members()  # Record the members now, so that they can be found if the reaper is killed.
         self._transport.write(b"\n")
         status = await self._read_report()
-        self._pid = None
+        self._command_pid = None
         return -signal.SIGKILL if status is None else status
 
     async def wait_for_all(self, timeout_s: float) -> bool:
@@ -189,7 +189,7 @@ class Job:
         (``signalled_group``)."""
         table = read_processes()
         members = _without_nested_jobs(self._find_members(table))
-        groups = {process.group for process in members if process.pid == self._pid} - {signalled_group}
+        groups = {process.group for process in members if process.pid == self._command_pid} - {signalled_group}
         if table or signalled_group is None:
             self._signal_members(signum, [process for process in members if process.group in groups], table)
 
@@ -238,7 +238,7 @@ class Job:
     def close(self) -> None:
         """Terminate the helper processes. The guardian no longer covers processes of the job that are still running."""
         self._orphans.close()
-        for helper in self._helpers:
+        for helper in self._helper_processes:
             self._guardian.drop(helper.pid)
             helper.kill()
             helper.wait()
@@ -256,7 +256,7 @@ class Job:
                 return True
             return (
                 process.parent == self._reaper_pid
-                or process.group == self._group
+                or process.group == self._process_group
                 or process.identity in self._known_members
             )
 
@@ -272,9 +272,9 @@ class Job:
             pids = {process.pid for process in members}
             mixed_groups = {os.getpgrp(), *(process.group for process in table if process.pid not in pids)}
             targets = [process.pid if process.group in mixed_groups else -process.group for process in members]
-        elif self._group is not None:  # The system provides no process table.
-            targets = [-self._group]
+        elif self._process_group is not None:  # The system provides no process table.
+            targets = [-self._process_group]
         else:
-            targets = [] if self._pid is None else [self._pid]
+            targets = [] if self._command_pid is None else [self._command_pid]
         for target in dict.fromkeys(targets):
             send_signal(target, signum)

@@ -35,41 +35,41 @@ class GroupSignals:
     """
 
     def __init__(self) -> None:
-        self._witness: subprocess.Popen[bytes] | None = None
-        self._pending = 0
+        self._probe_process: subprocess.Popen[bytes] | None = None
+        self._pending_signal_mask = 0
         """A bit mask of the signals that a witness has received and that :meth:`consume` has not yet consumed."""
-        self._start_witness()
+        self._start_probe_process()
 
     def consume(self, signum: int) -> bool:
         """Return whether the whole group received a signal. Call this once for each signal that this process
         handles."""
-        if self._witness is None:
+        if self._probe_process is None:
             # The signal probably came from the keyboard.
             return signum in (signal.SIGINT, signal.SIGQUIT) and foreground_group() == os.getpgrp()
         with contextlib.suppress(OSError, IndexError):
-            status = Path(f"/proc/{self._witness.pid}/status").read_bytes()
-            self._pending |= int(status.partition(b"ShdPnd:")[2].split()[0], 16)
+            status = Path(f"/proc/{self._probe_process.pid}/status").read_bytes()
+            self._pending_signal_mask |= int(status.partition(b"ShdPnd:")[2].split()[0], 16)
         bit = 1 << (signum - 1)
-        if not self._pending & bit:
+        if not self._pending_signal_mask & bit:
             return False
-        self._pending &= ~bit
+        self._pending_signal_mask &= ~bit
         self.close()  # The signal stays pending, so this witness could not detect it a second time.
-        self._start_witness()
+        self._start_probe_process()
         return True
 
     def close(self) -> None:
-        if self._witness is not None:
-            with self._witness:
-                self._witness.kill()
-            self._witness = None
+        if self._probe_process is not None:
+            with self._probe_process:
+                self._probe_process.kill()
+            self._probe_process = None
 
-    def _start_witness(self) -> None:
+    def _start_probe_process(self) -> None:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             with contextlib.suppress(OSError):
                 if sys.platform == "linux" and os.readlink("/proc/self") == str(os.getpid()):
                     # cat exits when its input closes, even if this process is killed.
-                    self._witness = subprocess.Popen(
+                    self._probe_process = subprocess.Popen(
                         ["/bin/cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
                     )
         finally:

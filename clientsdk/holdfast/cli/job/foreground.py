@@ -12,7 +12,7 @@ import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
 
-from holdfast.cli.exits import Signalled, shell_exit_code
+from holdfast.cli.exits import SignalExitCode, shell_exit_code
 from holdfast.cli.output import note
 from holdfast.cluster import Guardian
 
@@ -71,7 +71,8 @@ class Foreground:
         handle(self._loop, [signal.SIGCONT], self._on_sigcont)
 
     async def run(self) -> int:
-        """Run the command and return its exit code as a shell reports it. Raises :class:`Stop` if it cannot be run.
+        """Run the command and return its exit code as a shell reports it. Raises :class:`CommandError` if it cannot be
+        run.
 
         If the command was stopped and did not end by itself, this also waits for all its descendants.
         """
@@ -99,8 +100,8 @@ class Foreground:
             if self._group_signals is not None:
                 self._group_signals.close()
         if self._interrupted and status != 0:
-            return Signalled(signal.SIGINT)
-        return Signalled(-status) if -status in self._received_signals else shell_exit_code(status)
+            return SignalExitCode(signal.SIGINT)
+        return SignalExitCode(-status) if -status in self._received_signals else shell_exit_code(status)
 
     def signal(self, signum: int, signalled_group: int | None = None) -> None:
         """Send KILL or a termination signal to the whole job, and any other signal to the command's process group.

@@ -30,7 +30,7 @@ GUARDIAN_MARGIN_FRACTION = 0.25
 
 ``KILL_MARGIN_FRACTION`` is the fraction that remains when this process kills it.
 """
-RECOVERY_S = 6.7
+FAULT_RECOVERY_S = 6.7
 """The time that a renewal needs to outlast a fault: two thirds of the shortest TTL that guarantee 8 covers."""
 EARLY_RENEWAL_S_MIN = 1.0
 
@@ -41,8 +41,8 @@ def margin_s(ttl_s: float) -> float:
 
 
 async def renew_early(ttl_s: float, remaining: Callable[[], float], renew: Callable[[], Awaitable[None]]) -> None:
-    """Keep renewing a lease ``RECOVERY_S`` before its margin begins, if the SDK's own renewals would be later."""
-    reserve_s = margin_s(ttl_s) + RECOVERY_S
+    """Keep renewing a lease ``FAULT_RECOVERY_S`` before its margin begins, if the SDK's own renewals would be later."""
+    reserve_s = margin_s(ttl_s) + FAULT_RECOVERY_S
     if not EARLY_RENEWAL_S_MIN <= ttl_s - reserve_s < ttl_s / RENEWALS_PER_TTL:
         return
     while remaining() > 0:
@@ -68,8 +68,8 @@ class LeaseWatch:
         guardian: Guardian,
     ) -> None:
         self._margin_s = margin_s(ttl_s)
-        self._remaining = remaining
-        self._lost = lost
+        self._lease_remaining_s = remaining
+        self._lock_lost = lost
         self._guardian = guardian
         self._valid_until = 0.0
         self._update_deadline()
@@ -77,7 +77,7 @@ class LeaseWatch:
     async def run(self, command: Foreground) -> tuple[int, bool]:
         """Run the command. Return its exit code and whether it was stopped because of the lease."""
         self._update_deadline()
-        if self._seconds_until_margin(1.0) <= 0 or self._lost.done():
+        if self._seconds_until_margin(1.0) <= 0 or self._lock_lost.done():
             # This process may have been suspended since the grant. Never start a command under an expired lease.
             return 0, True
         task = asyncio.ensure_future(command.run())
@@ -98,17 +98,17 @@ class LeaseWatch:
             await asyncio.wait({task})
 
     async def _ended_in_time(self, task: asyncio.Future[int]) -> bool:
-        waiting_for: set[asyncio.Future[Any]] = {self._lost, task}
+        waiting_for: set[asyncio.Future[Any]] = {self._lock_lost, task}
         while not task.done():
             self._update_deadline()
-            left_s = self._seconds_until_margin(1.0)
-            if left_s <= 0 or self._lost.done():
+            remaining_s = self._seconds_until_margin(1.0)
+            if remaining_s <= 0 or self._lock_lost.done():
                 return False
-            await asyncio.wait(waiting_for, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiting_for, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         return True
 
     def _update_deadline(self) -> None:
-        valid_until = boottime_ms() / 1000 + self._remaining()
+        valid_until = boottime_ms() / 1000 + self._lease_remaining_s()
         if valid_until > self._valid_until:
             self._valid_until = valid_until
             self._guardian.deadline(valid_until - self._margin_s * GUARDIAN_MARGIN_FRACTION)

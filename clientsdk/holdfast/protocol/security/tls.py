@@ -304,9 +304,9 @@ class TrustStore(ReloadableTls):
 
     def __init__(self, source: ssl.SSLContext | Path | str | None = None, *, required: bool = True) -> None:
         self._file: Path | None = None
-        self._data = b""
+        self._ca_file_bytes = b""
         self._ca_certs: tuple[Certificate, ...] = ()
-        self._is_system = False
+        self._uses_system_cas = False
         if isinstance(source, ssl.SSLContext):
             self.context = source
         elif clean_input(str(source or "")) or (source := read_env(CA_VARIABLE)):
@@ -329,10 +329,10 @@ class TrustStore(ReloadableTls):
             self._file = None  # A pipe can be read only once.
 
     def _use_system_cas(self) -> None:
-        self._is_system = True
+        self._uses_system_cas = True
         if bundle := ssl.get_default_verify_paths().cafile:
             with contextlib.suppress(TlsUnusable):
-                self._file, self._data = Path(bundle).absolute(), read_file(_CA_FILE, Path(bundle))
+                self._file, self._ca_file_bytes = Path(bundle).absolute(), read_file(_CA_FILE, Path(bundle))
         self.context = _restrict_protocols(ssl.create_default_context())
 
     def current(self) -> ssl.SSLContext:
@@ -347,19 +347,19 @@ class TrustStore(ReloadableTls):
         if self._file is None:
             return False
         data = read_file(_CA_FILE, self._file)
-        if data and data == self._data:
+        if data and data == self._ca_file_bytes:
             return False
         ca_certs = parse_certificates(_CA_FILE, self._file, data)
         _check_ca_renewal(self._file, self._ca_certs, ca_certs)
         with _ca_arguments(self._file, ca_certs) as (cafile, cadata):
             context = ssl.create_default_context(cafile=cafile, cadata=cadata)
-            if self._is_system:
+            if self._uses_system_cas:
                 context.load_default_certs()
-        self.context, self._ca_certs, self._data = _restrict_protocols(context), ca_certs, data
+        self.context, self._ca_certs, self._ca_file_bytes = _restrict_protocols(context), ca_certs, data
         return True
 
     def active_certificates(self) -> dict[Path, tuple[Certificate, ...]]:
-        return {self._file: self._ca_certs} if self._file and self._ca_certs and not self._is_system else {}
+        return {self._file: self._ca_certs} if self._file and self._ca_certs and not self._uses_system_cas else {}
 
 
 ClientTls = TrustStore | ssl.SSLContext | None

@@ -17,26 +17,26 @@ from .character_tables import DECIMAL, NEVER_PRINTABLE, PRINTABLE
 PYTHONS: Final = tuple(PRINTABLE)
 """The versions whose tables are known, oldest first."""
 
-LATER: Final = "later"
+FUTURE_PYTHONS: Final = "later"
 """A placeholder for all later versions, which may assign any code point that is still unassigned."""
 
-_ALL_VERSIONS: Final = (*PYTHONS, LATER)
+_ALL_VERSIONS: Final = (*PYTHONS, FUTURE_PYTHONS)
 
 
-def printable_in(text: str) -> tuple[str, ...]:
+def pythons_where_printable(text: str) -> tuple[str, ...]:
     """Return the versions in which ``text.isprintable()`` is or may be true, oldest first."""
     return _accepting_versions(text, (*PRINTABLE.values(), NEVER_PRINTABLE))
 
 
-def decimal_in(text: str) -> tuple[str, ...]:
+def pythons_where_decimal(text: str) -> tuple[str, ...]:
     """Return the versions in which ``text.isdecimal()`` is or may be true, oldest first."""
     if not text:
         return ()
     # An assigned character that is not a digit never becomes one.
     non_digits = "".join(character for character in text if _find_table(character, tuple(DECIMAL.values())) is None)
-    if any(printable_in(character) != (LATER,) for character in non_digits):
+    if any(pythons_where_printable(character) != (FUTURE_PYTHONS,) for character in non_digits):
         return ()
-    return (LATER,) if non_digits else _accepting_versions(text, tuple(DECIMAL.values()))
+    return (FUTURE_PYTHONS,) if non_digits else _accepting_versions(text, tuple(DECIMAL.values()))
 
 
 def is_version_dependent(versions: tuple[str, ...]) -> bool:

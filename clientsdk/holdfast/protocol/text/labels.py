@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from holdfast.protocol.changes import Action, CreateKey, CreateTenant, SetTenant
 from holdfast.protocol.errors import InvalidArgument
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 
-from .characters import is_version_dependent, printable_in
+from .characters import is_version_dependent, pythons_where_printable
 
 
 def check_portable_labels(action: Action) -> None:
@@ -15,10 +15,13 @@ def check_portable_labels(action: Action) -> None:
     Below level 5, such a change must not enter the Raft log, because replicas could apply it differently.
     """
     for label in _labels_of(action):
-        if is_version_dependent(printable_in(label)):
-            character = next(each for each in dict.fromkeys(label) if is_version_dependent(printable_in(each)))
+        if is_version_dependent(pythons_where_printable(label)):
+            character = next(
+                each for each in dict.fromkeys(label) if is_version_dependent(pythons_where_printable(each))
+            )
             raise InvalidArgument(
-                f"below level {HARDENED}, the names of tenants, plans and keys and the prefixes of keys must consist "
+                f"below level {HARDENED_LEVEL}, the names of tenants, plans and keys and the prefixes of keys must "
+                "consist "
                 f"of characters of Unicode 14, got U+{ord(character):04X}: leave it out, or run 'holdfast upgrade'"
             )
 

@@ -281,9 +281,9 @@ class LoopWatch:
 
     def __init__(self) -> None:
         self.lag = Durations()
-        self.recent = recent_durations()
+        self.recent_lags_s = recent_durations()
         self.clock_steps = 0
-        self._offset_s = _wall_offset_s()
+        self._last_wall_offset_s = _wall_offset_s()
         self._loop = asyncio.get_running_loop()
         self._start_timer()
 
@@ -295,13 +295,13 @@ class LoopWatch:
     def _measure(self) -> None:
         late_s = max(time.monotonic() - self._due_at, 0.0)
         self.lag.add(late_s)
-        self.recent.append(late_s)
+        self.recent_lags_s.append(late_s)
         offset_s = _wall_offset_s()
-        if abs(offset_s - self._offset_s) > CLOCK_STEP_S:
+        if abs(offset_s - self._last_wall_offset_s) > CLOCK_STEP_S:
             # Measure again, because the process may have been descheduled between reading the two clocks.
             offset_s = _wall_offset_s()
-            self.clock_steps += abs(offset_s - self._offset_s) > CLOCK_STEP_S
-        self._offset_s = offset_s
+            self.clock_steps += abs(offset_s - self._last_wall_offset_s) > CLOCK_STEP_S
+        self._last_wall_offset_s = offset_s
         self._start_timer()
 
     def close(self) -> None:

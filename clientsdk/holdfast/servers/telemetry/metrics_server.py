@@ -17,7 +17,7 @@ from .metrics import Instruments
 
 CALLERS_MAX: Final = 16
 HEAD_BYTES_MAX: Final = 8192
-REQUEST_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 """The time limit for one request, from accepting the connection to the end of the response."""
 
 _ACCEPT: Final = re.compile(rb"\r\naccept:([^\r]*)", re.IGNORECASE)
@@ -66,7 +66,7 @@ class MetricsServer:
             return
         self._writers.add(writer)
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 head = await reader.readuntil(b"\r\n\r\n")
                 response = await self._respond(head)
                 if not writer.is_closing():  # uvloop raises an error for a write to a closed connection.

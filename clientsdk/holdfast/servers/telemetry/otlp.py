@@ -42,7 +42,7 @@ from .deltas import Deltas
 from .metrics import Instruments
 from .tracing import Span
 
-CLOSE_S: Final = 0.5
+CLOSE_TIMEOUT_S: Final = 0.5
 """The time that a stopping server waits for its last export."""
 METRIC_INTERVAL_MS: Final = 60_000
 """The default interval between metric exports, the same as OpenTelemetry's."""
@@ -96,7 +96,7 @@ class Otlp:
         self._limits = _span_limits()
         self._span_processor = _create_span_processor(traces) if traces else None
         self._metric_exporter = _create_metric_exporter(metrics) if metrics else None
-        self._deltas = _create_delta_converter()
+        self._delta_converter = _create_delta_converter()
         self._instruments: Instruments | None = None
         self._export_thread: threading.Thread | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -186,14 +186,14 @@ class Otlp:
 
     def _export(self, exporter: OTLPMetricExporter, instruments: Instruments) -> None:
         data = instruments.collect(self._resource)
-        exporter.export(data if self._deltas is None else self._deltas.convert(data))
+        exporter.export(data if self._delta_converter is None else self._delta_converter.convert(data))
 
     async def close(self) -> None:
-        """Export the remaining data, waiting at most ``CLOSE_S``. Close the instruments only afterwards."""
+        """Export the remaining data, waiting at most ``CLOSE_TIMEOUT_S``. Close the instruments only afterwards."""
         if self._timer is not None:
             self._timer.cancel()
         self._start_export()
-        deadline = time.monotonic() + CLOSE_S
+        deadline = time.monotonic() + CLOSE_TIMEOUT_S
         for thread in (
             self._export_thread,
             None if self._span_processor is None else _start_thread(self._span_processor.shutdown),
@@ -311,13 +311,13 @@ class _ThrottledLog(logging.Handler):
 
     def __init__(self, level: int) -> None:
         super().__init__(level)
-        self._quiet_until: dict[str, float] = {}
+        self._suppressed_until: dict[str, float] = {}
 
     def emit(self, record: logging.LogRecord) -> None:
         now = time.monotonic()
         # Skip warnings about a client's invalid tracestate, which the operator cannot fix.
-        if now >= self._quiet_until.get(record.name, 0.0) and not record.name.startswith("opentelemetry.trace"):
-            self._quiet_until[record.name] = now + LOG_THROTTLE_S
+        if now >= self._suppressed_until.get(record.name, 0.0) and not record.name.startswith("opentelemetry.trace"):
+            self._suppressed_until[record.name] = now + LOG_THROTTLE_S
             reason = record.getMessage()
             # These messages would quote the header, which is a secret.
             if record.name == "opentelemetry.util.re" or (".exporter." in record.name and "header value" in reason):

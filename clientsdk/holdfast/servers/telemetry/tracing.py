@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from holdfast.protocol.limits import TRACE_BURST_S
-from holdfast.servers.settings import ratio
+from holdfast.servers.settings import parse_ratio
 
 from . import variables
 
@@ -54,7 +54,9 @@ def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
     if sampler == "always_off" or variables.is_disabled(environment):
         return 0.0
     configured = (
-        variables.read(ratio, "TRACES_SAMPLER_ARG", environment=environment) if sampler == "traceidratio" else None
+        variables.read(parse_ratio, "TRACES_SAMPLER_ARG", environment=environment)
+        if sampler == "traceidratio"
+        else None
     )
     return 1.0 if configured is None else configured
 
@@ -70,7 +72,7 @@ class TraceBudget:
         self._burst = per_second * TRACE_BURST_S
         self._buckets: dict[Hashable, tuple[float, float]] = {}
         """The token count of each tenant, and the time at which it was computed."""
-        self._common = (self._burst * BUSY_TENANTS, 0.0)
+        self._global_bucket = (self._burst * BUSY_TENANTS, 0.0)
 
     def take(self, tenant: Hashable, now_s: float) -> bool:
         """Take a token and return True if the tenant may trace another operation."""
@@ -83,9 +85,9 @@ class TraceBudget:
             del self._buckets[next(iter(self._buckets))]
         # Charge the tenant even if the common bucket refuses, so that a busy tenant does not appear idle.
         self._buckets[tenant] = tokens - 1, now_s
-        common, updated_s = self._common
-        common = min(common + (now_s - updated_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
-        if common < (1 if tokens > burst / 2 else burst * BUSY_TENANTS / 2):
+        global_tokens, updated_s = self._global_bucket
+        global_tokens = min(global_tokens + (now_s - updated_s) * self._per_second * BUSY_TENANTS, burst * BUSY_TENANTS)
+        if global_tokens < (1 if tokens > burst / 2 else burst * BUSY_TENANTS / 2):
             return False
-        self._common = common - 1, now_s
+        self._global_bucket = global_tokens - 1, now_s
         return True

@@ -15,7 +15,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING, HARDENED, REVOKING
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     CACHE_TTL_MS_MAX,
     DELEGATED_HOLDS_MAX,
@@ -37,13 +37,13 @@ from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
-    FREE,
+    GRANTED_AT_ONCE,
+    GRANTED_BY_STEAL,
     PERMITS,
     RESOURCE_HELD,
     RESOURCE_WAITERS,
     SEEN_BY_RETRY,
     SHARED,
-    STOLEN,
     Answer,
     Client,
     Hold,
@@ -57,10 +57,10 @@ from holdfast_shard.machine.table.rows import (
 
 from .responses import (
     BUSY,
-    NEVER_ENDS,
+    DEFAULT_OPTIONS,
+    KEY_WITHOUT_TTL_ERROR,
     NOT_HELD,
     OK,
-    PLAIN_OPTIONS,
     QUEUED,
     RETRY,
     invalid,
@@ -76,9 +76,9 @@ TREE_SHARED: Final = int(Mode.TREE_SHARED)
 TRY_WAIT_MS = 2 * CACHE_TTL_MS_MAX
 """How long a non-blocking acquire waits for clients' negative cache entries (cached "not held" results) to end. The
 entries always expire sooner than this."""
-READ_PER_STEP: Final = 32
+ROWS_PER_STEP: Final = 32
 """The number of holders or waiters that an operation can read for one step of the work budget."""
-LOOKED_AT_MAX = 16
+HOLDERS_SCANNED_MAX = 16
 """The maximum number of holders that are read to estimate when a busy lock becomes free."""
 
 
@@ -103,7 +103,7 @@ class Acquire:
         session: Session | None = None
         if lease_number:
             lease = client.leases.get(lease_number)
-            if not isinstance(lease, Session) or lease.end_reason or lease.revoked:
+            if not isinstance(lease, Session) or lease.end_reason or lease.revoke_reason:
                 return lease_ended(client, lease_number, lease)
             session = lease
         if delegated_tokens > DELEGATED_TOKENS_MAX:
@@ -111,11 +111,11 @@ class Acquire:
         refusal = self.check(client, session, seq, ttl, wait, options)
         if refusal is not None:
             return refusal
-        if options is not PLAIN_OPTIONS and options.session and session is None:
+        if options is not DEFAULT_OPTIONS and options.session and session is None:
             # The request acts for a session that another client may have opened. The hold is handed over to that
             # session later.
             target_session = lock_table.session(client.tenant, options.session)
-            if target_session is None or target_session.revoked:
+            if target_session is None or target_session.revoke_reason:
                 return lease_ended(client, 0, target_session)
         lock = lock_table.find(client.tenant, slot, name)
         if lock is None:
@@ -127,35 +127,37 @@ class Acquire:
             earlier_grant = self._handle_repeated_request(lock, options.request) if lock.requests else None
             if earlier_grant is not None:
                 return earlier_grant
-        if options is not PLAIN_OPTIONS and options.request and lock_table.level >= HARDENED:
+        if options is not DEFAULT_OPTIONS and options.request and lock_table.level >= HARDENED_LEVEL:
             past_request = client.tenant.request_ids.find(options.request, name, lock_table.clock)
             if past_request is not None and past_request.token:
                 return NOT_HELD
             if past_request is not None and past_request.has_stolen:
-                lock_table.work.charge_scan(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
+                lock_table.work_budget.charge_scan(
+                    client.tenant, 0 if lock is None else len(lock.holders), ROWS_PER_STEP
+                )
                 # A repeated steal may keep its place behind holders that are already revoked, but it must not revoke a
                 # new holder.
                 steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
                 options = replace(options, steal=steals, now=False)
         # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
         # empty row behind.
-        lock = lock_table.row(client.tenant, slot, name)
-        if options is not PLAIN_OPTIONS and options.mode >= TREE:
+        lock = lock_table.ensure_lock(client.tenant, slot, name)
+        if options is not DEFAULT_OPTIONS and options.mode >= TREE:
             answer = self._acquire_tree_lock(lock, client, session, seq, ttl, wait, options, sdk_held)
             lock_table.drop_if_free(lock)
             return answer
-        if (lock.marks is not None or client.tenant.pools_by_name) and lock_table.is_claimable(lock):
+        if (lock.marks is not None or client.tenant.claim_pools_by_name) and lock_table.is_claimable(lock):
             # Do not delegate or cache a claimable name: claims would skip it even though it is unused.
             delegated_tokens = 0
             if options.mode == CACHE:
                 lock_table.drop_if_free(lock)
                 return (BUSY, 0, 0, self._busy_detail(lock))
-        if lock.held is not None or lock.queue is not None or lock.closed_until > lock_table.clock:
+        if lock.held is not None or lock.queue is not None or lock.delayed_until > lock_table.clock:
             return self._acquire_contended(lock, client, session, seq, ttl, wait, options, sdk_held)
         if delegated_tokens > 0 and session is None and _may_be_delegated(client.tenant, ttl, options):
             answer = self._delegate(lock, client, seq, ttl, delegated_tokens)
         else:
-            answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+            answer = self._grant_free(lock, client, session, seq, ttl, options, GRANTED_AT_ONCE, sdk_held)
         if answer[0] != OK:
             lock_table.drop_if_free(lock)
         return answer
@@ -174,7 +176,7 @@ class Acquire:
                 return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         if wait < 0 or wait > WAIT_MS_MAX:
             return invalid(f"wait is 0 to {WAIT_MS_MAX} ms")
-        if options is PLAIN_OPTIONS:
+        if options is DEFAULT_OPTIONS:
             return None
         return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
 
@@ -197,7 +199,7 @@ class Acquire:
             return invalid(str(error))
         tenant, exclusive = client.tenant, options.mode == TREE
         options = replace(options, mode=EXCLUSIVE if exclusive else SHARED)
-        if tenant.tree.blocks(lock.name, tenant.last_order + 1, exclusive):
+        if tenant.tree.blocks(lock.name, tenant.last_arrival + 1, exclusive):
             held_answer = self._check_session_holds(lock, session, options)
             if held_answer is not None:
                 return held_answer
@@ -205,22 +207,22 @@ class Acquire:
                 return self._refuse_busy(lock)
             answer = self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
         elif self._lock_table.is_free(lock):
-            answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+            answer = self._grant_free(lock, client, session, seq, ttl, options, GRANTED_AT_ONCE, sdk_held)
         else:
             answer = self._acquire_contended(lock, client, session, seq, ttl, wait, options, sdk_held)
         if answer[0] == OK:
-            lock.holders[-1].order = tenant.next_order()
+            lock.holders[-1].arrival = tenant.next_arrival()
         elif answer[0] == QUEUED:
             assert lock.queue is not None
-            lock.queue[client.number, seq].order = tenant.next_order()
+            lock.queue[client.number, seq].arrival = tenant.next_arrival()
         else:
             return answer
-        tenant.tree.add(lock.name, tenant.last_order, exclusive, answer[0] == QUEUED)
+        tenant.tree.add(lock.name, tenant.last_arrival, exclusive, answer[0] == QUEUED)
         return answer
 
     def _refuse_busy(self, lock: Lock) -> Answer:
-        lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, NO_WAIT)
-        lock.tenant.account.note_failure(FOUND_BUSY)
+        lock.tenant.stats.note_contention(self._lock_table.clock, lock.slot, lock.name, NO_WAIT)
+        lock.tenant.stats.note_failure(FOUND_BUSY)
         holder = self._lock_table.describe_holder(lock)
         return (BUSY, 0, 0, [*self._busy_detail(lock), holder] if holder else self._busy_detail(lock))
 
@@ -239,7 +241,7 @@ class Acquire:
         lock_table = self._lock_table
         mode = options.mode
         if mode == PERMITS and lock.capacity != options.capacity:
-            lock_table.work.charge_scan(lock.tenant, len(lock.queue or ()), READ_PER_STEP)
+            lock_table.work_budget.charge_scan(lock.tenant, len(lock.queue or ()), ROWS_PER_STEP)
             if lock.is_semaphore:
                 return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
         held_answer = self._check_session_holds(lock, session, options)
@@ -259,9 +261,9 @@ class Acquire:
             return RETRY if mode != CACHE else (BUSY, 0, 0, self._busy_detail(lock))
         holders = lock.holders
         # A steal that is compatible with the current holders revokes none of them. It only skips the queue.
-        if lock.closed_until <= lock_table.clock and (lock.queue is None or options.steal):
-            if lock_table.fits(lock, mode, options.permits):
-                return self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+        if lock.delayed_until <= lock_table.clock and (lock.queue is None or options.steal):
+            if lock_table.is_compatible(lock, mode, options.permits):
+                return self._grant_free(lock, client, session, seq, ttl, options, GRANTED_AT_ONCE, sdk_held)
             if mode != EXCLUSIVE and len(holders) >= HOLDERS_PER_LOCK_MAX and holders[0].mode == mode:
                 return refused(Status.TOO_MANY_HOLDERS, HOLDERS_PER_LOCK_MAX)
             if mode != CACHE and holders[0].mode == CACHE:
@@ -288,10 +290,10 @@ class Acquire:
             if lock_table.has_ended(item):
                 lock_table.free_ended_hold(item)
                 return None
-            if lock_table.level >= REVOKING:
-                lock_table.touch(lock)
+            if lock_table.level >= REVOKING_LEVEL:
+                lock_table.before_lock_change(lock)
                 item.flags |= SEEN_BY_RETRY
-            if lock_table.level >= HARDENED:
+            if lock_table.level >= HARDENED_LEVEL:
                 item.renewer = None  # the caller of this copy relies on the current deadline
             return (OK, item.token, item.lease.deadline - lock_table.clock, None)
         if item is not None and not lock_table.has_wait_ended(item):
@@ -313,9 +315,9 @@ class Acquire:
             # A session can have several holds after a handover. Choose by token, because their order does not survive a
             # snapshot.
             hold = min(holds, key=token_of)
-            if not options.reentrant or hold.mode != options.mode or hold.count >= REENTRANCY_MAX:
+            if not options.reentrant or hold.mode != options.mode or hold.acquire_count >= REENTRANCY_MAX:
                 return refused(Status.ALREADY_HELD, hold.token)
-            hold.count += 1
+            hold.acquire_count += 1
             self._lock_table.notify_changed(lock)
             return (OK, hold.token, session.deadline - self._lock_table.clock, None)
         if lock.queue is None or not session.waiting:
@@ -323,7 +325,7 @@ class Acquire:
         waiters: Iterable[Waiter] = session.waiting.values()
         if len(lock.queue) < len(session.waiting):
             waiters = lock.queue.values()
-        self._lock_table.work.charge_scan(lock.tenant, min(len(lock.queue), len(session.waiting)), READ_PER_STEP)
+        self._lock_table.work_budget.charge_scan(lock.tenant, min(len(lock.queue), len(session.waiting)), ROWS_PER_STEP)
         if any(waiter.lease is session and waiter.lock is lock for waiter in waiters):
             return refused(Status.ALREADY_HELD, 0)
         return None
@@ -333,7 +335,7 @@ class Acquire:
         holds: Iterable[Hold] = lock.holders
         if len(session.held) < len(lock.holders):
             holds = session.held.values()
-        self._lock_table.work.charge_scan(lock.tenant, min(len(session.held), len(lock.holders)), READ_PER_STEP)
+        self._lock_table.work_budget.charge_scan(lock.tenant, min(len(session.held), len(lock.holders)), ROWS_PER_STEP)
         return [hold for hold in holds if hold.lease is session and hold.lock is lock and hold.revocation is None]
 
     def _grant_free(
@@ -349,7 +351,7 @@ class Acquire:
     ) -> Answer:
         lock_table = self._lock_table
         tenant = client.tenant
-        mode = EXCLUSIVE if options is PLAIN_OPTIONS else options.mode
+        mode = EXCLUSIVE if options is DEFAULT_OPTIONS else options.mode
         if tenant.held >= tenant.held_max and mode != CACHE:
             return self._reject_over_quota(tenant)
         lease: Lease
@@ -359,12 +361,12 @@ class Acquire:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
         else:
             lease = session
-        if options is PLAIN_OPTIONS:
+        if options is DEFAULT_OPTIONS:
             hold = lock_table.grant(lock, lease, seq, EXCLUSIVE, 1)
         else:
             hold = lock_table.grant(lock, lease, seq, mode, options.permits if mode == PERMITS else 1)
             hold.metadata, hold.lock_delay, hold.grant_kind = options.metadata, options.lock_delay_ms, grant_kind
-            hold.request = options.request
+            hold.request_id = options.request
             lock.note_request(hold)
             self._record_steal(lock, options, has_stolen=False)
             if mode == PERMITS:
@@ -388,7 +390,7 @@ class Acquire:
         return (OK, hold.token, ttl, hold.last_token)
 
     def _reject_over_quota(self, tenant: Tenant) -> Answer:
-        self._lock_table.note_refusal(tenant, RESOURCE_HELD)
+        self._lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
         return refused(Status.QUOTA_HELD, tenant.held_max)
 
     def queue(
@@ -409,7 +411,7 @@ class Acquire:
         if len(lock.queue or ()) >= tenant.waiters_per_lock:
             return refused(Status.TOO_MANY_WAITERS, tenant.waiters_per_lock)
         if tenant.waiters >= tenant.waiters_max:
-            lock_table.note_refusal(tenant, RESOURCE_WAITERS)
+            lock_table.count_quota_refusal(tenant, RESOURCE_WAITERS)
             return refused(Status.QUOTA_WAITERS, tenant.waiters_max)
         detail = self._busy_detail(lock)
         if options.steal:
@@ -422,7 +424,7 @@ class Acquire:
             waiter.permits, waiter.capacity = options.permits, options.capacity
             lock.as_semaphore().capacity = options.capacity
         waiter.metadata, waiter.lock_delay = options.metadata, options.lock_delay_ms
-        waiter.steals, waiter.is_blocking, waiter.request = options.steal, wait > 0, options.request
+        waiter.steals, waiter.is_blocking, waiter.request_id = options.steal, wait > 0, options.request
         waiter.sdk_held = sdk_held
         lock_table.enqueue(lock, waiter)
         self._record_steal(lock, options, has_stolen=False)
@@ -434,14 +436,14 @@ class Acquire:
         first_expiry = min(
             (
                 hold.revocation.until if hold.revocation else hold.lease.deadline
-                for hold in lock.holders[:LOOKED_AT_MAX]
+                for hold in lock.holders[:HOLDERS_SCANNED_MAX]
             ),
             default=clock,
         )
         return [
             len(lock.queue or ()),
             min(max(first_expiry - clock, 0), KEY_TTL_MS_MAX),
-            max(lock.closed_until - clock, 0),
+            max(lock.delayed_until - clock, 0),
         ]
 
     def _steal(
@@ -456,10 +458,10 @@ class Acquire:
         sdk_held: bool,
     ) -> Answer:
         lock_table = self._lock_table
-        lock_table.work.charge_scan(client.tenant, len(lock.holders), 1)
+        lock_table.work_budget.charge_scan(client.tenant, len(lock.holders), 1)
         if not options.now:
             if lock.is_held_forever:
-                return NEVER_ENDS
+                return KEY_WITHOUT_TTL_ERROR
             answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, sdk_held)
             if answer[0] == QUEUED:
                 self._record_steal(lock, options, has_stolen=_has_unrevoked_holder(lock))
@@ -474,14 +476,14 @@ class Acquire:
         for hold in list(lock.holders):
             lock_table.break_now(hold, Reason.STOLEN, options.reason)
         lock_table.cancel_lock_delay(lock)
-        answer = self._grant_free(lock, client, session, seq, ttl, options, STOLEN, sdk_held)
+        answer = self._grant_free(lock, client, session, seq, ttl, options, GRANTED_BY_STEAL, sdk_held)
         lock_table.grant_next(lock)
         return answer
 
     def _record_steal(self, lock: Lock, options: Options, *, has_stolen: bool) -> None:
         """Record that a request with a request id has stolen the lock, so that a retry does not take the lock from
         another holder."""
-        if options.steal and options.request and self._lock_table.level >= HARDENED:
+        if options.steal and options.request and self._lock_table.level >= HARDENED_LEVEL:
             lock.tenant.request_ids.note_steal(
                 options.request, lock.slot, lock.name, self._lock_table.clock, has_stolen
             )
@@ -494,16 +496,16 @@ def _has_unrevoked_holder(lock: Lock) -> bool:
 def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
     """Return whether the hold can be delegated. Only exclusive holds with their own lease can be, because one such hold
     is interchangeable with another."""
-    if ttl > DELEGATED_TTL_MS_MAX or len(tenant.delegated) >= DELEGATED_HOLDS_MAX:
+    if ttl > DELEGATED_TTL_MS_MAX or len(tenant.delegated_holds) >= DELEGATED_HOLDS_MAX:
         return False
-    return options is PLAIN_OPTIONS or (
+    return options is DEFAULT_OPTIONS or (
         options.mode == EXCLUSIVE
         and not (options.lock_delay_ms or options.session or options.request or options.steal or options.reentrant)
     )
 
 
 def _check_options(options: Options, session: Session | None, ttl: int, tenant: Tenant, level: int) -> Answer | None:
-    mode, last_mode = options.mode, TREE_SHARED if level >= COORDINATING else CACHE
+    mode, last_mode = options.mode, TREE_SHARED if level >= COORDINATING_LEVEL else CACHE
     if not 0 <= mode <= last_mode:
         return invalid(f"mode is 0 to {last_mode}")
     if mode >= TREE and (options.steal or options.reentrant or options.lock_delay_ms):

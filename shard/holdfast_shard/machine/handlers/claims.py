@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, SDK_HELD, Options, Status
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.frames import FOLLOWS_SLOT_TABLE, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD, SDK_HELD, Options, Status
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
@@ -29,7 +29,7 @@ from holdfast_shard.machine.table.rows import (
     Tenant,
     Waiter,
 )
-from holdfast_shard.machine.table.work import SERVE
+from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 
 from .acquire import Acquire
 from .backlog import Backlog
@@ -43,7 +43,7 @@ class Claims:
         self._acquire = Acquire(lock_table)
         self._expiry = Expiry(lock_table)
         self.backlog = Backlog(lock_table, self._grant_to_claim)
-        self.names_left = 0
+        self.name_budget = 0
         """The number of names that the claims of the current batch may still examine."""
 
     def claim(
@@ -51,20 +51,20 @@ class Claims:
         flags: int,
     ) -> Answer:  # fmt: skip
         """Acquire one of the names in ``options.cursor`` (one per line) or, if it is empty, a name offered under
-        ``prefix``. ``flags`` is 0, ``SDK_HELD``, ``FOLLOWS_TABLE`` or ``FOLLOWS_TABLE_UNHELD``."""
+        ``prefix``. ``flags`` is 0, ``SDK_HELD``, ``FOLLOWS_SLOT_TABLE`` or ``FOLLOWS_SLOT_TABLE_NOT_SDK_HELD``."""
         lock_table, tenant = self._lock_table, client.tenant
-        follows_table = flags >= FOLLOWS_TABLE and lock_table.level >= HARDENED
-        sdk_held = flags > 0 and not (follows_table and flags == FOLLOWS_TABLE_UNHELD)
+        follows_table = flags >= FOLLOWS_SLOT_TABLE and lock_table.level >= HARDENED_LEVEL
+        sdk_held = flags > 0 and not (follows_table and flags == FOLLOWS_SLOT_TABLE_NOT_SDK_HELD)
         if follows_table:
             lock_table.moves.old_claimers.pop((tenant.number, client.number), None)
-        elif lock_table.level >= HARDENED:
-            lock_table.note_old_claimer(client, lock_table.caller)
+        elif lock_table.level >= HARDENED_LEVEL:
+            lock_table.record_legacy_claimer(client, lock_table.caller)
         if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
-        if options.cursor and self.names_left <= 0:
+        if options.cursor and self.name_budget <= 0:
             return RETRY
         names = options.cursor.split("\n", CLAIM_NAMES_MAX) if options.cursor else []
-        self.names_left -= len(names)
+        self.name_budget -= len(names)
         refusal = self._acquire.check(client, None, seq, ttl, wait, options) or _claim_names_error(
             prefix, names, options
         )
@@ -77,21 +77,21 @@ class Claims:
         for slot, name in zip(slots, names, strict=True):
             self._expiry.expire_name(tenant, slot, name)
         # Serve the waiting claims first, so that this one cannot overtake them.
-        self.backlog.serve()
+        self.backlog.grant_freed_locks()
         busy: dict[int, Lock] = {}
         for index, (slot, name) in enumerate(zip(slots, names, strict=True)):
             lock = lock_table.find(tenant, slot, name)
             if lock is not None and not lock_table.is_free(lock):
                 busy[index] = lock
-            elif not lock_table.work.is_deferred(tenant.number, (SERVE, slot, name)):
+            elif not lock_table.work_budget.is_deferred(tenant.number, (GRANT_TO_CLAIM, slot, name)):
                 return self._grant(client, seq, slot, name, ttl, options, sdk_held)
-        while not names and (order := tenant.offer_index.earliest_under(prefix)) != NOT_FOUND:
-            offer = tenant.offers[order]
-            if not 0 < offer.until <= lock_table.clock:
+        while not names and (arrival := tenant.offer_index.earliest_under(prefix)) != NOT_FOUND:
+            offer = tenant.offers[arrival]
+            if not 0 < offer.expires_at <= lock_table.clock:
                 return self._grant(client, seq, offer.lock.slot, offer.lock.name, ttl, options, sdk_held)
             lock_table.remove_mark(offer)
-            lock_table.work.steps_left -= 1
-            if lock_table.work.steps_left < 0:
+            lock_table.work_budget.steps_left -= 1
+            if lock_table.work_budget.steps_left < 0:
                 return RETRY
         if not wait:
             return (BUSY, 0, 0, [0, 0, 0, [index for index, lock in busy.items() if self._may_be_unused(lock)]])
@@ -104,8 +104,8 @@ class Claims:
 
     def _owns_slots(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
         """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
-        owned = self._lock_table.owned
-        if not slots and self._lock_table.level >= HARDENED and tag_of(prefix) != prefix:
+        owned = self._lock_table.owned_slots
+        if not slots and self._lock_table.level >= HARDENED_LEVEL and tag_of(prefix) != prefix:
             return owned[slot_of(tenant.number, prefix)] != 0
         return all(owned[slot] for slot in slots)
 
@@ -121,10 +121,10 @@ class Claims:
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
         if not _has_quota(tenant, lock_table.find(tenant, slot, name)):
-            lock_table.note_refusal(tenant, RESOURCE_HELD)
+            lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
         lease = lock_table.open_lease(client, seq, ttl)
-        hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
+        hold = lock_table.grant(lock_table.ensure_lock(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
         hold.flags = SDK_HELD if sdk_held else 0
         self._share_offer_quota(hold)
@@ -141,63 +141,63 @@ class Claims:
         self, client: Client, seq: int, pool_key: str, ttl: int, wait: int, options: Options, sdk_held: bool
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
-        if pool_key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
+        if pool_key not in tenant.claim_pools and len(tenant.claim_pools) >= POOLS_MAX:
             return refused(Status.TOO_MANY_WAITERS, POOLS_MAX)
-        pool = lock_table.pool(tenant, pool_key)
+        pool = lock_table.ensure_claim_pool(tenant, pool_key)
         answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, sdk_held)
         if answer[0] == QUEUED:
             assert pool.queue is not None
-            pool.queue[client.number, seq].order = tenant.next_order()
+            pool.queue[client.number, seq].arrival = tenant.next_arrival()
         lock_table.drop_if_free(pool)
         return answer
 
     def _grant_to_claim(self, tenant: Tenant, slot: int, name: str) -> None:
         """Grant a free lock to the oldest waiting claim that can take it. Older claims that cannot take it are
         ended."""
-        lock_table, work_budget = self._lock_table, self._lock_table.work
+        lock_table, work_budget = self._lock_table, self._lock_table.work_budget
         self._expiry.expire_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
         if lock is not None and not lock_table.is_free(lock):
             return
         offer = None if lock is None else lock.mark(OFFER)
         pools = tenant.pools_waiting_for(name)
-        if offer is not None and tenant.pools:
-            pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
+        if offer is not None and tenant.claim_pools:
+            pools += [tenant.claim_pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.claim_pools]
         has_quota = _has_quota(tenant, lock)
         is_too_costly = len(pools) > work.CROWD_MAX and work_budget.steps_left <= 0
         # Deadlines that have passed but are not processed yet may be about to free quota.
         if is_too_costly or (pools and not has_quota and tenant.timers.has_due(lock_table.clock)):
-            work_budget.defer(tenant.number, (SERVE, slot, name))
+            work_budget.defer(tenant.number, (GRANT_TO_CLAIM, slot, name))
             return
         waiter = self._oldest_claim(pools, has_quota)
         work_budget.steps_left -= len(pools) // work.CROWD_MAX
         if waiter is None:
-            if offer is not None and not offer.order:
-                lock_table.index_offer(offer, tenant.next_order())
+            if offer is not None and not offer.arrival:
+                lock_table.index_offer(offer, tenant.next_arrival())
         elif has_quota and not lock_table.has_wait_ended(waiter):
-            self._share_offer_quota(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
+            self._share_offer_quota(lock_table.grant_ticket(lock_table.ensure_lock(tenant, slot, name), waiter))
             lock_table.drop_if_free(waiter.lock)
         else:
-            work_budget.defer(tenant.number, (SERVE, slot, name))
+            work_budget.defer(tenant.number, (GRANT_TO_CLAIM, slot, name))
 
     def _oldest_claim(self, pools: list[Lock], has_quota: bool) -> Waiter | None:
         """Return the oldest waiting claim in these pools. Expired and over-quota claims are ended first, as far as the
         work budget allows."""
         lock_table = self._lock_table
-        heads = [(_first_waiter(pool).order, pool) for pool in pools]
+        heads = [(_first_waiter(pool).arrival, pool) for pool in pools]
         heapify(heads)
         while heads:
             _, pool = heappop(heads)
             waiter = _first_waiter(pool)
-            is_void = lock_table.has_wait_ended(waiter)
-            if (has_quota and not is_void) or lock_table.work.steps_left <= 0:
+            has_ended = lock_table.has_wait_ended(waiter)
+            if (has_quota and not has_ended) or lock_table.work_budget.steps_left <= 0:
                 return waiter
-            lock_table.work.steps_left -= 1 + pool.name.count("\n") // NAMES_PER_STEP
-            if not is_void:
-                lock_table.note_refusal(pool.tenant, RESOURCE_HELD)
-            lock_table.end_ticket(waiter, TIMED_OUT if is_void else REFUSED)
+            lock_table.work_budget.steps_left -= 1 + pool.name.count("\n") // NAMES_PER_STEP
+            if not has_ended:
+                lock_table.count_quota_refusal(pool.tenant, RESOURCE_HELD)
+            lock_table.end_ticket(waiter, TIMED_OUT if has_ended else REFUSED)
             if pool.queue is not None:
-                heappush(heads, (_first_waiter(pool).order, pool))
+                heappush(heads, (_first_waiter(pool).arrival, pool))
             lock_table.drop_if_free(pool)
         return None
 

@@ -11,17 +11,17 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import (
-    EACH_CALLER,
+    CALLER_PER_OPERATION,
     PROCESS_SHIFT,
     SDK_HELD,
     Answers,
-    Attributed,
     Kind,
     Options,
     Stamped,
+    StampedWithCaller,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, OLDEST, REVOKING
+from holdfast.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, HARDENED_LEVEL, OLDEST, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     SLOTS,
@@ -40,12 +40,12 @@ from .claims import Claims
 from .expiry import Expiry
 from .leases import Leases
 from .marks import Marks
-from .redis_keys import Keys
+from .redis_keys import RedisKeys
 from .release import Release
 from .responses import (
+    DEFAULT_OPTIONS,
     NOT_HELD,
     OK,
-    PLAIN_OPTIONS,
     RETRY,
     invalid,
     refused,
@@ -70,14 +70,14 @@ _FINISH: Final = int(Kind.FINISH)
 _CREATE: Final = int(Kind.CREATE)
 _UPDATE: Final = int(Kind.UPDATE)
 
-_FIRST_LEVEL: Final = {
+_MIN_LEVEL_BY_KIND: Final = {
     **dict.fromkeys((_ACQUIRE, _RELEASE, _KEEPALIVE, _RENEW, _CANCEL, _OPEN, _END, _FORCE), OLDEST),
-    _SETTLE: DELEGATING,
-    **dict.fromkeys((_PROCLAIM, _CLAIM, _MARK, _WITHDRAW, _UNMARK), COORDINATING),
-    **dict.fromkeys((_SEAL, _FINISH, _CREATE, _UPDATE), HARDENED),
+    _SETTLE: DELEGATING_LEVEL,
+    **dict.fromkeys((_PROCLAIM, _CLAIM, _MARK, _WITHDRAW, _UNMARK), COORDINATING_LEVEL),
+    **dict.fromkeys((_SEAL, _FINISH, _CREATE, _UPDATE), HARDENED_LEVEL),
 }
 """The kinds of write that a client may send, each with the level that introduced it."""
-NAMED: Final = frozenset(
+KINDS_WITH_NAME: Final = frozenset(
     (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE)
 )
 """The operation kinds that act on a lock name. This group must own the slot of that name."""
@@ -90,7 +90,7 @@ _DEDUPLICATED_KINDS: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
 """The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
 _POSTPONED_WHILE_CLOSED: Final = frozenset((_ACQUIRE, _CLAIM, _MARK, _CREATE))
 """The operation kinds that a restored group postpones while holders of the old cluster may still be at work."""
-_PROCESS_UNIT: Final = 1 << PROCESS_SHIFT
+_PROCESS_NUMBER_UNIT: Final = 1 << PROCESS_SHIFT
 """The lowest value in the token column of an ACQUIRE that includes a process number."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
@@ -106,7 +106,7 @@ class Dispatcher:
         "_leases",
         "_lock_table",
         "_marks",
-        "_postponed",
+        "_postponed_names",
         "_release",
         "claims",
     )
@@ -117,11 +117,11 @@ class Dispatcher:
         self._callers = Callers()
         self._release = Release(lock_table)
         self._leases = Leases(lock_table)
-        self._keys = Keys(lock_table)
+        self._keys = RedisKeys(lock_table)
         self._marks = Marks(lock_table, self._release)
         self.claims = Claims(lock_table)
         self._expiry = Expiry(lock_table)
-        self._postponed: set[str] = set()
+        self._postponed_names: set[str] = set()
         """The lock names for which an ``_ORDERED_KINDS`` operation of the current batch was postponed. The client must
         resend that operation."""
 
@@ -129,16 +129,16 @@ class Dispatcher:
         """Apply each operation of a well-formed batch exactly once. This is a node's inner loop."""
         lock_table, batch, slots = self._lock_table, stamped.batch, stamped.slots
         if lock_table.snapshot_observer is not None:
-            lock_table.touch_client(client)
+            lock_table.before_client_change(client)
         client.last_active = lock_table.clock
         if batch.watermark > client.watermark:
             _raise_watermark(client, batch.watermark)
-        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        caller = stamped.caller if isinstance(stamped, StampedWithCaller) else ""
         if caller != client.sender:
             note_sender(client, caller)
         lock_table.caller = client.caller
-        is_relayed, applied = client.sender == EACH_CALLER, 0
-        owned = lock_table.owned
+        is_relayed, applied = client.sender == CALLER_PER_OPERATION, 0
+        owned = lock_table.owned_slots
         is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
         stored_answers, watermark = client.answers, client.watermark
         seq_limit = watermark + ANSWERS_PER_CLIENT_MAX
@@ -156,12 +156,12 @@ class Dispatcher:
                 answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
             else:
                 kind, slot = kinds[index], slots[2 * index] | slots[2 * index + 1] << 8
-                if kind not in _FIRST_LEVEL or level < _FIRST_LEVEL[kind]:
+                if kind not in _MIN_LEVEL_BY_KIND or level < _MIN_LEVEL_BY_KIND[kind]:
                     answer = invalid(f"kind {kind} is no operation of a client")
-                elif (slot >= SLOTS or not owned[slot]) and kind in NAMED:
+                elif (slot >= SLOTS or not owned[slot]) and kind in KINDS_WITH_NAME:
                     answer = self._refuse_unowned_slot(client, seq)
                 else:
-                    options = all_options.get(index, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
+                    options = all_options.get(index, DEFAULT_OPTIONS) if all_options else DEFAULT_OPTIONS
                     if is_relayed:
                         lock_table.caller = relayed_caller(lock_table, client, options)
                     name, lease, token, ttl, wait = (
@@ -182,22 +182,22 @@ class Dispatcher:
                     stored_answers[seq] = answer
                     applied += 1
                     if answer[0] != OK:
-                        client.tenant.account.note_status(answer[0])
+                        client.tenant.stats.note_status(answer[0])
             statuses.append(answer[0])
             tokens.append(answer[1])
             deadlines.append(answer[2])
             if answer[3] is not None:
                 details[index] = answer[3]
-        client.tenant.account.writes += applied
-        if self._postponed:
-            self._postponed.clear()
+        client.tenant.stats.writes += applied
+        if self._postponed_names:
+            self._postponed_names.clear()
         return Answers(bytes(statuses), tokens, deadlines, details)
 
     def _refuse_unowned_slot(self, client: Client, seq: int) -> Answer:
         """Reject an operation in a slot of another group. The response is remembered, because the slot may arrive
         before a late copy of the operation does."""
         answer = refused(Status.MOVED)
-        if self._lock_table.level >= HARDENED:
+        if self._lock_table.level >= HARDENED_LEVEL:
             client.answers[seq] = answer
         return answer
 
@@ -217,25 +217,27 @@ class Dispatcher:
         depends on the kind, and only this method knows it. The most frequent kinds come first."""
         if kind == _ACQUIRE:
             level = self._lock_table.level
-            if token >= _PROCESS_UNIT and level >= HARDENED:
+            if token >= _PROCESS_NUMBER_UNIT and level >= HARDENED_LEVEL:
                 self._lock_table.caller = self._callers.for_process_number(
                     client, token >> PROCESS_SHIFT, options.change
                 )
-                answer = self._dispatch(kind, client, seq, slot, name, lease, token % _PROCESS_UNIT, ttl, wait, options)
+                answer = self._dispatch(
+                    kind, client, seq, slot, name, lease, token % _PROCESS_NUMBER_UNIT, ttl, wait, options
+                )
                 self._lock_table.caller = client.caller
                 return answer
-            delegated_tokens = token - SDK_HELD if token > SDK_HELD and level >= DELEGATING else 0
-            sdk_held = delegated_tokens > 0 or (token == SDK_HELD and level >= REVOKING)
+            delegated_tokens = token - SDK_HELD if token > SDK_HELD and level >= DELEGATING_LEVEL else 0
+            sdk_held = delegated_tokens > 0 or (token == SDK_HELD and level >= REVOKING_LEVEL)
             return self._acquire.acquire(client, seq, slot, name, lease, ttl, wait, options, sdk_held, delegated_tokens)
         if kind == _RELEASE:
-            on_behalf = lease if self._lock_table.level >= HARDENED else 0
+            on_behalf = lease if self._lock_table.level >= HARDENED_LEVEL else 0
             return self._release.release(client, slot, name, token, on_behalf)
         if kind == _KEEPALIVE:
-            if not lease and not options.session and self._lock_table.level >= HARDENED:
+            if not lease and not options.session and self._lock_table.level >= HARDENED_LEVEL:
                 if options.change:
                     set_process(client, options.change)
                     self._lock_table.caller = client.caller
-                return self._leases.confirm(client)
+                return self._leases.confirm_delegations(client)
             answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
             return self._leases.merge_notes(client, options, answer) if options.session else answer
         if kind == _RENEW:
@@ -249,7 +251,7 @@ class Dispatcher:
         if kind == _FORCE:
             return self._release.force(client, slot, name, token, options)
         if kind == _SETTLE:
-            process = options.change if self._lock_table.level >= HARDENED else b""
+            process = options.change if self._lock_table.level >= HARDENED_LEVEL else b""
             caller = self._callers.for_process(client, process) if process else ""
             return self._release.settle(
                 client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
@@ -258,10 +260,10 @@ class Dispatcher:
             return self._keys.create(client, slot, name, replaced_token=token, ttl=ttl, options=options)
         if kind == _UPDATE:
             return self._keys.update(client, slot, name, token=lease, deadline=token, ttl=ttl, options=options)
-        if options.request and kind in _DEDUPLICATED_KINDS and self._lock_table.level >= HARDENED:
+        if options.request and kind in _DEDUPLICATED_KINDS and self._lock_table.level >= HARDENED_LEVEL:
             return self._change_once(kind, client, seq, slot, name, lease, token, ttl, wait, options)
         if kind == _PROCLAIM:
-            return self._leases.proclaim(client, slot, name, token, options)
+            return self._leases.set_metadata(client, slot, name, token, options)
         if kind == _SEAL:
             return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, options=options)
         if kind == _CLAIM:
@@ -272,7 +274,7 @@ class Dispatcher:
             return self._marks.withdraw(client, slot, name, token)
         if kind == _UNMARK:
             return self._marks.unmark(client, slot, name)
-        assert kind == _FINISH, "every kind in _FIRST_LEVEL has a handler"
+        assert kind == _FINISH, "every kind in _MIN_LEVEL_BY_KIND has a handler"
         return self._marks.finish(client, slot, name, token, mark_kind=lease, window=wait, ttl=ttl)
 
     def _change_once(
@@ -296,7 +298,7 @@ class Dispatcher:
     ) -> Answer:  # fmt: skip
         """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this log
         entry."""
-        if kind in _ORDERED_KINDS and name in self._postponed:
+        if kind in _ORDERED_KINDS and name in self._postponed_names:
             return RETRY
         lock_table, tenant = self._lock_table, client.tenant
         self._expiry.expire_operands(client, slot, name, lease, options.session)
@@ -308,12 +310,12 @@ class Dispatcher:
             if answer[0] in _QUOTA_FULL and tenant.timers.has_due(lock_table.clock):
                 answer = RETRY
         if kind in _ORDERED_KINDS and answer[0] == RETRY[0]:
-            self._postponed.add(name)
+            self._postponed_names.add(name)
         return answer
 
     def _exceeds_budget(self, kind: int, tenant: Tenant, slot: int, name: str, options: Options) -> bool:
         """Return whether the operation is expensive and the tenant has used up its work budget for this log entry."""
-        if tenant.scan_steps < self._lock_table.work.steps_max:
+        if tenant.scan_steps < self._lock_table.work_budget.steps_max:
             return False
         lock = self._lock_table.find(tenant, slot, name) if kind in _SCANNING_KINDS else None
         return (lock is not None and lock.request_count > work.CROWD_MAX) or (kind == _CLAIM and bool(options.cursor))

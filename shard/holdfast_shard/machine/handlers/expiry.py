@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import deque
 from typing import Final
 
-from holdfast.protocol.levels import REVOKING
+from holdfast.protocol.levels import REVOKING_LEVEL
 from holdfast.protocol.limits import SESSION_ID_BYTES
 from holdfast_shard.machine.table.lease_table import EXPIRED, TIMED_OUT
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -50,14 +50,14 @@ class Expiry:
                 self._expire_client(item)
         # End leases after individual holds and waiters, so that those are not subtracted from the counts twice.
         for lease in leases:
-            lock_table.end_lease(lease, lease.revoked or EXPIRED)
+            lock_table.end_lease(lease, lease.revoke_reason or EXPIRED)
         for lock in delayed_locks:
             self._end_lock_delay(lock)
         for mark in marks:
             lock_table.remove_mark(mark)
         # Remove a deleted tenant only after its clients and locks.
         for tenant in deleted_tenants:
-            if tenant.clients:
+            if tenant.client_count:
                 lock_table.schedule_removal(tenant, lock_table.clock)
             else:
                 self._remove_tenant(tenant)
@@ -79,27 +79,27 @@ class Expiry:
         lock = lock_table.find(tenant, slot, name) if tenant.needs_slow_path else None
         if lock is None:
             return
-        if lock.is_closed and lock.closed_until <= lock_table.clock:
+        if lock.in_lock_delay and lock.delayed_until <= lock_table.clock:
             tenant.timers.discard(lock)
             self._end_lock_delay(lock)
         for _, mark in sorted((lock.marks or {}).items()):
-            if 0 < mark.until <= lock_table.clock:
+            if 0 < mark.expires_at <= lock_table.clock:
                 lock_table.remove_mark(mark)
 
     def _end_lock_delay(self, lock: Lock) -> None:
         lock_table = self._lock_table
-        lock_table.touch(lock)
-        lock.delay = LockDelay(lock.closed_until, is_pending=False)
-        lock.tenant.work += 1
+        lock_table.before_lock_change(lock)
+        lock.delay = LockDelay(lock.delayed_until, is_pending=False)
+        lock.tenant.rows_processed += 1
         lock_table.notify_changed(lock)
         lock_table.grant_next(lock)
 
     def _remove_tenant(self, tenant: Tenant) -> None:
         """Remove a deleted tenant's marks and keys, which are its only remaining rows. After the last one, remove
         the tenant."""
-        lock_table, work = self._lock_table, self._lock_table.work
+        lock_table, work = self._lock_table, self._lock_table.work_budget
         limit = max(work.steps_left, 1)
-        rows = tenant.timers.take(NEVER, limit)
+        rows = tenant.timers.pop_due(NEVER, limit)
         work.steps_left -= len(rows)
         for _, item in rows:
             if isinstance(item, Mark):
@@ -108,14 +108,14 @@ class Expiry:
                 self._end_lock_delay(item)
             elif isinstance(item, Lease):
                 lock_table.end_lease(item, EXPIRED)
-        if len(rows) < limit and not tenant.key_owner().leases:
+        if len(rows) < limit and not tenant.redis_key_client().leases:
             lock_table.forget_tenant(tenant)
         else:
             lock_table.schedule_removal(tenant, tenant.last_active)
 
     def _expire_hold(self, hold: Hold) -> None:
         lease, tenant = hold.lease, hold.lock.tenant
-        tenant.work += 1
+        tenant.rows_processed += 1
         if hold.needs_quota and not lease.end_reason:
             tenant.held -= 1
             if isinstance(lease, Session):
@@ -124,8 +124,8 @@ class Expiry:
 
     def _expire_waiter(self, waiter: Waiter) -> None:
         lease, tenant = waiter.lease, waiter.lock.tenant
-        tenant.work += 1
-        if not lease.end_reason and not lease.revoked:
+        tenant.rows_processed += 1
+        if not lease.end_reason and not lease.revoke_reason:
             tenant.waiters -= 1
             if isinstance(lease, Session):
                 lease.uncounted_waiters += 1
@@ -134,9 +134,9 @@ class Expiry:
     def _expire_client(self, client: Client) -> None:
         lock_table = self._lock_table
         if client.leases:
-            lock_table.touch_client(client)
+            lock_table.before_client_change(client)
             client.last_active = lock_table.clock
-            client.tenant.timers.add(client, client.due_key()[0])
+            client.tenant.timers.add(client, client.timer_key()[0])
         else:
             lock_table.forget_client(client)
 
@@ -146,18 +146,18 @@ class Expiry:
         Tenants take turns, so that a tenant with a large backlog does not delay the others.
         """
         lock_table = self._lock_table
-        while lock_table.unfreed and lock_table.frees_left > 0:
-            tenants = sorted(lock_table.unfreed)
+        while lock_table.pending_frees and lock_table.frees_left > 0:
+            tenants = sorted(lock_table.pending_frees)
             first = bisect_right(tenants, lock_table.last_freed_tenant)
             for tenant in tenants[first:] + tenants[:first]:
                 budget_before = lock_table.frees_left
                 # Level 1 has a single queue, whose turn lasts for the whole budget.
                 self._free_queued(
-                    lock_table.unfreed[tenant],
-                    max(budget_before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING else 0,
+                    lock_table.pending_frees[tenant],
+                    max(budget_before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING_LEVEL else 0,
                 )
-                if not lock_table.unfreed[tenant]:
-                    del lock_table.unfreed[tenant]
+                if not lock_table.pending_frees[tenant]:
+                    del lock_table.pending_frees[tenant]
                 if lock_table.frees_left < budget_before:
                     lock_table.last_freed_tenant = tenant
                 if lock_table.frees_left <= 0:
@@ -200,7 +200,7 @@ class Expiry:
         if isinstance(item, Hold):
             self._free_hold(item)
         else:
-            self._free_waiter(item, item.lease.end_reason or item.lease.revoked)
+            self._free_waiter(item, item.lease.end_reason or item.lease.revoke_reason)
 
     def _free_hold(self, hold: Hold) -> None:
         self._lock_table.frees_left -= 1

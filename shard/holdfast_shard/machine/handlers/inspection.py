@@ -28,7 +28,7 @@ from holdfast.protocol.frames import (
     TicketRow,
     WaiterView,
 )
-from holdfast.protocol.levels import HARDENED, REVOKING
+from holdfast.protocol.levels import HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     CONTENTION_MS,
@@ -42,14 +42,14 @@ from holdfast.protocol.limits import (
     SLOTS,
     WAITERS_SHOWN_MAX,
 )
-from holdfast.protocol.session_notes import AS_PART, PartView
+from holdfast.protocol.session_notes import PART_VIEW_FLAG, PartView
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.table.account import NO_WAIT
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
+    CLAIM_POOL_SLOT,
     PERMITS,
-    POOL_SLOT,
     Answer,
     Client,
     DelegatedHold,
@@ -127,7 +127,7 @@ class Inspection:
                 session = self._lock_table.session(tenant, options.session)
                 if session is not None and session.deadline <= self._lock_table.clock:
                     session = None
-                if token == AS_PART and self._lock_table.level >= HARDENED:
+                if token == PART_VIEW_FLAG and self._lock_table.level >= HARDENED_LEVEL:
                     return _with_cost(_read_session_part(session, budget), rows_before, budget)
                 is_brief = token == WITHOUT_ROWS
                 held = (
@@ -139,7 +139,7 @@ class Inspection:
             case Kind.HOLDS | Kind.TICKETS if client is None:
                 return (int(Status.UNREGISTERED), 0, 0, None)
             case Kind.HOLDS if client is not None:
-                ended = client.ended.get(lease, _UNKNOWN_END)
+                ended = client.end_reasons.get(lease, _UNKNOWN_END)
                 held = self._read_holds(client.leases.get(lease), ended, budget)
                 return _with_cost((int(Status.OK), 0, 0, held), rows_before, budget)
             case Kind.TICKETS if client is not None:
@@ -180,13 +180,13 @@ class Inspection:
             budget.rows_left -= len(lock.queue or ())
             capacity = capacity if lock.is_semaphore else 0
         marks = tuple(
-            MarkView(kind, mark.value, mark.until and mark.until - clock)
+            MarkView(kind, mark.value, mark.expires_at and mark.expires_at - clock)
             for kind, mark in sorted((lock.marks or {}).items())
-            if not 0 < mark.until <= clock
+            if not 0 < mark.expires_at <= clock
         )
         budget.bytes_left -= ROW_BYTES + len(lock.name)
         budget.bytes_left -= sum(map(_estimate_size, holders))
-        closed_ms = max(lock.closed_until - clock, 0)
+        closed_ms = max(lock.delayed_until - clock, 0)
         return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(live_holds), marks)
 
     def _holder_view(self, hold: Hold) -> HolderView:
@@ -195,9 +195,10 @@ class Inspection:
         caller, _, process = hold.caller.partition(PROCESS_SEPARATOR)
         view = HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
-            hold.metadata or lease.metadata, clock - hold.since, deadline - clock, GRANT_KIND_NAMES[hold.grant_kind],
-            revoke_reason, hold.count,
-            isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
+            hold.metadata or lease.metadata, clock - hold.granted_at, deadline - clock,
+            GRANT_KIND_NAMES[hold.grant_kind],
+            revoke_reason, hold.acquire_count,
+            isinstance(hold, DelegatedHold), caller, bool(hold.arrival), process,
         )  # fmt: skip
         if hold.key_type:
             view.lease, view.key_type, view.deadline = 0, hold.key_type, visible_deadline(hold)
@@ -221,11 +222,11 @@ class Inspection:
         caller, _, process = waiter.caller.partition(PROCESS_SEPARATOR)
         return WaiterView(
             waiter.mode, waiter.permits, lease.client.number, lease.session, waiter.metadata or lease.metadata,
-            self._lock_table.clock - waiter.requested_at, caller, bool(waiter.order), process,
+            self._lock_table.clock - waiter.requested_at, caller, bool(waiter.arrival), process,
         )  # fmt: skip
 
     def _read_history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
-        ended, now = tenant.account.ended_holds(), self._lock_table.wall_ms()
+        ended, now = tenant.stats.ended_holds(), self._lock_table.wall_ms()
         latest = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_size(options)]
         holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in latest]
         for hold in holds:
@@ -237,11 +238,11 @@ class Inspection:
     def _list_contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
         """Return the most contended locks, longest total wait first. This read does not recall delegated holds."""
         clock = self._lock_table.clock
-        sample = [row[1:] for row in tenant.account.contention or () if row[0] > clock - CONTENTION_MS]
+        sample = [row[1:] for row in tenant.stats.contention or () if row[0] > clock - CONTENTION_MS]
         waiting = (
             (lock.slot, lock.name, clock - waiter.requested_at)
-            for lock in tenant.awaited
-            if lock.queue is not None and lock.slot != POOL_SLOT
+            for lock in tenant.awaited_locks
+            if lock.queue is not None and lock.slot != CLAIM_POOL_SLOT
             for waiter in lock.queue.values()
         )
         # Leave half of the budget for the lock views.
@@ -266,7 +267,7 @@ class Inspection:
                 row.lock = self._lock_view(lock, budget)
             results.append(row)
             budget.bytes_left -= ROW_BYTES + len(name)
-            if budget.spent:
+            if budget.is_exhausted:
                 break
         return results
 
@@ -297,14 +298,14 @@ class Inspection:
             )
             return _INVALID_RANKING if page is None else (int(Status.OK), 0, 0, page)
         views: list[LockView] = []
-        tables, tenant_number = self._lock_table.tables, tenant.number
+        tables, tenant_number = self._lock_table.locks_by_slot, tenant.number
         # Most tenants use few slots. Skipping the others is cheap, and is the only cost of an empty list.
         used_slots = [slot for slot in range(start, SLOTS) if tenant_number in tables[slot]]
         budget.rows_left -= (SLOTS - start) // SLOTS_PER_ROW
         for slot in used_slots:
             if slot > start:
                 after = ""
-            if budget.spent and slot != used_slots[0]:  # read at least one slot, so that every page advances
+            if budget.is_exhausted and slot != used_slots[0]:  # read at least one slot, so that every page advances
                 return (int(Status.OK), 0, 0, LockPage(views, f"{slot}:{after}"))
             names = tables[slot][tenant_number]
             ordered, scanned = self._lock_table.name_order.starting_at(tenant_number, slot, names, max(after, prefix))
@@ -339,8 +340,8 @@ class Inspection:
         held = [_held_row(hold) for hold in islice(live_holds, HOLDS_PAGE_MAX)]
         lost = [
             (name, token, reason)
-            for since, name, token, reason in (lease.lost if isinstance(lease, Session) else ())
-            if self._lock_table.level >= REVOKING or since >= clock - ENDED_REASON_MS
+            for since, name, token, reason in (lease.lost_holds if isinstance(lease, Session) else ())
+            if self._lock_table.level >= REVOKING_LEVEL or since >= clock - ENDED_REASON_MS
         ]
         waiting = [waiter.seq for waiter in lease.waiters()[:HOLDS_PAGE_MAX]]
         budget.rows_left -= lease.size() + len(lost)
@@ -349,8 +350,8 @@ class Inspection:
         view = _lease_summary(lease)
         view.held, view.waiting, view.lost = held, waiting, lost
         view.ended = view.ended or end_reason
-        if isinstance(lease, Session) and self._lock_table.level >= HARDENED:
-            view.forgotten = lease.forgotten
+        if isinstance(lease, Session) and self._lock_table.level >= HARDENED_LEVEL:
+            view.forgotten = lease.last_pruned_change
         return view
 
     def _read_ticket(self, client: Client, lease_number: int, seq: int, name: str) -> TicketRow:
@@ -367,7 +368,7 @@ class Inspection:
             return TicketRow(
                 seq, int(Status.OK), row.token, row.deadline_ms, row.leaving, row.name, item.lease.number, row.recalled
             )
-        _, reason, _ = client.ended.get(seq) or client.ended.get(lease_number) or (0, int(Reason.NONE), "")
+        _, reason, _ = client.end_reasons.get(seq) or client.end_reasons.get(lease_number) or (0, int(Reason.NONE), "")
         return TicketRow(seq, int(Status.NOT_HELD), 0, 0, reason, name, lease_number or seq)
 
     # Sessions.
@@ -445,18 +446,18 @@ def _revocation_and_deadline(hold: Hold) -> tuple[int, int]:
     """Return the hold's revocation reason (0 if it is not revoked) and the last deadline sent to its holder."""
     if hold.revocation is not None:
         return hold.revocation.reason, hold.revocation.until
-    return hold.lease.revoked, hold.lease.deadline
+    return hold.lease.revoke_reason, hold.lease.deadline
 
 
 def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
-    if part is None or part.revoked:
-        return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoked, part.text])
+    if part is None or part.revoke_reason:
+        return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoke_reason, part.text])
     budget.bytes_left -= len(part.metadata) + len(part.notes)
     opened_by = (part.client.number, part.number)
     has_holds = bool(part.held)
     is_announced = has_holds and part.is_announced
     view = PartView(
-        change=part.change,
+        change=part.change_number,
         holds=has_holds,
         opened_by=opened_by,
         incarnation=part.incarnation,
@@ -470,7 +471,7 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
 
 def _lease_summary(lease: Lease) -> HoldsView:
     opened_by = (lease.client.number, lease.number)
-    return HoldsView(lease.change, lease.end_reason or lease.revoked, [], [], [], lease.text, opened_by)
+    return HoldsView(lease.change_number, lease.end_reason or lease.revoke_reason, [], [], [], lease.text, opened_by)
 
 
 def _held_row(hold: Hold) -> HeldRow:

@@ -11,7 +11,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import DELEGATING, HARDENED, REVOKING
+from holdfast.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     INCARNATION_BYTES,
     LEASES_PER_CLIENT_MAX,
@@ -36,7 +36,7 @@ from holdfast_shard.machine.table.rows import (
 from .responses import (
     CHANGED,
     DONE,
-    HELD_BY_KEY,
+    HELD_BY_REDIS_KEY,
     NOT_HELD,
     OK,
     RETRY,
@@ -76,10 +76,10 @@ class Leases:
         if len(client.leases) >= LEASES_PER_CLIENT_MAX:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         if tenant.sessions >= tenant.sessions_max:
-            lock_table.note_refusal(tenant, RESOURCE_SESSIONS)
+            lock_table.count_quota_refusal(tenant, RESOURCE_SESSIONS)
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
         process = ""
-        if lock_table.level >= HARDENED:
+        if lock_table.level >= HARDENED_LEVEL:
             process = client.process or lock_table.caller.partition(PROCESS_SEPARATOR)[2]
         lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process)
         return (OK, 0, ttl, None)
@@ -96,10 +96,12 @@ class Leases:
             return invalid(f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(session_id)}")
         part = self._lock_table.session(client.tenant, session_id[:SESSION_ID_BYTES])
         if part is not None and not part.incarnation and part.client.number == opener and part.number == lease_number:
-            self._lock_table.touch_lease(part)
+            self._lock_table.before_lease_change(part)
             part.incarnation = session_id[SESSION_ID_BYTES:]
             if OWN_PART in unpack_notes(options.metadata):
-                part.change = part.forgotten = max(part.change, self._lock_table.clock * CHANGES_PER_MS)
+                part.change_number = part.last_pruned_change = max(
+                    part.change_number, self._lock_table.clock * CHANGES_PER_MS
+                )
         return self.merge_notes(client, options, self.keepalive(client, 0, session_id, 0, ttl))
 
     def merge_notes(self, client: Client, options: Options, answer: Answer) -> Answer:
@@ -108,15 +110,15 @@ class Leases:
         If the part has notes, the detail of the response is [whether any part is excused, the highest noted group].
         """
         part = self._lock_table.session(client.tenant, options.session)
-        if part is None or self._lock_table.level < HARDENED or (answer[0] != OK and answer[0] != CHANGED):
+        if part is None or self._lock_table.level < HARDENED_LEVEL or (answer[0] != OK and answer[0] != CHANGED):
             return answer
         if not part.notes and not options.metadata:
             return answer
         notes, added = unpack_notes(part.notes), unpack_notes(options.metadata)
         if added:
-            self._lock_table.touch_lease(part)
+            self._lock_table.before_lease_change(part)
             own_note = added.pop(OWN_PART, None)
-            if own_note is not None and own_note.holds and own_note.change == part.change:
+            if own_note is not None and own_note.holds and own_note.change == part.change_number:
                 part.is_announced = True
             for group, note in added.items():
                 notes[group] = later_note(note, notes.get(group, note), is_excused=note.is_excused)
@@ -131,7 +133,7 @@ class Leases:
         The status is ``CHANGED`` if the lease's change number differs from ``known_change``.
         """
         lease = self._lock_table.session(client.tenant, session_id) if session_id else client.leases.get(lease_number)
-        if lease is None or lease.end_reason or lease.revoked:
+        if lease is None or lease.end_reason or lease.revoke_reason:
             return lease_ended(client, lease_number, lease)
         refusal = ttl_error(ttl, client.tenant)
         if refusal is not None:
@@ -150,21 +152,21 @@ class Leases:
                 # The client may have missed the recall event. CHANGED makes it read the state of its hold.
                 return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
             if item.renewer is not None:
-                self._lock_table.touch_lease(lease)
+                self._lock_table.before_lease_change(lease)
                 item.renewer = None
         self._lock_table.extend(lease, ttl)
-        if isinstance(lease, Session) and self._lock_table.level >= REVOKING:
-            self._lock_table.acknowledge(lease, known_change)
-        status = OK if known_change == lease.change else CHANGED
+        if isinstance(lease, Session) and self._lock_table.level >= REVOKING_LEVEL:
+            self._lock_table.acknowledge_losses(lease, known_change)
+        status = OK if known_change == lease.change_number else CHANGED
         return (status, 0, lease.deadline - self._lock_table.clock, None)
 
-    def confirm(self, client: Client) -> Answer:
+    def confirm_delegations(self, client: Client) -> Answer:
         """List the client's delegated holds that have been recalled, which confirms all its others.
 
         The detail is [the tenant's held locks, its quota share, the lease numbers of the recalled holds]. The status is
         ``CHANGED`` if there are too many to list.
         """
-        recalled = client.recalled or set()
+        recalled = client.recalled_leases or set()
         if len(recalled) > RECALLS_LISTED_MAX:
             return (CHANGED, 0, 0, None)
         return (OK, 0, SETTLE_MS_MAX, [client.tenant.held, client.tenant.held_max, sorted(recalled)])
@@ -187,7 +189,7 @@ class Leases:
             return lease_ended(client, 0, None)
         if options.now:
             lock_table.end_lease(session, Reason.SESSION_ENDED, options.reason)
-        elif not session.revoked:
+        elif not session.revoke_reason:
             lock_table.revoke_session(session, Reason.SESSION_ENDED, options.reason)
         return DONE
 
@@ -214,7 +216,7 @@ class Leases:
             return NOT_HELD
         lease = hold.lease
         if hold.key_type:
-            return HELD_BY_KEY
+            return HELD_BY_REDIS_KEY
         if hold.mode == CACHE:
             return invalid("a cached 'not held' is neither extended nor handed over")
         if isinstance(hold, DelegatedHold) and hold.revocation is None:
@@ -226,8 +228,8 @@ class Leases:
             return invalid("a session holds it: keep the session alive instead")
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
-        if lock_table.level >= DELEGATING:
-            lock_table.touch(lock)
+        if lock_table.level >= DELEGATING_LEVEL:
+            lock_table.before_lock_change(lock)
             lock_table.note_renewer(hold, client)
         lock_table.extend(lease, ttl)
         return (OK, token, lease.deadline - lock_table.clock, None)
@@ -235,7 +237,7 @@ class Leases:
     def _hand_over(self, client: Client, hold: Hold, session_id: bytes) -> Answer:
         lock_table = self._lock_table
         session = lock_table.session(client.tenant, session_id)
-        if session is None or session.revoked:
+        if session is None or session.revoke_reason:
             return lease_ended(client, 0, session)
         in_session = hold.lease is session
         if hold.lease.session and not in_session:
@@ -253,7 +255,7 @@ class Leases:
                 session.is_announced = False
         return (OK, hold.token, session.deadline - lock_table.clock, True if session.is_announced else None)
 
-    def proclaim(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
+    def set_metadata(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Change the metadata of the hold with this token."""
         lock_table = self._lock_table
         refusal = name_error(name) or length_error(options, client.tenant)
@@ -264,13 +266,13 @@ class Leases:
         if hold is None or hold.mode == CACHE or lock_table.has_ended(hold):
             return NOT_HELD
         if hold.key_type:
-            return HELD_BY_KEY
-        if hold.revocation is not None or hold.lease.revoked:
+            return HELD_BY_REDIS_KEY
+        if hold.revocation is not None or hold.lease.revoke_reason:
             return NOT_HELD
         if isinstance(hold, DelegatedHold):
             lock_table.recall(hold)
             return RETRY
-        lock_table.touch(hold.lock)
+        lock_table.before_lock_change(hold.lock)
         hold.metadata = options.metadata
         lock_table.notify_changed(hold.lock)
         return DONE

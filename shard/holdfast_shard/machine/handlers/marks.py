@@ -39,7 +39,7 @@ class Marks:
         refusal = name_error(name) or _mark_error(name, mark_kind, value, ttl)
         if refusal is not None:
             return refusal
-        restored = self._lock_table.restored
+        restored = self._lock_table.restore_guards
         if mark_kind == GATE and value < restored.gate_floor and is_lifted(value):
             lock = self._lock_table.find(client.tenant, slot, name)
             gate = None if lock is None else lock.mark(GATE)
@@ -53,7 +53,7 @@ class Marks:
 
         The mark must exist, because a job that is due marks window 0 to reserve the quota for its result.
         """
-        floor = self._lock_table.restored.window_floor
+        floor = self._lock_table.restore_guards.window_floor
         answer = self._create_or_raise_mark(tenant, slot, name, WINDOW, floor, ttl)
         return (BUSY, floor, 0, None) if answer[0] == OK else answer
 
@@ -73,9 +73,9 @@ class Marks:
             lock_table.raise_mark(mark, value, until)
             return DONE
         if tenant.held >= tenant.held_max:
-            lock_table.note_refusal(tenant, RESOURCE_HELD)
+            lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
-        lock = lock_table.row(tenant, slot, name)
+        lock = lock_table.ensure_lock(tenant, slot, name)
         lock_table.add_mark(Mark(lock, mark_kind, value, until))
         if mark_kind == OFFER:
             lock_table.recall_unused(lock)
@@ -129,7 +129,7 @@ class Marks:
         the hold that is being released."""
         mark = lock.mark(WINDOW)
         if mark is None:
-            self._lock_table.touch(lock)
+            self._lock_table.before_lock_change(lock)
             self._lock_table.add_mark(Mark(lock, WINDOW, window, until))
         elif window > mark.value:
             self._lock_table.raise_mark(mark, window, until)

@@ -35,10 +35,10 @@ from holdfast_shard.machine.move_records import (
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import CACHE, OFFER, Lock, Mark
-from holdfast_shard.machine.table.work import END_CLAIMS, SERVE
+from holdfast_shard.machine.table.work import END_CLAIMS, GRANT_TO_CLAIM
 
 from .backlog import Backlog
-from .redis_keys import Keys
+from .redis_keys import RedisKeys
 from .responses import name_error
 
 OLD_CLAIMS_SHOWN_MAX: Final = 8
@@ -52,7 +52,7 @@ class Moves:
     def __init__(self, lock_table: LockTable, backlog: Backlog) -> None:
         self._lock_table = lock_table
         self._backlog = backlog
-        self._keys = Keys(lock_table)
+        self._keys = RedisKeys(lock_table)
 
     def apply(self, payload: bytes) -> Status:
         """Apply an encoded step. Return ``STALE`` if it is ignored because it is late or repeated."""
@@ -74,10 +74,10 @@ class Moves:
     def status(self, clock: int) -> MoveStatus:
         lock_table, state = self._lock_table, self._lock_table.moves
         old_claims = {(tenant, key) for (tenant, _), key in islice(state.old_claimers.items(), OLD_CLAIMS_SHOWN_MAX)}
-        left_ms = max(state.pause.until - clock, 0)
-        busy = self._pinned_slots(state.pause.slots) if left_ms else ()
+        pause_left_ms = max(state.pause.until - clock, 0)
+        busy = self._pinned_slots(state.pause.slots) if pause_left_ms else ()
         return MoveStatus(
-            state.last, state.pause.move, left_ms, len(busy), lock_table.closed_ms(), tuple(sorted(old_claims)),
+            state.last, state.pause.move, pause_left_ms, len(busy), lock_table.closed_ms(), tuple(sorted(old_claims)),
             state.claims_to_end,
         )  # fmt: skip
 
@@ -89,7 +89,7 @@ class Moves:
         This bounds the work of a step, because only the first candidate may exceed ``MOVE_ROWS_MAX``.
         """
         lock_table = self._lock_table
-        slots = [slot for slot in dict.fromkeys(step.slots) if lock_table.owned[slot]]
+        slots = [slot for slot in dict.fromkeys(step.slots) if lock_table.owned_slots[slot]]
         if lock_table.closed_ms():
             return [], dict.fromkeys(slots, "closed")
         if lock_table.moves.old_claimers and not step.end_old_claims:
@@ -115,24 +115,26 @@ class Moves:
         Expired request ids do not count, because they can remain for ever and no operator can remove them.
         """
         lock_table = self._lock_table
-        tables = lock_table.tables[slot].values()
+        tables = lock_table.locks_by_slot[slot].values()
         if (names := sum(map(len, tables))) > rows_max:
             return names
-        rows = sum(len(lock.marks or ()) + (lock.key is not None) or 1 for table in tables for lock in table.values())
+        rows = sum(
+            len(lock.marks or ()) + (lock.redis_key is not None) or 1 for table in tables for lock in table.values()
+        )
         requests = lock_table.request_index.get(slot, {}).values()
-        live = sum(not past.has_expired(lock_table.clock) for past in requests)
+        live = sum(not past_request.has_expired(lock_table.clock) for past_request in requests)
         return rows + live // limits.MOVE_REQUEST_IDS_PER_ROW
 
     def _locks_in(self, slot: int) -> Iterator[Lock]:
         """Yield the rows of a slot in an order that depends only on the state."""
-        for _, names in sorted(self._lock_table.tables[slot].items()):
+        for _, names in sorted(self._lock_table.locks_by_slot[slot].items()):
             for name in sorted(names):
                 yield names[name]
 
     def _pinned_slots(self, slots: Iterable[int]) -> set[int]:
         """Return the slots that are not quiet. A claim that waits for a name is covered too, because that name is
         either not free or has a deferred task."""
-        tables, pending = self._lock_table.tables, self._lock_table.work.slots_with_tasks()
+        tables, pending = self._lock_table.locks_by_slot, self._lock_table.work_budget.slots_with_tasks()
         return {
             slot
             for slot in slots
@@ -141,8 +143,8 @@ class Moves:
         }
 
     def _pins_slot(self, lock: Lock) -> bool:
-        key = lock.key
-        if key is not None and lock.queue is None and lock.name not in lock.tenant.pools_by_name:
+        key = lock.redis_key
+        if key is not None and lock.queue is None and lock.name not in lock.tenant.claim_pools_by_name:
             return self._lock_table.has_ended(key)  # A live key moves with its slot.
         return not self._lock_table.is_free(lock)
 
@@ -171,26 +173,30 @@ class Moves:
     def _outlasts_pause(self, lock: Lock, pause_ms: int) -> bool:
         """Return whether the lock will probably still pin its slot after a pause, which is then not worth its cost."""
         lock_table = self._lock_table
-        if lock.closed_until > lock_table.clock + pause_ms:
+        if lock.delayed_until > lock_table.clock + pause_ms:
             return True
         if lock.held is None or lock_table.unsettled_hold(lock) is not None:
             return False
         oldest = lock.holders[0]
-        return oldest.mode != CACHE and lock_table.clock - oldest.since > pause_ms and not lock_table.has_ended(oldest)
+        return (
+            oldest.mode != CACHE
+            and lock_table.clock - oldest.granted_at > pause_ms
+            and not lock_table.has_ended(oldest)
+        )
 
     # EXPORT.
 
     def _export(self, step: ExportSlots) -> Status:
         state = self._lock_table.moves
         # A name that became free earlier in this entry would otherwise be granted after its slot has left.
-        self._backlog.serve()
+        self._backlog.grant_freed_locks()
         candidates, obstacles = self._select_candidates(step)
         obstacles.update(dict.fromkeys(sorted(self._pinned_slots(candidates)), "pinned"))
         export = self._build_import(step.move, [slot for slot in candidates if slot not in obstacles], obstacles)
         for slot in export.slots:
             self._drop_slot(slot)
         held = _held_by_tenant(export.rows)
-        self._shift_shares(held, -1, version_after_move(step.move) - 1)
+        self._shift_quota_shares(held, -1, version_after_move(step.move) - 1)
         state.last = MoveResult(step.move, export.slots, held, dict(sorted(obstacles.items())))
         state.pause, state.exported = Pause(), encode(export)
         if export.slots and state.old_claimers:
@@ -202,7 +208,7 @@ class Moves:
 
         The limit applies to the whole encoded step, because nothing could bring back slots whose import is too large.
         """
-        restored, counters = self._lock_table.restored, self._export_counters()
+        restored, counters = self._lock_table.restore_guards, self._export_counters()
         empty = ImportSlots(move, (), (), self._current_stamp(), restored.gate_floor, restored.window_floor)
         bytes_max = limits.MOVE_BYTES_MAX - len(encode(replace(empty, slots=tuple(quiet_slots)))) - _ARRAY_HEAD_BYTES
         bytes_max = bytes_left = bytes_max - len(encode(counters))
@@ -249,16 +255,18 @@ class Moves:
         clock = self._lock_table.clock
         return [
             (
-                mark.order,
-                MovedMark(lock.tenant.number, slot, lock.name, kind, mark.value, mark.until and mark.until - clock),
+                mark.arrival,
+                MovedMark(
+                    lock.tenant.number, slot, lock.name, kind, mark.value, mark.expires_at and mark.expires_at - clock
+                ),
             )
             for lock in self._locks_in(slot)
             for kind, mark in sorted((lock.marks or {}).items())
-            if not 0 < mark.until <= clock and not lock.tenant.is_deleted
+            if not 0 < mark.expires_at <= clock and not lock.tenant.is_deleted
         ]
 
     def _export_keys(self, slot: int) -> list[MovedKey]:
-        keys = (lock.key for lock in self._locks_in(slot) if not lock.tenant.is_deleted)
+        keys = (lock.redis_key for lock in self._locks_in(slot) if not lock.tenant.is_deleted)
         return [self._keys.export_key(key) for key in keys if key is not None]
 
     def _export_requests(self, slot: int) -> list[MovedRequest]:
@@ -268,14 +276,14 @@ class Moves:
                 tenant=tenant,
                 slot=slot,
                 key=key,
-                age_ms=clock - past.when,
-                is_steal=past.is_steal,
-                has_robbed=past.has_stolen,
-                token=past.token,
-                status=past.status,
+                age_ms=clock - past_request.when,
+                is_steal=past_request.is_steal,
+                has_robbed=past_request.has_stolen,
+                token=past_request.token,
+                status=past_request.status,
             )
-            for (tenant, key), past in lock_table.request_index.get(slot, {}).items()
-            if not past.has_expired(clock) and not lock_table.tenants[tenant].is_deleted
+            for (tenant, key), past_request in lock_table.request_index.get(slot, {}).items()
+            if not past_request.has_expired(clock) and not lock_table.tenants[tenant].is_deleted
         ]
 
     def _drop_slot(self, slot: int) -> None:
@@ -284,15 +292,15 @@ class Moves:
         # The marks and keys live on in the target, so watchers must not see them disappear.
         observer, lock_table.observer = lock_table.observer, None
         for lock in list(self._locks_in(slot)):
-            if lock.key is not None:
-                self._keys.drop_exported(lock.key)
+            if lock.redis_key is not None:
+                self._keys.drop_exported(lock.redis_key)
             for mark in list((lock.marks or {}).values()):
                 lock_table.remove_mark(mark)
         lock_table.observer = observer
         for tenant_number, key in list(lock_table.request_index.get(slot, ())):
             lock_table.tenants[tenant_number].request_ids.remove(key)
 
-    def _shift_shares(self, held: dict[int, int], sign: int, version: int = 0) -> None:
+    def _shift_quota_shares(self, held: dict[int, int], sign: int, version: int = 0) -> None:
         """Change the tenants' shares by the quota of the moved rows, until the meta group sends new shares.
 
         Shares up to ``version`` are ignored from now on.
@@ -322,7 +330,7 @@ class Moves:
             self._import_row(row)
         self._serve_offers(step.rows)
         held = _held_by_tenant(step.rows)
-        self._shift_shares(held, 1)
+        self._shift_quota_shares(held, 1)
         lock_table.moves.last, lock_table.moves.pause = MoveResult(step.move, step.slots, held), Pause()
         return Status.OK
 
@@ -332,7 +340,7 @@ class Moves:
         marks = [row for row in step.rows if isinstance(row, MovedMark)]
         keys = [row for row in step.rows if isinstance(row, MovedKey)]
         return (
-            not any(self._lock_table.owned[slot] for slot in slots)
+            not any(self._lock_table.owned_slots[slot] for slot in slots)
             and all(isinstance(row, MovedCounter) or row.slot in slots for row in step.rows)
             and not any(name_error(row.name) for row in marks)
             and not any(name_error(row.name) for row in keys)
@@ -342,10 +350,10 @@ class Moves:
 
     def _raise_floors(self, step: ImportSlots) -> None:
         """Adopt the floors of a restore, which a group that was added later has never had."""
-        old = self._lock_table.restored
+        old = self._lock_table.restore_guards
         if step.gate_floor > old.gate_floor or step.window_floor > old.window_floor:
             gate_floor, window_floor = max(old.gate_floor, step.gate_floor), max(old.window_floor, step.window_floor)
-            self._lock_table.restored = replace(old, gate_floor=gate_floor, window_floor=window_floor)
+            self._lock_table.restore_guards = replace(old, gate_floor=gate_floor, window_floor=window_floor)
 
     def _import_row(self, row: MovedRow) -> None:
         lock_table, clock = self._lock_table, self._lock_table.clock
@@ -362,9 +370,9 @@ class Moves:
         elif isinstance(row, MovedKey):
             self._keys.import_key(tenant, row)
         else:
-            lock = lock_table.row(tenant, row.slot, row.name)
+            lock = lock_table.ensure_lock(tenant, row.slot, row.name)
             lock_table.add_mark(Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms))
-            tenant.work += 1
+            tenant.rows_processed += 1
 
     def _serve_offers(self, rows: Iterable[MovedRow]) -> None:
         """Give the imported offers to waiting claims, or list them. Those beyond one move's rows follow in order."""
@@ -375,7 +383,7 @@ class Moves:
             if lock is not None and index < limits.MOVE_ROWS_MAX:
                 lock_table.wake_claims(lock)
             elif lock is not None:
-                lock_table.work.defer(row.tenant, (SERVE, row.slot, row.name))
+                lock_table.work_budget.defer(row.tenant, (GRANT_TO_CLAIM, row.slot, row.name))
 
     # Old claims.
 
@@ -385,7 +393,9 @@ class Moves:
             return Status.STALE
         state.claims_to_end = 0
         for tenant_number in sorted({tenant_number for tenant_number, _ in state.old_claimers}):
-            lock_table.work.defer(tenant_number, (END_CLAIMS, 0, ""), (0, lock_table.tenants[tenant_number].last_order))
+            lock_table.work_budget.defer(
+                tenant_number, (END_CLAIMS, 0, ""), (0, lock_table.tenants[tenant_number].last_arrival)
+            )
         return Status.OK
 
 

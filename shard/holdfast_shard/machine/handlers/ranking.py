@@ -75,7 +75,7 @@ class _Scan:
 
     def run(self, first_slot: int, after: str) -> str:
         """Scan until the budget is used up, and return the cursor at which to continue, or an empty string."""
-        tables = self._lock_table.tables
+        tables = self._lock_table.locks_by_slot
         self._scanned += SLOTS - first_slot
         for slot in range(first_slot, SLOTS):
             locks = tables[slot].get(self._tenant)
@@ -117,7 +117,7 @@ class _Scan:
         for hold in lock.holders:
             self._scanned += 2
             if hold.mode != CACHE and not self._lock_table.has_ended(hold):
-                return (hold.since, hold.token)
+                return (hold.granted_at, hold.token)
         return None
 
     def _add_candidate(self, rank: Any, lock: Lock) -> None:

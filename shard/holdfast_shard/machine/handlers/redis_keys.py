@@ -1,7 +1,7 @@
 """CREATE and UPDATE: the keys of Redis clients (``docs/internals/locks.md``, Redis keys).
 
-A key is an exclusive hold whose metadata is its value. Its lease belongs to ``Tenant.key_owner`` and not to the client
-that wrote it, so no operation can reach the lease by its number, and the key can move to another group.
+A key is an exclusive hold whose metadata is its value. Its lease belongs to ``Tenant.redis_key_client`` and not to the
+client that wrote it, so no operation can reach the lease by its number, and the key can move to another group.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
-    KEY_SHIFT,
+    KEY_TYPE_SHIFT,
     RESOURCE_HELD,
     Answer,
     Client,
@@ -38,7 +38,7 @@ _SORTED_SET: Final = int(KeyType.SORTED_SET)
 _FREE: Final = int(KeyType.FREE)
 
 
-class Keys:
+class RedisKeys:
     """The handlers for CREATE and UPDATE, and the steps by which a key leaves a group and enters another."""
 
     __slots__ = ("_lock_table",)
@@ -57,9 +57,9 @@ class Keys:
         lock = self._find(tenant, slot, name)
         if lock is None or lock_table.is_free(lock):
             if tenant.held >= tenant.held_max:
-                lock_table.note_refusal(tenant, RESOURCE_HELD)
+                lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
                 return refused(Status.QUOTA_HELD, tenant.held_max)
-            return self._grant(lock_table.row(tenant, slot, name), self._deadline(ttl), options)
+            return self._grant(lock_table.ensure_lock(tenant, slot, name), self._deadline(ttl), options)
         if self._has_ended_holder(lock):
             return RETRY
         hold = lock.find_hold(replaced_token)
@@ -68,8 +68,8 @@ class Keys:
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
             return (CHANGED, 0, 0, None)
-        tenant.account.note_contention(lock_table.clock, slot, name, NO_WAIT)
-        tenant.account.note_failure(FOUND_BUSY)
+        tenant.stats.note_contention(lock_table.clock, slot, name, NO_WAIT)
+        tenant.stats.note_failure(FOUND_BUSY)
         return (BUSY, 0, 0, self._view(lock))
 
     def update(
@@ -91,7 +91,7 @@ class Keys:
             lock_table.recall(delegated)
         if delegated is not None or self._has_ended_holder(lock):
             return RETRY
-        key = lock.key
+        key = lock.redis_key
         if key is None or not _matches(key, token, deadline, options.request):
             return (BUSY, 0, 0, self._view(lock))
         if new_type == _FREE:
@@ -108,7 +108,7 @@ class Keys:
             # A string's value identifies its holder, so another value is another grant.
             lock_table.free(key, RELEASED)
             return self._grant(lock, deadline, options)
-        lock_table.touch(lock)
+        lock_table.before_lock_change(lock)
         if new_type and options.metadata != key.metadata:
             key.metadata = options.metadata
             lock_table.notify_changed(lock)
@@ -137,16 +137,18 @@ class Keys:
         return FOREVER if deadline == NEVER else deadline - self._lock_table.clock
 
     def _open_lease(self, tenant: Tenant, deadline: int) -> Lease:
-        return self._lock_table.open_lease(tenant.key_owner(), tenant.next_order(), deadline - self._lock_table.clock)
+        return self._lock_table.open_lease(
+            tenant.redis_key_client(), tenant.next_arrival(), deadline - self._lock_table.clock
+        )
 
     def _grant(self, lock: Lock, deadline: int, options: Options) -> Answer:
         key = self._lock_table.grant(lock, self._open_lease(lock.tenant, deadline), 0, EXCLUSIVE, 1)
-        key.flags, key.metadata = options.mode << KEY_SHIFT, options.metadata
+        key.flags, key.metadata = options.mode << KEY_TYPE_SHIFT, options.metadata
         return (OK, key.token, 0, None)
 
     def _view(self, lock: Lock) -> KeyView:
         if lock.held is None or _is_only_cached(lock):
-            closed_ms = lock.closed_until - self._lock_table.clock
+            closed_ms = lock.delayed_until - self._lock_table.clock
             is_closed = closed_ms > 0 or lock.queue is not None
             return KeyView(_FOREIGN, b"", max(closed_ms, 1)) if is_closed else KeyView(_FREE)
         hold = lock.holders[0]
@@ -162,13 +164,13 @@ class Keys:
         lock, revocation = key.lock, key.revocation
         return MovedKey(
             lock.tenant.number, lock.slot, lock.name, key.key_type, key.metadata, key.token,
-            self._remaining_ms(key.lease.deadline), self._lock_table.clock - key.since, key.caller,
+            self._remaining_ms(key.lease.deadline), self._lock_table.clock - key.granted_at, key.caller,
             None if revocation is None else (revocation.reason, revocation.text),
         )  # fmt: skip
 
     def drop_exported(self, key: Hold) -> None:
         lock_table, lock = self._lock_table, key.lock
-        lock_table.touch(lock)
+        lock_table.before_lock_change(lock)
         lock.remove(key)
         key.lease.detach(key)
         lock_table.remove_lease(key.lease)
@@ -177,10 +179,10 @@ class Keys:
 
     def import_key(self, tenant: Tenant, row: MovedKey) -> None:
         lock_table = self._lock_table
-        lock = lock_table.row(tenant, row.slot, row.name)
+        lock = lock_table.ensure_lock(tenant, row.slot, row.name)
         lease = self._open_lease(tenant, self._deadline(row.remaining_ms))
         key = Hold(lock, lease, 0, row.token, EXCLUSIVE, 1, max(lock_table.clock - row.held_ms, 0))
-        key.flags, key.metadata, key.caller = row.key_type << KEY_SHIFT, row.value, row.caller
+        key.flags, key.metadata, key.caller = row.key_type << KEY_TYPE_SHIFT, row.value, row.caller
         if row.revocation is not None:
             key.revocation = Revocation(row.revocation[0], lease.deadline, row.revocation[1])
         lock.add(key)
@@ -190,9 +192,9 @@ class Keys:
 
     def _adjust_usage(self, tenant: Tenant, delta: int) -> None:
         tenant.held += delta
-        tenant.work += 1
-        tenant.account.active_holds += delta
-        tenant.account.lock_ms -= delta * self._lock_table.clock
+        tenant.rows_processed += 1
+        tenant.stats.active_holds += delta
+        tenant.stats.lock_ms -= delta * self._lock_table.clock
 
 
 def visible_deadline(key: Hold) -> int:
@@ -208,7 +210,7 @@ def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:
 
 def _may_replace(client: Client, hold: Hold) -> bool:
     """Return whether this is a plain exclusive hold of the client that nobody has revoked."""
-    is_plain = type(hold) is Hold and hold.mode == EXCLUSIVE and not hold.order and not hold.lease.session
+    is_plain = type(hold) is Hold and hold.mode == EXCLUSIVE and not hold.arrival and not hold.lease.session
     return is_plain and hold.needs_quota and hold.lease.client is client and hold.revocation is None
 
 

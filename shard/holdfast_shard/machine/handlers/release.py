@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import (
-    BY_HOLDER,
-    FOR_OTHER,
-    LEFT_TO_USER,
+    HAND_OVER_FLAG,
+    RELEASED_BY_HOLDER,
+    RELEASED_ON_BEHALF,
     SDK_HELD,
     Options,
     Reason,
@@ -32,8 +32,8 @@ from holdfast_shard.machine.table.rows import (
 from .responses import (
     CANCELLED,
     DONE,
-    HELD_BY_KEY,
-    NEVER_ENDS,
+    HELD_BY_REDIS_KEY,
+    KEY_WITHOUT_TTL_ERROR,
     NOT_HELD,
     OK,
     QUEUED,
@@ -57,7 +57,7 @@ class Release:
         """Release the hold with this token. If a lock object in another SDK client still relies on the hold, revoke it
         instead.
 
-        ``on_behalf`` is ``BY_HOLDER``, ``FOR_OTHER`` or 0 (see ``holdfast.protocol.frames``).
+        ``on_behalf`` is ``RELEASED_BY_HOLDER``, ``RELEASED_ON_BEHALF`` or 0 (see ``holdfast.protocol.frames``).
         """
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
@@ -69,7 +69,7 @@ class Release:
         if lock_table.has_ended(hold):
             lock_table.free_ended_hold(hold)
             return NOT_HELD
-        is_own = hold.lease.client is client and on_behalf != FOR_OTHER
+        is_own = hold.lease.client is client and on_behalf != RELEASED_ON_BEHALF
         if isinstance(hold, DelegatedHold) and not is_own and hold.revocation is None:
             # The group cannot tell whether this token is the one in use, however long the hold's client has been
             # silent.
@@ -78,18 +78,18 @@ class Release:
         if hold.key_type:
             # A Redis client receives no events, so no caller may end its key before the deadline.
             if lock.is_held_forever:
-                return NEVER_ENDS
+                return KEY_WITHOUT_TTL_ERROR
             until = hold.lease.deadline
-        elif on_behalf == FOR_OTHER:
+        elif on_behalf == RELEASED_ON_BEHALF:
             until = hold.lease.deadline if hold.flags & SDK_HELD else 0
         else:
-            until = 0 if on_behalf == BY_HOLDER else _relied_on_until(hold, client)
+            until = 0 if on_behalf == RELEASED_BY_HOLDER else _relied_on_until(hold, client)
         if until > lock_table.clock:
             lock_table.revoke(hold, Reason.RELEASED, "", until)
             return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
-        if hold.count > 1:
-            lock_table.touch(lock)
-            hold.count -= 1
+        if hold.acquire_count > 1:
+            lock_table.before_lock_change(lock)
+            hold.acquire_count -= 1
             lock_table.notify_changed(lock)
             return DONE
         if hold.lease.client is not client or not hold.seq:
@@ -113,7 +113,7 @@ class Release:
             token_hold = lock.find_hold(token)
             targets = [] if token_hold is None or token_hold.mode == CACHE else [token_hold]
         else:
-            lock_table.work.charge_scan(client.tenant, len(lock.holders), 1)
+            lock_table.work_budget.charge_scan(client.tenant, len(lock.holders), 1)
             targets = [hold for hold in lock.holders if hold.mode != CACHE]
         targets = [hold for hold in targets if not lock_table.has_ended(hold)]
         if not targets:
@@ -123,7 +123,7 @@ class Release:
             lock_table.recall(delegated)
             return RETRY
         if lock.is_held_forever and not options.now:
-            return NEVER_ENDS
+            return KEY_WITHOUT_TTL_ERROR
         break_hold = lock_table.break_now if options.now else lock_table.revoke
         for hold in targets:
             break_hold(hold, Reason.FORCED, options.reason)
@@ -145,9 +145,9 @@ class Release:
         lock for ``held_ms``. ``caller`` identifies that user, unless it is empty.
 
         Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
-        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT_TO_USER`` means a user that will
+        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``HAND_OVER_FLAG`` means a user that will
         take the hold over through another client, and 0 means any caller that has the token. A client may also send
-        these values for a hold that is already settled. ``LEFT_TO_USER`` and 0 take effect only if no other client
+        these values for a hold that is already settled. ``HAND_OVER_FLAG`` and 0 take effect only if no other client
         relies on the hold.
         """
         lock_table = self._lock_table
@@ -163,21 +163,21 @@ class Release:
             lock_table.free_ended_hold(hold)
             return NOT_HELD
         if hold.key_type:
-            return HELD_BY_KEY
+            return HELD_BY_REDIS_KEY
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
         if isinstance(hold, DelegatedHold):
             # Drop metadata that exceeds the quota, so that the holder keeps the lock.
             fits = len(metadata) <= client.tenant.metadata_max
-            since = max(lock_table.clock - max(held_ms, 0), hold.since)
+            since = max(lock_table.clock - max(held_ms, 0), hold.granted_at)
             hold = lock_table.settle(hold, token, since, metadata if fits else b"", caller)
         if reliance == SDK_HELD:
             if hold.renewer == _AWAITING_RENEWER:
-                lock_table.touch(lock)
+                lock_table.before_lock_change(lock)
                 hold.renewer = (client.number, 0)
         elif _relied_on_until(hold, client) <= lock_table.clock:
-            lock_table.touch(lock)
-            if reliance != LEFT_TO_USER:
+            lock_table.before_lock_change(lock)
+            if reliance != HAND_OVER_FLAG:
                 hold.flags &= ~SDK_HELD
             elif hold.flags & SDK_HELD:
                 hold.renewer = _AWAITING_RENEWER
@@ -202,18 +202,18 @@ class Release:
         if item is None or (isinstance(item, Hold) and item.flags & SEEN_BY_RETRY):
             return DONE
         lock = item.lock
-        lock_table.touch(lock)
+        lock_table.before_lock_change(lock)
         if isinstance(item, Waiter):
             lock_table.note_failed_wait(item, Reason.CANCELLED)
             lock_table.dequeue(item)
             if not item.lease.session:
                 lock_table.remove_lease(item.lease)
-        elif item.count > 1:
-            item.count -= 1
+        elif item.acquire_count > 1:
+            item.acquire_count -= 1
             lock_table.notify_changed(lock)
             return DONE
         else:
-            if isinstance(item.lease, Session) and item.token in item.lease.origins:
+            if isinstance(item.lease, Session) and item.token in item.lease.original_acquires:
                 lock_table.notify_lost(item, Reason.CANCELLED)
             lock_table.free(item, Reason.CANCELLED)
         lock_table.grant_next(lock)
@@ -222,7 +222,7 @@ class Release:
     def _find_handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
         """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to
         a session."""
-        hold = self._lock_table.handed_over.get((client.tenant.number, client.number, seq))
+        hold = self._lock_table.handed_over_holds.get((client.tenant.number, client.number, seq))
         return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
 
     def _find_acquire(
@@ -243,8 +243,8 @@ class Release:
 
 
 _AWAITING_RENEWER: Final = (0, 0)
-"""The value of ``Hold.renewer`` after a SETTLE with ``LEFT_TO_USER``. It means that nobody will rely on the hold except
-the client that takes it over."""
+"""The value of ``Hold.renewer`` after a SETTLE with ``HAND_OVER_FLAG``. It means that nobody will rely on the hold
+except the client that takes it over."""
 
 
 def _relied_on_until(hold: Hold, client: Client) -> int:

@@ -26,7 +26,7 @@ from holdfast_shard.machine.table.rows import (
     Tenant,
 )
 
-PLAIN_OPTIONS: Final = Options()
+DEFAULT_OPTIONS: Final = Options()
 OK: Final = int(Status.OK)
 QUEUED: Final = int(Status.QUEUED)
 BUSY: Final = int(Status.BUSY)
@@ -37,9 +37,14 @@ CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
 RETRY: Final[Answer] = (int(Status.MOVED), 0, 0, None)
 """The response that makes a client resend the operation, for example while a delegated hold is being recalled. Its
 status is MOVED, which every SDK release retries."""
-HELD_BY_KEY: Final[Answer] = (int(Status.INVALID), 0, 0, "a Redis client's key holds it: change it with Redis commands")
+HELD_BY_REDIS_KEY: Final[Answer] = (
+    int(Status.INVALID),
+    0,
+    0,
+    "a Redis client's key holds it: change it with Redis commands",
+)
 _NO_TTL: Final = "a Redis client's key without a TTL holds it: delete the key, or break it with 'now'"
-NEVER_ENDS: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
+KEY_WITHOUT_TTL_ERROR: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
 """The response to an attempt to revoke a key that has no deadline at which the revocation could end it."""
 
 
@@ -85,8 +90,8 @@ def lease_ended(client: Client, lease_number: int, lease: Lease | None) -> Answe
     """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if the group has no record
     of why the lease ended."""
     if lease is not None:
-        return refused(Status.LEASE_ENDED, [lease.end_reason or lease.revoked, lease.text])
-    _, reason, text = client.ended.get(lease_number, (0, int(Reason.NONE), ""))
+        return refused(Status.LEASE_ENDED, [lease.end_reason or lease.revoke_reason, lease.text])
+    _, reason, text = client.end_reasons.get(lease_number, (0, int(Reason.NONE), ""))
     return refused(Status.LEASE_ENDED, [reason, text])
 
 

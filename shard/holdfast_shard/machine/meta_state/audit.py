@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from holdfast.protocol.changes import AuditFilter, AuditPage, AuditRecord
-from holdfast.protocol.levels import REVOKING
+from holdfast.protocol.levels import REVOKING_LEVEL
 from holdfast.protocol.limits import AUDIT_ALL_MAX, AUDIT_PAGE_MAX, AUDIT_SCANNED_MAX, AUDIT_TAIL_MAX
 from holdfast.protocol.tenants import OPERATOR, ApiKey, Tenant
 
@@ -71,8 +71,8 @@ def _eviction_key(tenant: int, queue: deque[tuple[int, T]]) -> tuple[int, int, i
     return len(queue), -queue[0][0], tenant
 
 
-View = dict[str, str | int]
-ALL: Final = AuditFilter()
+AuditFields = dict[str, str | int]
+NO_FILTER: Final = AuditFilter()
 _AND_MORE: Final = re.compile(r" and [0-9]+ more$")
 
 
@@ -110,7 +110,7 @@ class Audit:
         """Append a record and assign it the next sequence number."""
         tenant_seq = self.seq = self.seq + 1
         tenant = record.tenant
-        if self._level >= REVOKING:
+        if self._level >= REVOKING_LEVEL:
             tenant_seq = self.tenant_seqs.get(tenant, 0) + 1
             if tenant in self.tenant_seqs:
                 self.tenant_seqs[tenant] = tenant_seq
@@ -132,7 +132,7 @@ class Audit:
 
         This is the actor's tenant or, if the actor's key no longer exists, the tenant that the record is about.
         """
-        if self._level < REVOKING:
+        if self._level < REVOKING_LEVEL:
             return 0
         return record.actor_tenant if record.actor_tenant >= 0 else record.tenant
 
@@ -140,7 +140,7 @@ class Audit:
         """Return the retained records after ``seq``, oldest first."""
         return [entry.record for entry in self.tail[bisect_right(self.tail, seq, key=_global_seq) :]]
 
-    def page(self, tenant: int, below: int, limit: int, query: AuditFilter = ALL) -> AuditPage:
+    def page(self, tenant: int, below: int, limit: int, query: AuditFilter = NO_FILTER) -> AuditPage:
         """Return a page of records that match ``query``, newest first.
 
         The page starts below the number ``below``, or at the newest record if that is 0. The operator sees all records.
@@ -218,13 +218,13 @@ def _matches_target(target: str, query: str) -> bool:
     return target == query or any(name in targets for name in (query, f"tenant {query}", f"key {query}"))
 
 
-def describe_tenant(tenant: Tenant) -> View:
+def describe_tenant(tenant: Tenant) -> AuditFields:
     """Return the tenant's fields for an audit record, without its keys."""
     quotas = {f"quotas.{name}": value for name, value in msgspec.structs.asdict(tenant.quotas).items()}
     head = {"display": tenant.display, "state": str(tenant.state), "plan": tenant.plan, "weight": tenant.weight}
     return {**head, **quotas}
 
 
-def describe_key(key: ApiKey) -> View:
+def describe_key(key: ApiKey) -> AuditFields:
     """Return the key's fields for an audit record, without its salt and hash."""
     return {"id": key.id, "name": key.name, "role": str(key.role), "prefix": key.prefix}

@@ -16,7 +16,7 @@ from holdfast.protocol.limits import JOIN_TOKENS_MAX
 from holdfast.protocol.security.api_keys import DIGEST_BYTES
 from holdfast.protocol.security.join_tokens import JOIN_TOKEN_ID
 
-from .audit import View
+from .audit import AuditFields
 
 IDENTITY: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
@@ -51,7 +51,7 @@ class JoinTokens:
         """The tokens, oldest first. Expired ones remain until the next token is created."""
         return list(self._tokens.values())
 
-    def create(self, token: CreateJoinToken, now_ms: int) -> View:
+    def create(self, token: CreateJoinToken, now_ms: int) -> AuditFields:
         """Store a token, and return its description for the audit log."""
         if JOIN_TOKEN_ID.fullmatch(token.id) is None or len(token.digest) != DIGEST_BYTES:
             raise InvalidArgument("the id or the digest of the join token is malformed")
@@ -63,7 +63,7 @@ class JoinTokens:
         self._tokens = {**valid, token.id: token}
         return _describe_token(token)
 
-    def revoke(self, token_id: str) -> View:
+    def revoke(self, token_id: str) -> AuditFields:
         """Remove a token, and return its description for the audit log."""
         if token_id not in self._tokens:
             # The caller may have passed the whole token, so the message does not repeat it.
@@ -83,5 +83,5 @@ def _has_expired(token: CreateJoinToken, now_ms: int) -> bool:
     return token.expires_ms is not None and token.expires_ms <= now_ms
 
 
-def _describe_token(token: CreateJoinToken) -> View:
+def _describe_token(token: CreateJoinToken) -> AuditFields:
     return {"expires_ms": "never" if token.expires_ms is None else token.expires_ms}

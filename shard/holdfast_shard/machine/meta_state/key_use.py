@@ -13,11 +13,11 @@ from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.tenants import Tenant
 from holdfast.protocol.usage import (
     ADDRESSES_MAX,
-    NO_CAUSES,
     NO_COUNTS,
     REPORT_EVERY_MS,
     REPORTERS_MAX,
     REVOKED_KEYS_MAX,
+    ZERO_CAUSE_COUNTS,
     CauseCounts,
     Counts,
     FullRouterReport,
@@ -41,7 +41,7 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
     keys: list[KeyCounts] = []
     rates: dict[str, tuple[int, int]] = {}
     """For each router, the operations per second and the group clock time at which that rate expires."""
-    refusals: CauseCounts = NO_CAUSES
+    refusals: CauseCounts = ZERO_CAUSE_COUNTS
     """The rejections that are not counted for a key. Snapshots omit the field until there is one, from level 5 on."""
 
 
@@ -51,7 +51,7 @@ _decode_row = decoder(_Row)
 
 class KeyUse:
     def __init__(self) -> None:
-        self._reporters: dict[str, int] = {}
+        self._last_seq_by_router: dict[str, int] = {}
         """The sequence number of each router's latest report. The router that has gone longest without reporting comes
         first."""
         self._rows: dict[int, _Row] = {}
@@ -60,12 +60,12 @@ class KeyUse:
 
     def add(self, report: RouterReport | FullRouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
         """Add a router's report. A duplicate report is ignored."""
-        if report.seq <= self._reporters.get(report.router, 0):
+        if report.seq <= self._last_seq_by_router.get(report.router, 0):
             return
-        self._reporters.pop(report.router, None)
-        self._reporters[report.router] = report.seq
-        if len(self._reporters) > REPORTERS_MAX:
-            del self._reporters[next(iter(self._reporters))]
+        self._last_seq_by_router.pop(report.router, None)
+        self._last_seq_by_router[report.router] = report.seq
+        if len(self._last_seq_by_router) > REPORTERS_MAX:
+            del self._last_seq_by_router[next(iter(self._last_seq_by_router))]
         for tenant_report in report.tenants:
             if tenant_report.tenant in tenants:
                 self._add(report.router, tenant_report, tenants[tenant_report.tenant], clock_ms)
@@ -78,7 +78,9 @@ class KeyUse:
             keys[new.key] = _merge_key_counts(keys[new.key], new) if new.key in keys else new
         valid = [keys.pop(key.id) for key in tenant.keys if key.id in keys]
         revoked = sorted(keys.values(), key=attrgetter("last_used_ms"))[-REVOKED_KEYS_MAX:]
-        rates = {each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._reporters}
+        rates = {
+            each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._last_seq_by_router
+        }
         self.rates_until_ms = clock_ms + RATE_VALID_MS
         rates[router] = (report.rate, self.rates_until_ms)
         refusals = _sum(row.refusals, report.refusals) if isinstance(report, FullTenantReport) else row.refusals
@@ -95,14 +97,14 @@ class KeyUse:
     def rows(self) -> list[object]:
         """Return the current state as snapshot rows."""
         rows = (row if any(row.refusals) else msgspec.structs.astuple(row)[:-1] for row in self._rows.values())
-        return [self._reporters.copy(), *rows]
+        return [self._last_seq_by_router.copy(), *rows]
 
     @classmethod
     def from_rows(cls, chunks: Iterable[bytes]) -> KeyUse:
         """Rebuild the state from the individually encoded results of :meth:`rows`."""
         reporters, *rows = chunks
         key_use = cls()
-        key_use._reporters = _decode_reporters(reporters)
+        key_use._last_seq_by_router = _decode_reporters(reporters)
         key_use._rows = {row.tenant: row for row in map(_decode_row, rows)}
         rates = (rate for row in key_use._rows.values() for rate in row.rates.values())
         key_use.rates_until_ms = max((until_ms for _, until_ms in rates), default=0)

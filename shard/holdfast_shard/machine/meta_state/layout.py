@@ -30,7 +30,7 @@ from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, NODES_MAX, SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 from holdfast.protocol.zones import is_zone, nodes_in_zone, zone_rule
 
-from .audit import View
+from .audit import AuditFields
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
 from .slot_moves import MoveLog, decode_move_log
 
@@ -113,7 +113,7 @@ class LayoutState:
 
     # The operator's changes.
 
-    def change(self, action: ClusterAction, version: int, now_ms: int) -> tuple[str, View, View]:
+    def change(self, action: ClusterAction, version: int, now_ms: int) -> tuple[str, AuditFields, AuditFields]:
         """Apply a change. Return the target of its audit record, and the values before and after it.
 
         The values differ if the join tokens have changed. Raises :class:`HoldfastError` if the change is rejected.
@@ -128,9 +128,9 @@ class LayoutState:
             case RevokeJoinToken():
                 return f"token {action.id}", self.tokens.revoke(action.id), {}
 
-    def _set_cluster(self, action: SetCluster, version: int) -> tuple[View, View]:
+    def _set_cluster(self, action: SetCluster, version: int) -> tuple[AuditFields, AuditFields]:
         layout = self.current
-        after: View = {}
+        after: AuditFields = {}
         if action.replicas is not None:
             _check_replicas(layout, action.replicas)
             after["replicas"] = action.replicas
@@ -148,7 +148,7 @@ class LayoutState:
         self._set_layout(replace(layout, **after), version)
         return _audit_view(layout, after), _audit_view(self.current, after)
 
-    def _remove_node(self, action: RemoveNode, version: int) -> tuple[View, View]:
+    def _remove_node(self, action: RemoveNode, version: int) -> tuple[AuditFields, AuditFields]:
         layout, number = self.current, action.node
         node = layout.node(number)
         if node is None and not layout.is_removed(number):
@@ -262,9 +262,9 @@ class LayoutState:
         return state
 
 
-def _audit_view(layout: Layout, fields: Collection[str]) -> View:
+def _audit_view(layout: Layout, fields: Collection[str]) -> AuditFields:
     """Return these settings as the audit log shows them."""
-    view: View = {name: getattr(layout, name) for name in fields}
+    view: AuditFields = {name: getattr(layout, name) for name in fields}
     if "wanted_groups" in view:
         del view["wanted_groups"]
         view["groups"] = layout.lock_groups
@@ -345,7 +345,7 @@ def _apply_group_record(
     if isinstance(record, Committed):
         groups[group.group] = _with_voters(group, record)
         return record.index > group.index
-    groups[group.group] = _with_wanted(group, record.voters, version)
+    groups[group.group] = _with_wanted_voters(group, record.voters, version)
     return all(nodes[node].state != "leaving" for node in voters.difference(group.voters))
 
 
@@ -371,7 +371,7 @@ def _may_be_promoted(node: int, since: int, config: Committed) -> bool:
     return node not in config.voters and config.version < since
 
 
-def _with_wanted(group: GroupLayout, wanted: Sequence[int], version: int) -> GroupLayout:
+def _with_wanted_voters(group: GroupLayout, wanted: Sequence[int], version: int) -> GroupLayout:
     """Return the group with the newcomers and outgoing voters that lead to the ``wanted`` voters."""
     former = group.withdrawing | dict.fromkeys(group.newcomers, version)
     return replace(

@@ -13,7 +13,7 @@ from itertools import islice
 import msgspec
 
 from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.tenants import Quotas
 
 GENESIS_VERSION = 1
@@ -27,7 +27,7 @@ _EXAMINED_MAX = 50
 _VERSIONS_PER_MOVE = 2**28
 
 Amounts = tuple[int, int, int]
-NOTHING: Amounts = (0, 0, 0)
+ZERO_AMOUNTS: Amounts = (0, 0, 0)
 
 
 class Usage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -66,18 +66,18 @@ decode_share_rows = decoder(list[ShareRow])
 class Share:
     """One group's share of one tenant's quotas."""
 
-    __slots__ = ("reported", "reserved", "target", "used", "version", "wanted")
+    __slots__ = ("confirmed_version", "reserved", "target", "unmet_demand", "used", "version")
 
     def __init__(self, target: Sequence[int]) -> None:
         self.version = GENESIS_VERSION
-        self.reported = 0
+        self.confirmed_version = 0
         """The latest version of the share that the group has confirmed."""
         self.target = list(target)
         """The amounts that the group may use under the share's current version."""
         self.reserved = list(target)
         """An upper bound on the group's usage. The group cannot exceed it until this reservation is raised."""
         self.used = [0] * RESOURCES
-        self.wanted = [0] * RESOURCES
+        self.unmet_demand = [0] * RESOURCES
 
 
 class QuotaShares:
@@ -85,23 +85,23 @@ class QuotaShares:
         """Start with even shares for ``tenants``, as in each group's genesis. Tenant numbers below ``next_number`` are
         already used."""
         self.groups = tuple(sorted(groups))
-        self._next_number = next_number
+        self._next_tenant_number = next_number
         self._quotas: dict[int, Quotas] = {}
         self._shares: dict[int, dict[int, Share]] = {}
-        self._unreported: dict[int, dict[int, None]] = {group: {} for group in self.groups}
+        self._unconfirmed_tenants: dict[int, dict[int, None]] = {group: {} for group in self.groups}
         """For each group, the tenants whose latest share the group has not confirmed yet, oldest first."""
         self._pending_deletions: dict[int, dict[int, None]] = {group: {} for group in self.groups}
         """For each group, the deleted tenants whose deletion the group has not confirmed yet. Nothing else is kept
         about these tenants."""
-        self.filling: set[int] = set()
+        self.groups_awaiting_slots: set[int] = set()
         """The groups that await their first slot. They get shares before they have any demand."""
-        self.drained: set[int] = set()
+        self.drained_groups: set[int] = set()
         """The groups that have given up all their slots. They still need a share of the sessions."""
         for tenant, quotas in tenants.items():
             self.set_quotas(tenant, quotas)
             for group, share in self._shares[tenant].items():
-                share.reported = share.version
-                del self._unreported[group][tenant]
+                share.confirmed_version = share.version
+                del self._unconfirmed_tenants[group][tenant]
 
     # Updates and queries.
 
@@ -109,17 +109,19 @@ class QuotaShares:
         """Add a tenant or change its quotas. Lowering a quota does not revoke anything that is in use."""
         previous, self._quotas[tenant] = self._quotas.get(tenant), quotas
         if previous is None:
-            self._next_number = max(self._next_number, tenant + 1)
-            shares = self._shares[tenant] = {group: Share(NOTHING) for group in self.groups}
+            self._next_tenant_number = max(self._next_tenant_number, tenant + 1)
+            shares = self._shares[tenant] = {group: Share(ZERO_AMOUNTS) for group in self.groups}
             for resource, total in enumerate(_totals(quotas)):
                 eligible = self._eligible_shares(shares, resource)
                 for share, amount in zip(eligible, even_split(total, len(eligible)), strict=True):
                     share.target[resource] = share.reserved[resource] = amount
             for group in self.groups:
-                self._unreported[group][tenant] = None
+                self._unconfirmed_tenants[group][tenant] = None
         elif previous != quotas:
             self._rebalance(
-                tenant, new_limits=_limits(previous) != _limits(quotas), new_totals=_totals(previous) != _totals(quotas)
+                tenant,
+                limits_changed=_per_request_limits(previous) != _per_request_limits(quotas),
+                totals_changed=_totals(previous) != _totals(quotas),
             )
 
     def remove(self, tenant: int) -> None:
@@ -128,7 +130,7 @@ class QuotaShares:
         if self._quotas.pop(tenant, None) is not None:
             del self._shares[tenant]
             for group in self.groups:
-                self._unreported[group].pop(tenant, None)
+                self._unconfirmed_tenants[group].pop(tenant, None)
                 self._pending_deletions[group][tenant] = None
 
     def report(self, report: Report, level: int = 1) -> None:
@@ -138,14 +140,20 @@ class QuotaShares:
             if share is None:
                 self._track_deletion(report.group, usage)
             elif usage.version <= share.version:
-                confirms = share.reported < usage.version == share.version
-                is_hardened = level >= HARDENED
-                is_steady = is_hardened and _is_same_usage(share, usage)
+                confirms = share.confirmed_version < usage.version == share.version
+                is_hardened = level >= HARDENED_LEVEL
+                is_usage_unchanged = is_hardened and _is_same_usage(share, usage)
                 self._record_usage(share, report.group, usage)
                 redistribute = confirms and (
-                    report.group in self.drained or self._is_starving(usage.tenant, self.filling)
+                    report.group in self.drained_groups
+                    or self._is_below_ideal_share(usage.tenant, self.groups_awaiting_slots)
                 )
-                self._rebalance(usage.tenant, new_totals=redistribute, floors=is_hardened, is_steady=is_steady)
+                self._rebalance(
+                    usage.tenant,
+                    totals_changed=redistribute,
+                    use_floors=is_hardened,
+                    is_usage_unchanged=is_usage_unchanged,
+                )
 
     def _track_deletion(self, group: int, usage: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
@@ -161,14 +169,14 @@ class QuotaShares:
             self._pending_deletions[group][usage.tenant] = None
 
     def _is_deleted(self, group: int, tenant: int) -> bool:
-        return group in self._pending_deletions and tenant not in self._quotas and 0 < tenant < self._next_number
+        return group in self._pending_deletions and tenant not in self._quotas and 0 < tenant < self._next_tenant_number
 
     def _record_usage(self, share: Share, group: int, usage: Usage) -> None:
-        share.used, share.wanted = list(usage.used), list(usage.wanted)
+        share.used, share.unmet_demand = list(usage.used), list(usage.wanted)
         if usage.version < share.version:
             return
-        share.reported = share.version
-        self._unreported[group].pop(usage.tenant, None)
+        share.confirmed_version = share.version
+        self._unconfirmed_tenants[group].pop(usage.tenant, None)
         # Since this report, the group has used at most the greater of its reported usage and its target. An older
         # report of the same version cannot raise a reservation that a newer report has lowered.
         share.reserved = [
@@ -176,12 +184,12 @@ class QuotaShares:
             for reserved, target, used in zip(share.reserved, share.target, share.used, strict=True)
         ]
 
-    def unreported(self, group: int) -> Iterator[QuotaShare]:
+    def unconfirmed_shares(self, group: int) -> Iterator[QuotaShare]:
         """Yield the quota shares that the group has not confirmed yet."""
-        for tenant in self._unreported.get(group, ()):
+        for tenant in self._unconfirmed_tenants.get(group, ()):
             yield self.quota_share(tenant, group)
         for tenant in self._pending_deletions.get(group, ()):
-            yield QuotaShare(tenant, DELETED_VERSION, *NOTHING, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
+            yield QuotaShare(tenant, DELETED_VERSION, *ZERO_AMOUNTS, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
 
     def quota_share(self, tenant: int, group: int) -> QuotaShare:
         share, quotas = self._shares[tenant][group], self._quotas[tenant]
@@ -206,7 +214,7 @@ class QuotaShares:
             )
         if usage.version > share.version:
             return False
-        return not _is_same_usage(share, usage) or share.reported < usage.version == share.version
+        return not _is_same_usage(share, usage) or share.confirmed_version < usage.version == share.version
 
     # Groups that gain and lose slots.
 
@@ -216,30 +224,34 @@ class QuotaShares:
         A group whose role has changed gets a new version of each share. Its confirmation starts the redistribution, so
         that work is spread over many log entries.
         """
-        changed = (filling - self.filling) | (drained - self.drained)
-        self.filling, self.drained = filling, drained
+        changed = (filling - self.groups_awaiting_slots) | (drained - self.drained_groups)
+        self.groups_awaiting_slots, self.drained_groups = filling, drained
         for group in sorted(changed):
-            if group not in self._unreported:
+            if group not in self._unconfirmed_tenants:
                 self.groups = (*self.groups, group)
-                self._unreported[group], self._pending_deletions[group] = {}, {}
+                self._unconfirmed_tenants[group], self._pending_deletions[group] = {}, {}
             for tenant, shares in self._shares.items():
                 if group in shares:
                     shares[group].version += 1
                 else:
-                    shares[group] = Share(NOTHING)
+                    shares[group] = Share(ZERO_AMOUNTS)
                 if group in drained:
-                    shares[group].target[:_SESSIONS] = NOTHING[:_SESSIONS]
-                self._unreported[group][tenant] = None
+                    shares[group].target[:_SESSIONS] = ZERO_AMOUNTS[:_SESSIONS]
+                self._unconfirmed_tenants[group][tenant] = None
 
     def has_initial_shares(self, group: int) -> bool:
         """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due.
 
         Of the shares that other groups have yet to confirm, only the oldest are examined.
         """
-        pending = {tenant for tenants in self._unreported.values() for tenant in islice(tenants, _EXAMINED_MAX)}
-        return not self._unreported[group] and not any(self._is_starving(tenant, [group]) for tenant in pending)
+        pending = {
+            tenant for tenants in self._unconfirmed_tenants.values() for tenant in islice(tenants, _EXAMINED_MAX)
+        }
+        return not self._unconfirmed_tenants[group] and not any(
+            self._is_below_ideal_share(tenant, [group]) for tenant in pending
+        )
 
-    def _is_starving(self, tenant: int, groups: Collection[int]) -> bool:
+    def _is_below_ideal_share(self, tenant: int, groups: Collection[int]) -> bool:
         """Return whether one of these groups has less than three quarters of its ideal share of a resource."""
         shares = self._shares[tenant]
         for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
@@ -252,9 +264,9 @@ class QuotaShares:
 
     def _eligible_shares(self, shares: Mapping[int, Share], resource: int) -> list[Share]:
         """Return the shares of the groups that can use a resource."""
-        return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained]
+        return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained_groups]
 
-    def shift(self, move: int, source: int, target: int, held: Mapping[int, int]) -> None:
+    def transfer_moved_quota(self, move: int, source: int, target: int, held: Mapping[int, int]) -> None:
         """Move the shares of marks and keys that have moved. The two groups have already shifted theirs.
 
         Both get new versions: a delayed ALLOT may have undone the target's shift, and the source ignores all versions
@@ -271,7 +283,7 @@ class QuotaShares:
                 to_amounts[_HELD] += amount
             for group, share in ((source, from_share), (target, to_share)):
                 share.version = max(share.version + 1, version_after_move(move))
-                self._unreported[group][tenant] = None
+                self._unconfirmed_tenants[group][tenant] = None
 
     # Rebalancing.
 
@@ -279,28 +291,33 @@ class QuotaShares:
         self,
         tenant: int,
         *,
-        new_limits: bool = False,
-        new_totals: bool = False,
-        floors: bool = False,
-        is_steady: bool = False,
+        limits_changed: bool = False,
+        totals_changed: bool = False,
+        use_floors: bool = False,
+        is_usage_unchanged: bool = False,
     ) -> None:
         """Move a tenant's shares to the groups that need them.
 
-        ``new_limits`` means that a per-request limit has changed, so every group needs a new version. ``new_totals``
-        means that a total or the groups that share it have changed. ``floors`` applies :func:`_with_floors`.
-        ``is_steady`` means that no usage has changed.
+        ``limits_changed`` means that a per-request limit has changed, so every group needs a new version.
+        ``totals_changed`` means that a total or the groups that share it have changed. ``use_floors`` applies
+        :func:`_with_floors`. ``is_usage_unchanged`` means that no usage has changed.
         """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         old_targets = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            in_drained = sum(shares[group].reserved[resource] for group in self.drained if resource != _SESSIONS)
+            in_drained = sum(shares[group].reserved[resource] for group in self.drained_groups if resource != _SESSIONS)
             _rebalance_resource(
-                self._eligible_shares(shares, resource), resource, total - in_drained, new_totals, floors, is_steady
+                self._eligible_shares(shares, resource),
+                resource,
+                total - in_drained,
+                totals_changed,
+                use_floors,
+                is_usage_unchanged,
             )
         for group, share in shares.items():
-            if new_limits or share.target != old_targets[group]:
+            if limits_changed or share.target != old_targets[group]:
                 share.version += 1
-                self._unreported[group][tenant] = None
+                self._unconfirmed_tenants[group][tenant] = None
 
     # Snapshots.
 
@@ -311,16 +328,16 @@ class QuotaShares:
                 tenant=tenant,
                 group=group,
                 version=share.version,
-                reported=share.reported,
+                reported=share.confirmed_version,
                 target=_amounts(share.target),
                 reserved=_amounts(share.reserved),
                 used=_amounts(share.used),
-                wanted=_amounts(share.wanted),
+                wanted=_amounts(share.unmet_demand),
             )
             for tenant, shares in sorted(self._shares.items())
             for group, share in sorted(shares.items())
         ]
-        nothing = (NOTHING, NOTHING, NOTHING, NOTHING)
+        nothing = (ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS)
         return rows + [ShareRow(tenant, group, DELETED_VERSION, 0, *nothing) for tenant, group in deletions]
 
     @classmethod
@@ -339,11 +356,11 @@ class QuotaShares:
                 raise ValueError(f"a share of tenant {row.tenant} in group {row.group} is invalid or appears twice")
             missing.remove((row.tenant, row.group))
             share = state._shares[row.tenant][row.group]
-            share.version, share.reported = row.version, row.reported
+            share.version, share.confirmed_version = row.version, row.reported
             share.target, share.reserved = list(row.target), list(row.reserved)
-            share.used, share.wanted = list(row.used), list(row.wanted)
-            if share.reported < share.version:
-                state._unreported[row.group][row.tenant] = None
+            share.used, share.unmet_demand = list(row.used), list(row.wanted)
+            if share.confirmed_version < share.version:
+                state._unconfirmed_tenants[row.group][row.tenant] = None
         if missing:
             raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(missing)[:3]}")
         return state
@@ -359,11 +376,11 @@ def version_after_move(move: int) -> int:
 
 
 def _is_same_usage(share: Share, usage: Usage) -> bool:
-    return tuple(share.used) == usage.used and tuple(share.wanted) == usage.wanted
+    return tuple(share.used) == usage.used and tuple(share.unmet_demand) == usage.wanted
 
 
 def _rebalance_resource(
-    shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool, is_steady: bool
+    shares: list[Share], resource: int, total: int, totals_changed: bool, use_floors: bool, is_usage_unchanged: bool
 ) -> None:
     """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
     has reserved."""
@@ -374,13 +391,13 @@ def _rebalance_resource(
             share.target[resource] = 0
         return
     running_low = [_is_running_low(share, resource) for share in shares]
-    if not (new_totals or any(running_low)):
+    if not (totals_changed or any(running_low)):
         return
     ideal = _ideal_split(shares, resource, total, running_low)
-    if floors:
-        ideal = _with_floors(ideal, [share.used[resource] + share.wanted[resource] for share in shares], total)
+    if use_floors:
+        ideal = _with_floors(ideal, [share.used[resource] + share.unmet_demand[resource] for share in shares], total)
     to_raise = [
-        new_totals or (wants_more and _is_worth_raising(share, resource, ideal_amount))
+        totals_changed or (wants_more and _is_worth_raising(share, resource, ideal_amount))
         for share, ideal_amount, wants_more in zip(shares, ideal, running_low, strict=True)
     ]
     shortfall = sum(
@@ -390,10 +407,10 @@ def _rebalance_resource(
     )
     # A group may be short only because its share was lowered. If that alone could lower another share, two groups
     # would take the spare quota from each other for ever.
-    may_lower = new_totals or not is_steady or any(share.wanted[resource] for share in shares)
+    may_lower = totals_changed or not is_usage_unchanged or any(share.unmet_demand[resource] for share in shares)
     for share, ideal_amount, wants_more in zip(shares, ideal, to_raise, strict=True):
         target, reserved = share.target[resource], share.reserved[resource]
-        if share.reported < share.version and not new_totals:
+        if share.confirmed_version < share.version and not totals_changed:
             # Wait for the group to confirm its last change. Otherwise its reports might never match the latest version.
             continue
         if ideal_amount < target and shortfall > free and may_lower:
@@ -407,7 +424,7 @@ def _rebalance_resource(
 
 def _is_running_low(share: Share, resource: int) -> bool:
     """Return whether the group recently rejected requests or has nearly used up its share."""
-    return share.wanted[resource] > 0 or is_nearly_used(share.used[resource], share.target[resource])
+    return share.unmet_demand[resource] > 0 or is_nearly_used(share.used[resource], share.target[resource])
 
 
 def is_nearly_used(used: int, target: int) -> bool:
@@ -419,18 +436,18 @@ def _is_worth_raising(share: Share, resource: int, ideal_amount: int) -> bool:
     """Return whether a share is worth raising. Small increases are skipped unless requests were rejected, because each
     move of quota costs an entry in three Raft logs."""
     target = share.target[resource]
-    return ideal_amount > target and (share.wanted[resource] > 0 or ideal_amount - target > target // 8)
+    return ideal_amount > target and (share.unmet_demand[resource] > 0 or ideal_amount - target > target // 8)
 
 
 def _ideal_split(shares: list[Share], resource: int, total: int, running_low: list[bool]) -> list[int]:
     """Split the total by demand. Half of the surplus goes to the groups that are running out of quota, because their
     demand may keep growing."""
     used = [share.used[resource] for share in shares]
-    demands = [share.used[resource] + share.wanted[resource] for share in shares]
+    demands = [share.used[resource] + share.unmet_demand[resource] for share in shares]
     spare = total - sum(demands)
     if spare < 0:
         allotted = max_min_fair(total, used)
-        rest = max_min_fair(total - sum(allotted), [share.wanted[resource] for share in shares])
+        rest = max_min_fair(total - sum(allotted), [share.unmet_demand[resource] for share in shares])
         return [one + other for one, other in zip(allotted, rest, strict=True)]
     growing = [index for index in range(len(shares)) if running_low[index]] or list(range(len(shares)))
     even_part = spare // 2
@@ -487,7 +504,7 @@ def _totals(quotas: Quotas) -> Amounts:
     return (quotas.held, quotas.waiters, quotas.sessions)
 
 
-def _limits(quotas: Quotas) -> Amounts:
+def _per_request_limits(quotas: Quotas) -> Amounts:
     """Return the limits that are the same in every group."""
     return (quotas.waiters_per_lock, quotas.ttl_ms, quotas.metadata_bytes)
 

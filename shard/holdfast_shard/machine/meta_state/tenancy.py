@@ -37,7 +37,7 @@ from holdfast.protocol.changes import (
 )
 from holdfast.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast.protocol.frames import decoder
-from holdfast.protocol.levels import HARDENED, REVOKING
+from holdfast.protocol.levels import HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -60,7 +60,7 @@ from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYT
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
 from ._key_expiries import KeyExpiries, requested_end_ms
-from .audit import Audit, AuditEntry, Retention, View, describe_key, describe_tenant
+from .audit import Audit, AuditEntry, AuditFields, Retention, describe_key, describe_tenant
 from .layout import LayoutState
 from .text_rules import TextRules, quoted
 
@@ -92,7 +92,7 @@ def check_text(
     size = len(text.encode())
     if size <= bytes_max and rules.is_label(text, stored=stored):
         return
-    if rules.level < HARDENED:
+    if rules.level < HARDENED_LEVEL:
         raise InvalidArgument(f"{label} is printable text of at most {bytes_max} bytes")
     if size > bytes_max:
         raise InvalidArgument(f"{label} must have at most {bytes_max} bytes as UTF-8, got {size}")
@@ -130,7 +130,7 @@ def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = F
 
 
 replace = msgspec.structs.replace
-ID_SHOWN: Final = 64
+ID_CHARS_SHOWN_MAX: Final = 64
 """The maximum number of characters of an unknown name that are quoted in an error message. The limit exists because
 callers can send any string."""
 
@@ -198,8 +198,8 @@ class Tenancy:
         self._extra_key_count = 0
         """The total number of API keys, not counting each tenant's first key."""
         self._has_changed = False
-        self._by_id: dict[str, int] = {}
-        self._by_key: dict[str, int] = {}
+        self._tenant_by_id: dict[str, int] = {}
+        self._tenant_by_key: dict[str, int] = {}
         self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
             CreateTenant: self._create_tenant,
             SetTenant: self._set_tenant,
@@ -221,15 +221,15 @@ class Tenancy:
     def upgrade_level(self) -> None:
         """Upgrade the state to level 2. Each tenant's audit records are numbered on from the numbers that the tenant
         has already seen."""
-        self._level = REVOKING
-        self.audit = Audit(REVOKING, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
+        self._level = REVOKING_LEVEL
+        self.audit = Audit(REVOKING_LEVEL, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
         responses, self._answers = self._answers, {}
         self._retention = _new_response_retention()
         for change_id, (_, response) in responses.items():
             self._store_response(change_id, response.tenant, response)
 
     def ids(self) -> dict[int, str]:
-        return {tenant_number: tenant_id for tenant_id, tenant_number in self._by_id.items()}
+        return {tenant_number: tenant_id for tenant_id, tenant_number in self._tenant_by_id.items()}
 
     # Applying changes.
 
@@ -259,7 +259,7 @@ class Tenancy:
 
     def _required_version(self, tenant_number: int, version: int) -> int:
         """Return the version of the cluster record that a router needs in order to show the result of the change."""
-        if self._level >= REVOKING:
+        if self._level >= REVOKING_LEVEL:
             return version if self._has_changed else version - 1
         tenant = self.tenants.get(tenant_number)
         version_if_deleted = version if self._has_changed else 0
@@ -268,9 +268,9 @@ class Tenancy:
     def _charged_tenant(self, change: Change) -> int:
         """Return the tenant whose retention limit the response counts against. At level 1 all tenants share one
         limit."""
-        if self._level < REVOKING:
+        if self._level < REVOKING_LEVEL:
             return 0
-        actor_tenant = self._by_key.get(change.key)
+        actor_tenant = self._tenant_by_key.get(change.key)
         if actor_tenant is None and isinstance(change.action, Note):
             return change.action.tenant
         return -1 if actor_tenant is None else actor_tenant
@@ -285,7 +285,7 @@ class Tenancy:
         """Apply a change and return the number of the affected tenant. All checks run before any state is modified."""
         action = change.action
         tenant_number = self._affected_tenant(change)
-        actor_tenant = self._by_key.get(change.key, -1)
+        actor_tenant = self._tenant_by_key.get(change.key, -1)
         actor_tenant_id = self.tenants[actor_tenant].id if actor_tenant in self.tenants else ""
         context = _Context(change, version, self._authorize(change, tenant_number), actor_tenant, actor_tenant_id)
         if isinstance(action, ClusterAction):
@@ -310,18 +310,18 @@ class Tenancy:
             return OPERATOR
         if isinstance(action, RotateKey | RevokeKey):
             key = action.old if isinstance(action, RotateKey) else action.key
-            tenant_number = self._by_key.get(key)
+            tenant_number = self._tenant_by_key.get(key)
             if tenant_number is None or not self._may_see(change, tenant_number):
-                raise NotFound(f"there is no key {key[:ID_SHOWN]}")
+                raise NotFound(f"there is no key {key[:ID_CHARS_SHOWN_MAX]}")
             return tenant_number
-        tenant_number = self._by_id.get(action.tenant)
+        tenant_number = self._tenant_by_id.get(action.tenant)
         if tenant_number is None or not self._may_see(change, tenant_number):
-            raise NotFound(f"there is no tenant {action.tenant[:ID_SHOWN]}")
+            raise NotFound(f"there is no tenant {action.tenant[:ID_CHARS_SHOWN_MAX]}")
         return tenant_number
 
     def _may_see(self, change: Change, tenant_number: int) -> bool:
         """Return whether the actor may know that the tenant exists. Only the operator may see other tenants."""
-        return self._by_key.get(change.key) in (OPERATOR, tenant_number)
+        return self._tenant_by_key.get(change.key) in (OPERATOR, tenant_number)
 
     def _authorize(self, change: Change, tenant_number: int) -> ApiKey | None:
         """Check the actor's permission and return its key.
@@ -330,7 +330,7 @@ class Tenancy:
         with that key.
         """
         action = change.action
-        actor_tenant = self._by_key.get(change.key)
+        actor_tenant = self._tenant_by_key.get(change.key)
         if isinstance(action, Note) and action.outcome:
             return None if actor_tenant is None else self._get_key(actor_tenant, change.key)
         if actor_tenant is None:
@@ -353,7 +353,7 @@ class Tenancy:
         check_plan(action.plan, self.rules)
         check_weight(action.weight)
         check_quotas(action.quotas)
-        if action.id in self._by_id:
+        if action.id in self._tenant_by_id:
             raise Conflict(f"tenant {action.id} exists already")
         if len(self.tenants) >= TENANTS_MAX:
             raise Conflict(f"there are {TENANTS_MAX} tenants already: delete one that is not used")
@@ -373,7 +373,7 @@ class Tenancy:
             keys=keys,
             created_ms=now,
             changed_ms=now,
-            version=context.version if self._level < REVOKING else 1,
+            version=context.version if self._level < REVOKING_LEVEL else 1,
         )
         self.next_number += 1
         self.audit.tenant_seqs[tenant_number] = 0
@@ -384,7 +384,7 @@ class Tenancy:
         assert tenant is not None
         unknown = action.quotas.keys() - set(tenant.quotas.__struct_fields__)
         if unknown:
-            raise InvalidArgument(f"there is no quota {min(unknown)[:ID_SHOWN]}")
+            raise InvalidArgument(f"there is no quota {min(unknown)[:ID_CHARS_SHOWN_MAX]}")
         after = replace(
             tenant,
             display=tenant.display if action.display is None else action.display,
@@ -427,7 +427,7 @@ class Tenancy:
         check_key_durations(expires_in_ms)
         self._check_new_key(key)
         self._check_prefix(context.key, key.prefix)
-        dropped = self._find_room(tenant, now_ms)
+        dropped = self._keys_to_evict(tenant, now_ms)
         if tenant.number == OPERATOR and (key.role == KeyRole.LOCKS or key.prefix):
             raise InvalidArgument("the operator's keys take no locks: their role is admin or read, without a prefix")
         expiry = KeyExpiry(requested_end_ms(expires_in_ms, now_ms, self._lifetime_limit_ms(tenant, context)))
@@ -456,7 +456,7 @@ class Tenancy:
             keys = tuple(new if key.id == old.id else key for key in tenant.keys)
             self._set_keys(tenant, keys, {new.id: KeyExpiry(end_ms)}, context)
         else:
-            dropped = self._find_room(tenant, now_ms)
+            dropped = self._keys_to_evict(tenant, now_ms)
             expiries = {old.id: overlap, new.id: KeyExpiry(end_ms, origin=overlap.origin or old.id)}
             self._set_keys(tenant, (*tenant.keys, new), expiries, context)
             self._drop_keys(dropped, context)
@@ -474,15 +474,15 @@ class Tenancy:
         self._append_audit(context, tenant.number, f"key {old.id}", before, {})
 
     def _record_note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
-        after: View = {"outcome": action.outcome} if action.outcome else {}
-        before: View = {**action.before}
+        after: AuditFields = {"outcome": action.outcome} if action.outcome else {}
+        before: AuditFields = {**action.before}
         self._append_audit(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)
 
     # Helpers.
 
     def _check_new_key(self, key: ApiKey, *, stored: bool = False) -> None:
         check_key(key, self.rules, stored=stored)
-        if key.id in self._by_key:
+        if key.id in self._tenant_by_key:
             raise Conflict("this key id is taken: make another key")
 
     def _set_keys(
@@ -500,10 +500,10 @@ class Tenancy:
     def _drop_keys(self, ids: list[str], context: _Context) -> None:
         """Remove keys that belong to one tenant."""
         if ids:
-            owner = self.tenants[self._by_key[ids[0]]]
+            owner = self.tenants[self._tenant_by_key[ids[0]]]
             self._set_keys(owner, tuple(key for key in owner.keys if key.id not in ids), {}, context)
 
-    def _view_of_key(self, key: ApiKey) -> View:
+    def _view_of_key(self, key: ApiKey) -> AuditFields:
         expires_ms = self.expiries[key.id].expires_ms
         return describe_key(key) if expires_ms is None else {**describe_key(key), "expires_ms": expires_ms}
 
@@ -514,7 +514,7 @@ class Tenancy:
         """
         return self.expiries[context.change.key].lifetime_end_ms if context.actor_tenant == tenant.number else None
 
-    def _find_room(self, tenant: Tenant, now_ms: int) -> list[str]:
+    def _keys_to_evict(self, tenant: Tenant, now_ms: int) -> list[str]:
         """Return the expired keys to drop when the tenant gets another key, or raise if valid keys leave no room.
 
         Replaced keys always go. Others go only at a limit, because their owner may yet want to rotate them.
@@ -527,7 +527,7 @@ class Tenancy:
         except Conflict:
             expired = expiries.longest_expired(own, now_ms)
             if expired is None and len(own) < KEYS_PER_TENANT_MAX:
-                counted = (key for key in expiries if len(self.tenants[self._by_key[key]].keys) > 1)
+                counted = (key for key in expiries if len(self.tenants[self._tenant_by_key[key]].keys) > 1)
                 expired = expiries.longest_expired(counted, now_ms)
             if expired is None:
                 raise
@@ -555,7 +555,7 @@ class Tenancy:
         )
 
     def _with_new_version(self, tenant: Tenant, context: _Context) -> Tenant:
-        version = context.version if self._level < REVOKING else tenant.version + 1
+        version = context.version if self._level < REVOKING_LEVEL else tenant.version + 1
         return replace(tenant, version=version, changed_ms=context.change.when_ms)
 
     def _put(self, tenant: Tenant) -> None:
@@ -564,23 +564,23 @@ class Tenancy:
             self._remove(before)
         self._has_changed = True
         self.tenants[tenant.number] = tenant
-        self._by_id[tenant.id] = tenant.number
+        self._tenant_by_id[tenant.id] = tenant.number
         self._extra_key_count += max(len(tenant.keys) - 1, 0)
         for key in tenant.keys:
-            self._by_key[key.id] = tenant.number
+            self._tenant_by_key[key.id] = tenant.number
 
     def _remove(self, tenant: Tenant) -> None:
         self._has_changed = True
-        del self.tenants[tenant.number], self._by_id[tenant.id]
+        del self.tenants[tenant.number], self._tenant_by_id[tenant.id]
         self._extra_key_count -= max(len(tenant.keys) - 1, 0)
         for key in tenant.keys:
-            del self._by_key[key.id]
+            del self._tenant_by_key[key.id]
 
     def _get_key(self, tenant_number: int, key_id: str) -> ApiKey:
         return next(api_key for api_key in self.tenants[tenant_number].keys if api_key.id == key_id)
 
     def _append_audit(
-        self, context: _Context, tenant: int, target: str, before: View, after: View, action: str = ""
+        self, context: _Context, tenant: int, target: str, before: AuditFields, after: AuditFields, action: str = ""
     ) -> None:
         change = context.change
         self.audit.append(
@@ -606,7 +606,7 @@ class Tenancy:
         """Return the current state as lazily built snapshot rows. Each row is a tag followed by its fields."""
         head = (0, self.next_number, self.audit.seq)
         tenants, tail, responses = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
-        if self._level < REVOKING:
+        if self._level < REVOKING_LEVEL:
             return chain(
                 [head],
                 ((1, tenant) for tenant in tenants),
@@ -646,7 +646,7 @@ class Tenancy:
         if head is None:
             raise ValueError("the row with the tenant and audit counters is missing")
         tenancy = cls([row.tenant for row in tenants], level, python)
-        if not expiries.keys() <= tenancy._by_key.keys():
+        if not expiries.keys() <= tenancy._tenant_by_key.keys():
             raise ValueError("an expiry belongs to no API key")
         tenancy.next_number, tenancy.expiries = head.next_number, expiries
         entries = [AuditEntry(row.record, row.number or row.record.seq) for row in records]

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.protocol.levels import HARDENED, NEWEST
+from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST
 from holdfast.protocol.names import has_control_character
-from holdfast.protocol.text.characters import decimal_in, is_version_dependent, printable_in
+from holdfast.protocol.text.characters import is_version_dependent, pythons_where_decimal, pythons_where_printable
 
 
 class PythonUnknown(Exception):
@@ -35,16 +35,16 @@ class TextRules:
         ``stored`` means that the state already contains this label, which proves that the Python version that first
         applied it accepted it.
         """
-        if self.level >= HARDENED:
+        if self.level >= HARDENED_LEVEL:
             return not has_control_character(text)
-        versions = printable_in(text)
+        versions = pythons_where_printable(text)
         return bool(versions) if stored and self.python is None else self._is_accepted(text, versions)
 
     def is_port(self, text: str) -> bool:
         """Return whether ``text`` consists of digits. May raise :class:`PythonUnknown`."""
-        if self.level >= HARDENED:
+        if self.level >= HARDENED_LEVEL:
             return bool(text) and all("0" <= character <= "9" for character in text)
-        return self._is_accepted(text, decimal_in(text))
+        return self._is_accepted(text, pythons_where_decimal(text))
 
     def _is_accepted(self, text: str, versions: tuple[str, ...]) -> bool:
         if not is_version_dependent(versions):

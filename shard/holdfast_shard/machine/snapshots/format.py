@@ -19,7 +19,7 @@ from holdfast_shard.machine.records import NEVER_RESTORED, LogPosition, NewerRel
 from holdfast_shard.machine.table.rows import (
     Answer,
 )
-from holdfast_shard.machine.table.work import Span, Task
+from holdfast_shard.machine.table.work import ArrivalRange, Task
 
 VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
@@ -71,7 +71,7 @@ class UnfreedRow(Row):
     """A reference to an item that has ended but is not freed yet.
 
     The item is the lease if ``name`` is empty, and otherwise the lease's hold (by token) or waiter (by seq) for that
-    name. With ``POOL_SLOT`` it is the lease's waiting claim. The pool's name is omitted because it can be long.
+    name. With ``CLAIM_POOL_SLOT`` it is the lease's waiting claim. The pool's name is omitted because it can be long.
     """
 
     tenant: int
@@ -91,7 +91,7 @@ class GlobalsRow(Row):
     """The ended items that are still to be freed. From level 5 on this list is empty, because the items are stored in
     chunks of their own."""
     # From level 5 on:
-    deferred: list[tuple[int, list[tuple[Task, Span]]]] = []
+    deferred: list[tuple[int, list[tuple[Task, ArrivalRange]]]] = []
 
 
 class SessionRow(Row):

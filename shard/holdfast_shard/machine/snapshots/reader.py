@@ -17,10 +17,10 @@ from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
     CACHE,
+    CLAIM_POOL_SLOT,
     EXCLUSIVE,
-    KEY_OWNER,
-    KEY_SHIFT,
-    POOL_SLOT,
+    KEY_TYPE_SHIFT,
+    REDIS_KEY_CLIENT,
     SEEN_BY_RETRY,
     Client,
     DelegatedHold,
@@ -192,17 +192,19 @@ class _SnapshotReader:
 
     def _fill_indexes(self) -> Iterator[None]:
         for hold in sorted(self._delegated, key=token_of):
-            hold.lock.tenant.delegated[hold] = None
-        runs = (sorted(self._arrival_runs.pop(run), key=attrgetter("order")) for run in sorted(self._arrival_runs))
+            hold.lock.tenant.delegated_holds[hold] = None
+        runs = (sorted(self._arrival_runs.pop(run), key=attrgetter("arrival")) for run in sorted(self._arrival_runs))
         for item in chain.from_iterable(runs):
             if isinstance(item, Mark):
-                self._lock_table.index_offer(item, item.order)
+                self._lock_table.index_offer(item, item.arrival)
             else:
-                item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE, isinstance(item, Waiter))
+                item.lock.tenant.tree.add(
+                    item.lock.name, item.arrival, item.mode == EXCLUSIVE, isinstance(item, Waiter)
+                )
             yield
 
     def _load_account(self, row: TenantRow) -> None:
-        account = self._lock_table.tenant(row.quota_share.tenant).account
+        account = self._lock_table.tenant(row.quota_share.tenant).stats
         if row.totals is not None:
             account.restore(row.totals, self._lock_table.clock)
         if row.failures is not None:
@@ -213,39 +215,44 @@ class _SnapshotReader:
     def _load_globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.last_freed_tenant, lock_table.stamped_at = row.head.served, row.head.lifted_ms
-        lock_table.restored, lock_table.moves = row.head.restored, self._moves
+        lock_table.restore_guards, lock_table.moves = row.head.restored, self._moves
         for saved in row.tenants:
             tenant = lock_table.tenant(saved.quota_share.tenant)
-            tenant.allot(saved.quota_share)
+            tenant.set_quota_share(saved.quota_share)
             tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
-            tenant.last_order, tenant.forgotten_ms = saved.last_order, saved.forgotten_ms
+            tenant.last_arrival, tenant.registration_floor_ms = saved.last_order, saved.forgotten_ms
             if tenant.is_deleted:
                 lock_table.schedule_removal(tenant, saved.seen)
         for number, tasks in row.deferred:
-            lock_table.work.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
+            lock_table.work_budget.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
 
     def _load_client(self, row: ClientRow) -> None:
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
-        client.watermark, client.nonce, client.chosen_ms = row.watermark, row.nonce, row.chosen_ms
+        client.watermark, client.nonce, client.registration_ms = row.watermark, row.nonce, row.chosen_ms
         client.answers = dict(row.answers)
         client.process, client.processes = row.process, dict(row.processes) or None
-        client.ended = {number: (when, reason, text) for number, when, reason, text in row.ended}
+        client.end_reasons = {number: (when, reason, text) for number, when, reason, text in row.ended}
         self._lock_table.put_client(client)
 
     def _load_session(self, row: SessionRow) -> None:
         client = self._get_client(row.tenant, row.client)
         lease = Session(client, row.number, row.session, row.ttl, row.deadline)
-        lease.change, lease.end_reason, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
-        lease.metadata, lease.lost = row.metadata, row.lost
-        lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
+        lease.change_number, lease.end_reason, lease.revoke_reason, lease.text = (
+            row.change,
+            row.dead,
+            row.revoked,
+            row.text,
+        )
+        lease.metadata, lease.lost_holds = row.metadata, row.lost
+        lease.last_pruned_change, lease.incarnation = row.forgotten, row.incarnation
         lease.notes, lease.is_announced, lease.process = row.notes, row.is_announced, row.process
         client.leases[lease.number] = lease
         if not lease.end_reason:
             self._lock_table.put_session(lease)
 
     def _get_client(self, tenant: int, number: int) -> Client:
-        if number == KEY_OWNER:
-            return self._lock_table.tenants[tenant].key_owner()
+        if number == REDIS_KEY_CLIENT:
+            return self._lock_table.tenants[tenant].redis_key_client()
         client = self._lock_table.client(tenant, number)
         if client is None:
             raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")
@@ -257,7 +264,7 @@ class _SnapshotReader:
             return client.leases[row.number]
         deadline, change, dead = row.plain
         lease = client.leases[row.number] = Lease(client, row.number, deadline)
-        lease.change, lease.end_reason = change, dead
+        lease.change_number, lease.end_reason = change, dead
         if not dead:
             client.tenant.timers.add(lease, deadline)
         return lease
@@ -265,24 +272,28 @@ class _SnapshotReader:
     def _load_lock(self, slot: int, row: LockRow) -> None:
         lock_table = self._lock_table
         tenant = lock_table.tenant(row.tenant)
-        lock = lock_table.pool(tenant, row.name) if slot == POOL_SLOT else lock_table.row(tenant, slot, row.name)
+        lock = (
+            lock_table.ensure_claim_pool(tenant, row.name)
+            if slot == CLAIM_POOL_SLOT
+            else lock_table.ensure_lock(tenant, slot, row.name)
+        )
         for saved in row.marks:
             mark = Mark(lock, saved.kind, saved.value, saved.until)
-            mark.order = saved.order
+            mark.arrival = saved.order
             lock_table.add_mark(mark)
-            if mark.order:
-                self._arrival_runs[mark.order // ORDERS_PER_RUN].append(mark)
+            if mark.arrival:
+                self._arrival_runs[mark.arrival // ORDERS_PER_RUN].append(mark)
         if row.capacity:
             lock.as_semaphore().capacity = row.capacity
         if row.closed_until:
             lock.delay = LockDelay(row.closed_until, row.is_closed or row.closed_until > lock_table.clock)
-        if lock.is_closed:
-            tenant.timers.add(lock, lock.closed_until)
+        if lock.in_lock_delay:
+            tenant.timers.add(lock, lock.delayed_until)
         for hold in row.holders:
             self._load_hold(lock, hold)
         if row.queue:
             lock.queue = OrderedDict()
-            tenant.awaited[lock] = None
+            tenant.awaited_locks[lock] = None
         for waiter in row.queue:
             self._load_waiter(lock, waiter)
 
@@ -298,17 +309,19 @@ class _SnapshotReader:
                 self._delegated.append(hold)
         else:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
-        hold.requested_at, hold.count, hold.metadata = row.asked, row.count, row.metadata
-        hold.lock_delay, hold.grant_kind, hold.request = row.lock_delay, row.why, row.request
-        hold.renewer, hold.caller, hold.order = row.kept, self._intern(row.caller), row.order
-        if hold.order:
-            self._arrival_runs[hold.order // ORDERS_PER_RUN].append(hold)
+        hold.requested_at, hold.acquire_count, hold.metadata = row.asked, row.count, row.metadata
+        hold.lock_delay, hold.grant_kind, hold.request_id = row.lock_delay, row.why, row.request
+        hold.renewer, hold.caller, hold.arrival = row.kept, self._intern(row.caller), row.order
+        if hold.arrival:
+            self._arrival_runs[hold.arrival // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:
             hold.needs_quota = row.counted
-            lock.tenant.account.active_holds += 1
-        hold.flags = (SDK_HELD if row.sdk_held else 0) | (SEEN_BY_RETRY if row.told else 0) | row.key_type << KEY_SHIFT
+            lock.tenant.stats.active_holds += 1
+        hold.flags = (
+            (SDK_HELD if row.sdk_held else 0) | (SEEN_BY_RETRY if row.told else 0) | row.key_type << KEY_TYPE_SHIFT
+        )
         if row.origin is not None and isinstance(lease, Session):
-            self._lock_table.note_origin(lease, hold, row.origin)
+            self._lock_table.record_original_acquire(lease, hold, row.origin)
         lock.add(hold)
         lock.note_request(hold)
         lease.attach(hold)
@@ -327,10 +340,10 @@ class _SnapshotReader:
         waiter = Waiter(lock, lease, row.seq, row.asked, row.until)
         waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
         waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
-        waiter.steals, waiter.is_blocking, waiter.request = row.steals, row.patient, row.request
-        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._intern(row.caller), row.order
-        if waiter.order and lock.slot != POOL_SLOT:
-            self._arrival_runs[waiter.order // ORDERS_PER_RUN].append(waiter)
+        waiter.steals, waiter.is_blocking, waiter.request_id = row.steals, row.patient, row.request
+        waiter.sdk_held, waiter.caller, waiter.arrival = row.sdk_held, self._intern(row.caller), row.order
+        if waiter.arrival and lock.slot != CLAIM_POOL_SLOT:
+            self._arrival_runs[waiter.arrival // ORDERS_PER_RUN].append(waiter)
         if not self._lock_table.has_wait_ended(waiter):
             # Skip ended waiters, so that they do not replace a newer copy of the request that is ahead in the queue.
             lock.note_request(waiter)
@@ -338,7 +351,7 @@ class _SnapshotReader:
         lock.queue[(lease.client.number, waiter.seq)] = waiter
         lease.attach(waiter)
         if (lock.tenant.number, lease.client.number, 0, waiter.seq) not in self._unfreed_keys:
-            lock.tenant.timers.add(waiter, waiter.until)
+            lock.tenant.timers.add(waiter, waiter.deadline)
         if waiter.uses_quota:
             lock.tenant.waiters += 1
         elif isinstance(lease, Session):
@@ -346,11 +359,11 @@ class _SnapshotReader:
 
     def _find_unfreed(self, row: UnfreedRow) -> Lease | Hold | Waiter:
         client = self._get_client(row.tenant, row.client)
-        if row.slot == POOL_SLOT:
+        if row.slot == CLAIM_POOL_SLOT:
             return client.leases[row.lease].waiters()[0]
         if not row.name:
             return client.leases[row.lease]
-        lock = self._lock_table.tables[row.slot][client.tenant.number][row.name]
+        lock = self._lock_table.locks_by_slot[row.slot][client.tenant.number][row.name]
         item: Hold | Waiter | None = None
         if row.token:
             item = lock.find_hold(row.token)

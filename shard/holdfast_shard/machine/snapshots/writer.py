@@ -16,14 +16,14 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import SDK_HELD, encode
-from holdfast.protocol.levels import COORDINATING, HARDENED, REVOKING
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.records import NEVER_RESTORED
 from holdfast_shard.machine.table.client_table import bucket_of
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
-    POOL_SLOT,
+    CLAIM_POOL_SLOT,
     SEEN_BY_RETRY,
     Answer,
     Client,
@@ -109,20 +109,22 @@ class Export:
         self._level = lock_table.level
         """The level when the snapshot started. The table may be upgraded while the snapshot is written."""
         self._buckets: list[dict[tuple[int, int], Client] | None] = [None if b else {} for b in lock_table.clients]
-        self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
+        self._slots: list[dict[int, dict[str, Lock]] | None] = [
+            None if table else {} for table in lock_table.locks_by_slot
+        ]
         """The rows of each slot that have not been written yet, or None if the slot's row references have not been
         copied yet. ``_buckets`` works the same way."""
         self._leases: dict[Client, dict[int, Lease]] = {}
         """The leases of each client whose row has been written. They may include sessions that still have to be
         written."""
-        self._unfreed: list[Lease | Hold | Waiter] = []
+        self._pending_frees: list[Lease | Hold | Waiter] = []
         self._present_at_start: set[Lease | Hold | Waiter] = set()
-        """The items that changed while ``_unfreed`` was being written, and so may have been freed since the snapshot
-        started."""
+        """The items that changed while ``_pending_frees`` was being written, and so may have been freed since the
+        snapshot started."""
         self._chunks = _ChunkEncoder()
         row: _Fields = (head, lock_table.clock, _tenant_rows(lock_table))
-        if self._level >= HARDENED:
-            self._unfreed = _unfreed_items(lock_table)
+        if self._level >= HARDENED_LEVEL:
+            self._pending_frees = _unfreed_items(lock_table)
             row = (*row, [], _deferred_rows(lock_table))
         else:
             row = (*row, _unfreed_rows(lock_table))
@@ -138,7 +140,7 @@ class Export:
         bucket = bucket_of(client.tenant.number, client.number)
         if self._unwritten_clients(bucket).pop((client.tenant.number, client.number), None) is not None:
             row = _client_row(client, list(client.answers.items()))
-            weight = 1 + len(client.answers) + len(client.ended) + len(client.processes or ())
+            weight = 1 + len(client.answers) + len(client.end_reasons) + len(client.processes or ())
             self._chunks.add(CLIENTS, bucket, row, weight)
             if client.leases:
                 self._leases[client] = client.leases.copy()
@@ -149,8 +151,8 @@ class Export:
         if leases is not None and leases.get(session.number) is session:
             del leases[session.number]
             bucket = bucket_of(client.tenant.number, client.number)
-            self._chunks.add(SESSIONS, bucket, _session_row(session, self._level), 1 + len(session.lost))
-            if self._unfreed:
+            self._chunks.add(SESSIONS, bucket, _session_row(session, self._level), 1 + len(session.lost_holds))
+            if self._pending_frees:
                 self._present_at_start.add(session)
 
     def lock(self, tenant: int, slot: int, name: str) -> None:
@@ -160,7 +162,7 @@ class Export:
 
     def _write_lock(self, slot: int, lock: Lock) -> None:
         self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.request_count)
-        if self._unfreed:
+        if self._pending_frees:
             items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
             self._present_at_start.update(items, [item.lease for item in items if not item.lease.session])
 
@@ -173,7 +175,7 @@ class Export:
     def _unwritten_locks(self, slot: int) -> dict[int, dict[str, Lock]]:
         rows = self._slots[slot]
         if rows is None:
-            table = self._lock_table.tables[slot]
+            table = self._lock_table.locks_by_slot[slot]
             rows = self._slots[slot] = {tenant: names.copy() for tenant, names in table.items()}
         return rows
 
@@ -181,7 +183,7 @@ class Export:
         chunks = self._chunks
         try:
             yield from chunks.take()
-            for _ in chain(self._write_unfreed(), self._write_clients(), self._write_locks()):
+            for _ in chain(self._write_pending_frees(), self._write_clients(), self._write_locks()):
                 if chunks.ready:
                     yield from chunks.take()
             chunks.flush()
@@ -196,14 +198,14 @@ class Export:
 
     # These generators yield at least whenever a chunk is ready, so that entries can be applied in between.
 
-    def _write_unfreed(self) -> Iterator[None]:
+    def _write_pending_frees(self) -> Iterator[None]:
         """Write the ended items that are still to be freed. They must come first, because once any other row has been
         written, the snapshot is no longer notified of every change."""
-        for index, item in enumerate(self._unfreed):
+        for index, item in enumerate(self._pending_frees):
             was_present = item in self._present_at_start or _is_present(self._lock_table, item)
             self._chunks.add(UNFREED, 0, (index, _unfreed_row(item)) if was_present else None)
             yield
-        self._unfreed, self._present_at_start = [], set()
+        self._pending_frees, self._present_at_start = [], set()
 
     def _write_clients(self) -> Iterator[None]:
         for bucket in range(len(self._buckets)):
@@ -236,12 +238,12 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
     rows: list[_Fields] = []
     for _, tenant in sorted(lock_table.tenants.items()):
         row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.last_active)
-        if lock_table.level >= COORDINATING:
-            row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
-        if lock_table.level >= HARDENED:
-            row = (*row, tenant.account.copy_failures())
-        if tenant.forgotten_ms:
-            row = (*row, tenant.forgotten_ms)
+        if lock_table.level >= COORDINATING_LEVEL:
+            row = (*row, tenant.last_arrival, tenant.stats.totals(lock_table.clock))
+        if lock_table.level >= HARDENED_LEVEL:
+            row = (*row, tenant.stats.copy_failures())
+        if tenant.registration_floor_ms:
+            row = (*row, tenant.registration_floor_ms)
         rows.append(row)
     return rows
 
@@ -249,8 +251,10 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
 def _history_rows(lock_table: LockTable) -> list[tuple[int, Sequence[_Fields]]]:
     """Return each tenant's history. The records are immutable, so these copied lists can be encoded later."""
     tenants = sorted(lock_table.tenants.items())
-    rows = [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
-    return [(number, ended if lock_table.level >= HARDENED else [row[:-1] for row in ended]) for number, ended in rows]
+    rows = [(number, tenant.stats.ended_holds()) for number, tenant in tenants if tenant.stats.history]
+    return [
+        (number, ended if lock_table.level >= HARDENED_LEVEL else [row[:-1] for row in ended]) for number, ended in rows
+    ]
 
 
 def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]]]:
@@ -264,11 +268,11 @@ def _move_rows(lock_table: LockTable) -> list[MoveState]:
 
 
 def _deferred_rows(lock_table: LockTable) -> list[_Fields]:
-    return [(number, list(tasks.items())) for number, tasks in lock_table.work.deferred.items()]
+    return [(number, list(tasks.items())) for number, tasks in lock_table.work_budget.deferred.items()]
 
 
 def _unfreed_items(lock_table: LockTable) -> list[Lease | Hold | Waiter]:
-    return list(chain.from_iterable(queue for _, queue in sorted(lock_table.unfreed.items())))
+    return list(chain.from_iterable(queue for _, queue in sorted(lock_table.pending_frees.items())))
 
 
 def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
@@ -288,17 +292,17 @@ def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
     lease = item if isinstance(item, Lease) else item.lease
     row = UnfreedRow(lease.client.tenant.number, lease.client.number, lease.number)
     if not isinstance(item, Lease):
-        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != POOL_SLOT else ""
+        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != CLAIM_POOL_SLOT else ""
         row.token, row.seq = (item.token, 0) if isinstance(item, Hold) else (0, item.seq)
     return row
 
 
 def _client_row(client: Client, answers: list[tuple[int, Answer]]) -> _Fields:
-    ended = [(number, *entry) for number, entry in client.ended.items()]
+    ended = [(number, *entry) for number, entry in client.end_reasons.items()]
     row = (client.number, client.tenant.number, client.watermark, client.last_active, answers, ended)
     with_processes = (*row, client.process, list((client.processes or {}).items()))
     if client.nonce:
-        return (*with_processes, client.nonce, client.chosen_ms)
+        return (*with_processes, client.nonce, client.registration_ms)
     return with_processes if client.process or client.processes else row
 
 
@@ -309,11 +313,11 @@ def _sessions(client: Client) -> Iterator[Session]:
 def _session_row(lease: Session, level: int) -> _Fields:
     row = (
         lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
-        lease.change, lease.end_reason, lease.revoked, lease.text, lease.metadata, lease.lost,
+        lease.change_number, lease.end_reason, lease.revoke_reason, lease.text, lease.metadata, lease.lost_holds,
     )  # fmt: skip
-    if level < HARDENED:
+    if level < HARDENED_LEVEL:
         return row
-    return (*row, lease.forgotten, lease.incarnation, lease.notes, lease.is_announced, lease.process)
+    return (*row, lease.last_pruned_change, lease.incarnation, lease.notes, lease.is_announced, lease.process)
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:
@@ -323,40 +327,40 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
         lock.tenant.number,
         lock.name,
         lock.capacity,
-        lock.closed_until,
+        lock.delayed_until,
         () if lock.held is None else [_hold_row(hold, level) for hold in lock.holders],
         () if lock.queue is None else [_waiter_row(waiter, level) for waiter in lock.queue.values()],
     )
     marks = []
     if lock.marks is not None:
         for mark in lock.marks.values():
-            marks.append((mark.kind, mark.value, mark.until, mark.order))
+            marks.append((mark.kind, mark.value, mark.expires_at, mark.arrival))
         marks.sort()
-    if lock.is_closed and level >= HARDENED:
+    if lock.in_lock_delay and level >= HARDENED_LEVEL:
         return (*row, marks, True)
     return (*row, marks) if marks else row
 
 
 def _lease_row(lease: Lease) -> _Fields:
-    plain = None if lease.session else (lease.deadline, lease.change, lease.end_reason)
+    plain = None if lease.session else (lease.deadline, lease.change_number, lease.end_reason)
     return (lease.client.number, lease.number, plain)
 
 
 def _hold_row(hold: Hold, level: int) -> _Fields:
     revocation = hold.revocation
     row: _Fields = (
-        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.requested_at,
-        hold.count,
+        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.granted_at, hold.requested_at,
+        hold.acquire_count,
         hold.metadata, hold.lock_delay, hold.grant_kind,
-        (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request,
+        (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request_id,
     )  # fmt: skip
-    if level < REVOKING:
+    if level < REVOKING_LEVEL:
         return row
-    origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
+    origin = hold.lease.original_acquires.get(hold.token) if isinstance(hold.lease, Session) else None
     row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & SEEN_BY_RETRY), origin)
-    if level >= COORDINATING:
+    if level >= COORDINATING_LEVEL:
         delegation = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
-        row = (*row, *delegation, hold.renewer, hold.caller, hold.order, hold.needs_quota)
+        row = (*row, *delegation, hold.renewer, hold.caller, hold.arrival, hold.needs_quota)
         return (*row, hold.key_type) if hold.key_type else row
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.recall_deadline)
@@ -365,28 +369,28 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
 
 def _waiter_row(waiter: Waiter, level: int) -> _Fields:
     row = (
-        _lease_row(waiter.lease), waiter.seq, waiter.requested_at, waiter.until, waiter.mode, waiter.permits,
+        _lease_row(waiter.lease), waiter.seq, waiter.requested_at, waiter.deadline, waiter.mode, waiter.permits,
         waiter.capacity,
-        waiter.metadata, waiter.lock_delay, waiter.steals, waiter.is_blocking, waiter.request,
+        waiter.metadata, waiter.lock_delay, waiter.steals, waiter.is_blocking, waiter.request_id,
     )  # fmt: skip
-    if level >= COORDINATING:
-        return (*row, waiter.sdk_held, waiter.caller, waiter.order)
-    return (*row, waiter.sdk_held) if level >= REVOKING else row
+    if level >= COORDINATING_LEVEL:
+        return (*row, waiter.sdk_held, waiter.caller, waiter.arrival)
+    return (*row, waiter.sdk_held) if level >= REVOKING_LEVEL else row
 
 
 def canonical_rows(lock_table: LockTable) -> Iterator[bytes]:
     """Yield every encoded row, in an order that depends only on the state."""
     yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
-    if lock_table.restored != NEVER_RESTORED:
-        yield encode(lock_table.restored)
+    if lock_table.restore_guards != NEVER_RESTORED:
+        yield encode(lock_table.restore_guards)
     yield from map(encode, _deferred_rows(lock_table))
-    yield from (encode([state, lock_table.owned]) for state in _move_rows(lock_table))
+    yield from (encode([state, lock_table.owned_slots]) for state in _move_rows(lock_table))
     for bucket in lock_table.clients:
         for _, client in sorted(bucket.items()):
             yield encode(_client_row(client, sorted(client.answers.items())))
             for lease in sorted(_sessions(client), key=_number_of):
                 yield encode(_session_row(lease, lock_table.level))
-    for table in lock_table.tables:
+    for table in lock_table.locks_by_slot:
         for _, names in sorted(table.items()):
             for _, lock in sorted(names.items()):
                 yield encode(_lock_row(lock, lock_table.level))

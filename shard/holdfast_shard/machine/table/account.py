@@ -43,7 +43,7 @@ FAILED_BY_LIMIT: Final = {
 }
 """The index in ``Failures.counts`` for each rejection by a limit of the service."""
 
-_REASONS: Final = 9
+_REASON_COUNT: Final = 9
 """The number of ``Reason`` values that level 4 defines."""
 _RELEASED: Final = int(Reason.RELEASED)
 _CANCELLED: Final = int(Reason.CANCELLED)
@@ -54,16 +54,16 @@ class Account:
     __slots__ = (
         "active_holds",
         "contention",
-        "ends",
+        "end_reason_counts",
         "failures",
         "grants",
         "held_ms",
         "history",
-        "holds",
+        "hold_histogram",
         "lock_ms",
         "refusals",
+        "wait_histogram",
         "waited_ms",
-        "waits",
         "writes",
     )  # fmt: skip
 
@@ -74,11 +74,11 @@ class Account:
         self.lock_ms = -holding * clock
         """The sum of the end times of all holds minus the sum of their start times. The total time for which locks were
         held can be computed from it without visiting any hold."""
-        self.waits = [0] * DURATION_BUCKETS
+        self.wait_histogram = [0] * DURATION_BUCKETS
         """A histogram of how long requests waited in a lock's queue before they were granted. Immediate grants are not
         included."""
-        self.holds = [0] * DURATION_BUCKETS
-        self.ends = [0] * _REASONS
+        self.hold_histogram = [0] * DURATION_BUCKETS
+        self.end_reason_counts = [0] * _REASON_COUNT
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.failures: Failures | None = None
         """The failures, or None until the first one. Below level 5 they are counted, but neither stored nor shown."""
@@ -90,7 +90,7 @@ class Account:
         replicated."""
 
     def note_wait(self, waited_ms: int) -> None:
-        self.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
+        self.wait_histogram[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
         self.waited_ms += waited_ms
 
     def note_status(self, status: int) -> None:
@@ -119,11 +119,11 @@ class Account:
             raise ValueError("the snapshot is corrupt: a tenant's failures have the wrong number of counters")
         self.failures = failures
 
-    def note_end(self, ended: EndedHold) -> None:
+    def record_ended_hold(self, ended: EndedHold) -> None:
         held_ms = ended[6]
-        self.holds[min(held_ms.bit_length(), _LAST_BUCKET)] += 1
+        self.hold_histogram[min(held_ms.bit_length(), _LAST_BUCKET)] += 1
         self.held_ms += held_ms
-        self.ends[ended[8]] += 1
+        self.end_reason_counts[ended[8]] += 1
         self.add_to_history(ended)
 
     def add_to_history(self, ended: EndedHold) -> None:
@@ -146,18 +146,24 @@ class Account:
         self.contention.append((clock, slot, name, waited_ms))
 
     def totals(self, clock: int) -> Totals:
-        waits = [self.grants - sum(self.waits[1:]), *self.waits[1:]]
+        waits = [self.grants - sum(self.wait_histogram[1:]), *self.wait_histogram[1:]]
         return Totals(
-            self.writes, self.grants, self.lock_ms + self.active_holds * clock, waits, self.waited_ms, list(self.holds),
-            self.held_ms, list(self.ends), list(self.refusals),
+            self.writes, self.grants, self.lock_ms + self.active_holds * clock, waits, self.waited_ms,
+            list(self.hold_histogram),
+            self.held_ms, list(self.end_reason_counts), list(self.refusals),
         )  # fmt: skip
 
     def restore(self, totals: Totals, clock: int) -> None:
         """Restore the totals from a snapshot. ``active_holds`` must already be up to date."""
         lengths = [len(counts) for counts in (totals.waits, totals.holds, totals.ends, totals.refusals)]
-        if lengths != [DURATION_BUCKETS, DURATION_BUCKETS, _REASONS, len(self.refusals)]:
+        if lengths != [DURATION_BUCKETS, DURATION_BUCKETS, _REASON_COUNT, len(self.refusals)]:
             raise ValueError("the snapshot is corrupt: a tenant's usage totals have the wrong number of counters")
         self.writes, self.grants = totals.writes, totals.grants
         self.waited_ms, self.held_ms = totals.waited_ms, totals.held_ms
-        self.waits, self.holds, self.ends, self.refusals = totals.waits, totals.holds, totals.ends, totals.refusals
+        self.wait_histogram, self.hold_histogram, self.end_reason_counts, self.refusals = (
+            totals.waits,
+            totals.holds,
+            totals.ends,
+            totals.refusals,
+        )
         self.lock_ms = totals.lock_ms - self.active_holds * clock

@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import PROCESS_SEPARATOR, Options
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import CALLER_CHARS_MAX, PROCESSES_PER_CLIENT_MAX
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
 
 from .lock_table import LockTable
 from .rows import Client
 
-SHARED_MAX: Final = 4096
+INTERNED_MAX: Final = 4096
 """The most strings that a group keeps for sharing between the rows of clients that act for many processes."""
 _PROCESS_SEPARATOR: Final = PROCESS_SEPARATOR.encode()
 
@@ -38,7 +38,7 @@ def relayed_caller(lock_table: LockTable, client: Client, options: Options) -> s
 
     An acquire for a session that describes no process gets the session's.
     """
-    if lock_table.level < HARDENED:
+    if lock_table.level < HARDENED_LEVEL:
         return options.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
     sender, _, packed = options.change.partition(_PROCESS_SEPARATOR)
     process = _decode_process(packed) if packed else ""
@@ -75,7 +75,7 @@ class Callers:
         key = (client.sender or "", process)
         caller = self._interned.get(key)
         if caller is None:
-            if len(self._interned) >= SHARED_MAX:
+            if len(self._interned) >= INTERNED_MAX:
                 self._interned.clear()
             caller = self._interned[key] = _format_caller(key[0], process)
         return caller

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from holdfast.protocol.frames import QuotaShare
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.levels import DELEGATING_LEVEL
 from holdfast.protocol.limits import SESSION_ID_BYTES
 
 from .request_ids import RequestIndex
@@ -36,7 +36,7 @@ class SnapshotObserver(Protocol):
 
 
 class ClientTable:
-    """The tenants and clients of a group. The ``touch`` methods must be called before a row changes."""
+    """The tenants and clients of a group. The ``before_lock_change`` methods must be called before a row changes."""
 
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         self.clock = clock
@@ -70,28 +70,28 @@ class ClientTable:
         """Raise the token and client counters of all current and future tenants to the minimum values derived from the
         timestamp ``stamp``."""
         self.stamp = stamp
-        if self.level >= DELEGATING:
+        if self.level >= DELEGATING_LEVEL:
             self.stamped_at = self.clock
         for tenant in self.tenants.values():
             tenant.raise_counters(stamp)
 
-    def allot(self, quota_share: QuotaShare) -> None:
+    def set_quota_share(self, quota_share: QuotaShare) -> None:
         tenant = self.tenant(quota_share.tenant)
-        tenant.allot(quota_share)
+        tenant.set_quota_share(quota_share)
         self.tenants_to_report.add(tenant.number)
-        if tenant.is_deleted and tenant.bucket is None:
+        if tenant.is_deleted and tenant.timer_bucket is None:
             # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
             # counters.
             self.schedule_removal(tenant, self.clock)
 
     def schedule_removal(self, tenant: Tenant, last_active: int) -> None:
         tenant.last_active = last_active
-        tenant.timers.add(tenant, tenant.due_key()[0])
+        tenant.timers.add(tenant, tenant.timer_key()[0])
 
     def forget_tenant(self, tenant: Tenant) -> None:
         """Remove a deleted tenant that has no rows left."""
         tenant.request_ids.remove_expired(NEVER)
-        tenant.forget_key_owner()
+        tenant.forget_redis_key_client()
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.tenants_to_report.discard(tenant.number)
@@ -100,15 +100,15 @@ class ClientTable:
         """Return whether a tenant that still exists has any deadline other than the removal of an idle client."""
         for tenant in self.tenants.values():
             timers = tenant.timers
-            if timers.quiet_until < NEVER and not tenant.is_deleted and timers.count() > tenant.clients:
+            if timers.earliest_deadline < NEVER and not tenant.is_deleted and timers.count() > tenant.client_count:
                 return True
         return False
 
-    def note_refusal(self, tenant: Tenant, resource: int) -> None:
+    def count_quota_refusal(self, tenant: Tenant, resource: int) -> None:
         """Count a request that exceeded the tenant's share of ``resource``, so that the balancer can move quota
         here."""
-        tenant.refused[resource] += 1
-        tenant.account.refusals[resource] += 1
+        tenant.refusal_counts[resource] += 1
+        tenant.stats.refusals[resource] += 1
         self.tenants_to_report.add(tenant.number)
 
     # Clients.
@@ -132,34 +132,34 @@ class ClientTable:
 
     def add_client(self, tenant: Tenant, number: int) -> Client:
         client = Client(number, tenant, self.clock)
-        self.touch_client(client)
+        self.before_client_change(client)
         self.put_client(client)
         return client
 
     def put_client(self, client: Client) -> None:
         tenant = client.tenant.number
         self.clients[bucket_of(tenant, client.number)][(tenant, client.number)] = client
-        client.tenant.clients += 1
-        client.tenant.timers.add(client, client.due_key()[0])
+        client.tenant.client_count += 1
+        client.tenant.timers.add(client, client.timer_key()[0])
 
     def forget_client(self, client: Client) -> None:
         """Remove a client that has no leases and has been idle for a long time."""
-        self.touch_client(client)
+        self.before_client_change(client)
         tenant = client.tenant.number
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
-        client.tenant.clients -= 1
-        client.tenant.forgotten_ms = max(client.tenant.forgotten_ms, client.chosen_ms)
-        if not client.tenant.clients:
+        client.tenant.client_count -= 1
+        client.tenant.registration_floor_ms = max(client.tenant.registration_floor_ms, client.registration_ms)
+        if not client.tenant.client_count:
             # Only imported records can remain, because a client is retained at least as long as its request ids.
             client.tenant.request_ids.remove_expired(self.clock)
 
     # Notifying a snapshot in progress before a row changes.
 
-    def touch_client(self, client: Client) -> None:
+    def before_client_change(self, client: Client) -> None:
         if self.snapshot_observer is not None:
             self.snapshot_observer.client(client)
 
-    def touch_lease(self, lease: Lease) -> None:
+    def before_lease_change(self, lease: Lease) -> None:
         """Notify the snapshot in progress that a lease is about to change.
 
         A plain lease is written with its lock, and a session is written in its own row. The client's row is written
@@ -170,8 +170,8 @@ class ClientTable:
             if isinstance(lease, Session):
                 self.snapshot_observer.session(lease)
             elif lease.sole_item is not None:
-                self.touch(lease.sole_item.lock)
+                self.before_lock_change(lease.sole_item.lock)
 
-    def touch(self, lock: Lock) -> None:
+    def before_lock_change(self, lock: Lock) -> None:
         if self.snapshot_observer is not None:
             self.snapshot_observer.lock(lock.tenant.number, lock.slot, lock.name)

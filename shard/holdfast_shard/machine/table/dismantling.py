@@ -22,14 +22,20 @@ TIMERS_PER_STEP: Final = 256
 def dismantle(lock_table: LockTable) -> Iterator[None]:
     """Break all cycles among the table's rows, and yield after each piece of work. This makes the table unusable."""
     for tenant in lock_table.tenants.values():
-        while tenant.timers.take(NEVER, TIMERS_PER_STEP):
+        while tenant.timers.pop_due(NEVER, TIMERS_PER_STEP):
             yield
-        for index in (tenant.delegated, tenant.offers, tenant.pools, tenant.pools_by_name, tenant.awaited):
+        for index in (
+            tenant.delegated_holds,
+            tenant.offers,
+            tenant.claim_pools,
+            tenant.claim_pools_by_name,
+            tenant.awaited_locks,
+        ):
             index.clear()
         yield
     _clear_indexes(lock_table)
-    while lock_table.tables:
-        for names in lock_table.tables.pop().values():
+    while lock_table.locks_by_slot:
+        for names in lock_table.locks_by_slot.pop().values():
             while names:
                 _unlink(names.popitem()[1])
                 yield
@@ -41,11 +47,16 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
 
 
 def _clear_indexes(lock_table: LockTable) -> None:
-    for index in (lock_table.sessions, lock_table.unfreed, lock_table.handed_over, lock_table.request_index):
+    for index in (
+        lock_table.sessions,
+        lock_table.pending_frees,
+        lock_table.handed_over_holds,
+        lock_table.request_index,
+    ):
         index.clear()
     lock_table.unreported_holds.clear()
-    lock_table.timers.take(NEVER, NEVER)
-    lock_table.work.begin_entry(0)  # This forgets the strained tenants.
+    lock_table.timers.pop_due(NEVER, NEVER)
+    lock_table.work_budget.begin_entry(0)  # This forgets the strained tenants.
     lock_table.name_order, lock_table.session_order, lock_table.moves = KeyOrder(), KeyOrder(), MoveState()
 
 
@@ -68,5 +79,5 @@ def _drop_leases(client: Client) -> Iterator[None]:
 
 
 def _drop_key_owner(tenant: Tenant) -> Iterator[None]:
-    yield from _drop_leases(tenant.key_owner())
-    tenant.forget_key_owner()
+    yield from _drop_leases(tenant.redis_key_client())
+    tenant.forget_redis_key_client()

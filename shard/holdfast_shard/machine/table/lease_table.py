@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from holdfast.protocol.frames import Event, EventKind, Reason
-from holdfast.protocol.levels import HARDENED, REVOKING
+from holdfast.protocol.levels import HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import ENDED_REASON_MS
 
 from .row_table import RowTable
@@ -36,7 +36,7 @@ class LeaseTable(RowTable):
         super().__init__(clock, level, stamp)
         self.session_order = KeyOrder()
         """The order of each tenant's session ids. Sessions have no slot, so the slot is always 0."""
-        self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
+        self.pending_frees: dict[int, deque[Lease | Hold | Waiter]] = {}
         """The items that have ended but are not freed yet, by tenant (all under key 0 at level 1).
 
         The items are ended leases, expired holds and waiters, and revoked sessions that still have waiters. A queue may
@@ -67,11 +67,11 @@ class LeaseTable(RowTable):
         tenant.sessions += 1
         sessions = self.sessions.setdefault(tenant.number, {})
         sessions[lease.session] = lease
-        self.session_order.added(tenant.number, 0, sessions, lease.session)
+        self.session_order.on_added(tenant.number, 0, sessions, lease.session)
         tenant.timers.add(lease, lease.deadline)
 
     def extend(self, lease: Lease, ttl: int) -> None:
-        self.touch_lease(lease)
+        self.before_lease_change(lease)
         if isinstance(lease, Session):
             lease.ttl = ttl
         self._extend_deadline(lease, self.clock + ttl)
@@ -84,12 +84,12 @@ class LeaseTable(RowTable):
     def revoke_session(self, lease: Session, reason: int, text: str) -> None:
         """Revoke a session: notify its owner and drop its waiters. The session ends at the last deadline sent to its
         owner."""
-        self.touch_lease(lease)
+        self.before_lease_change(lease)
         self._release_waiter_quota(lease)
-        lease.revoked, lease.text = reason, text
+        lease.revoke_reason, lease.text = reason, text
         if self.observer is not None and lease.held:
             self.unreported_holds.append(list(lease.held.values()))
-        lease.change += 1
+        lease.change_number += 1
         self._emit(lease, EventKind.LOST, 0, "", 0, 0, reason, text)
         if lease.waiting:
             self.schedule_free(lease)
@@ -98,14 +98,14 @@ class LeaseTable(RowTable):
         """Flag a lease as ended, so that it holds nothing from now on. ``Expiry.free_ended`` frees its holds and
         waiters later."""
         assert not lease.end_reason, "the lease has already ended"
-        self.touch_lease(lease)
+        self.before_lease_change(lease)
         tenant = lease.client.tenant
-        tenant.work += 1
+        tenant.rows_processed += 1
         if isinstance(lease, Session):
             tenant.held -= len(lease.held) - lease.uncounted_holds
         elif isinstance(lease.sole_item, Hold) and lease.sole_item.uses_quota:
             tenant.held -= 1
-        if not lease.revoked:
+        if not lease.revoke_reason:
             self._release_waiter_quota(lease)
         lease.end_reason = reason
         tenant.timers.discard(lease)
@@ -118,7 +118,7 @@ class LeaseTable(RowTable):
     def end_if_due(self, lease: Lease) -> None:
         """End a lease whose deadline has passed but has not been processed yet."""
         if lease.deadline <= self.clock and not lease.end_reason:
-            self.end_lease(lease, lease.revoked or EXPIRED)
+            self.end_lease(lease, lease.revoke_reason or EXPIRED)
 
     def _release_waiter_quota(self, lease: Lease) -> None:
         if isinstance(lease, Session):
@@ -131,19 +131,19 @@ class LeaseTable(RowTable):
         tenant.sessions -= 1
         sessions = self.sessions[tenant.number]
         del sessions[lease.session]
-        self.session_order.removed(tenant.number, 0, sessions, lease.session)
+        self.session_order.on_removed(tenant.number, 0, sessions, lease.session)
         if reason == RELEASED:
             return
-        was_notified, lease.text = lease.revoked, text or lease.text
+        was_notified, lease.text = lease.revoke_reason, text or lease.text
         self.record_end_reason(lease.client, lease.number, reason, lease.text)
         if not was_notified:
-            lease.change += 1
+            lease.change_number += 1
             self._emit(lease, EventKind.LOST, 0, "", 0, 0, reason, lease.text)
 
     def remove_lease(self, lease: Lease) -> None:
         """Remove a lease that has no holds or waiters left."""
         client = lease.client
-        self.touch_lease(lease)
+        self.before_lease_change(lease)
         client.tenant.timers.discard(lease)
         del client.leases[lease.number]
         client.last_active = self.clock
@@ -151,19 +151,19 @@ class LeaseTable(RowTable):
     def schedule_free(self, item: Lease | Hold | Waiter) -> None:
         """Queue an ended lease, hold or waiter, to be freed when it is its tenant's turn."""
         tenant_number = 0
-        if self.level >= REVOKING:
+        if self.level >= REVOKING_LEVEL:
             tenant_number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
-        queue = self.unfreed.get(tenant_number)
+        queue = self.pending_frees.get(tenant_number)
         if queue is None:
-            queue = self.unfreed[tenant_number] = deque()
+            queue = self.pending_frees[tenant_number] = deque()
         queue.append(item)
 
     # Notifying clients of lost holds.
 
     def record_end_reason(self, client: Client, number: int, reason: int, text: str = "") -> None:
         """Record why the lease or ticket ``number`` ended, when its owner did not ask to end it."""
-        self.touch_client(client)
-        ended = client.ended
+        self.before_client_change(client)
+        ended = client.end_reasons
         ended.pop(number, None)
         ended[number] = (self.clock, reason, text)
         while len(ended) > REMEMBERED_MAX or next(iter(ended.values()))[0] < self.clock - ENDED_REASON_MS:
@@ -177,35 +177,45 @@ class LeaseTable(RowTable):
         if hold.mode == CACHE or hold.key_type:
             return
         lease = hold.lease
-        self.touch_lease(lease)
-        lease.change += 1
+        self.before_lease_change(lease)
+        lease.change_number += 1
         if isinstance(lease, Session):
-            lost = lease.lost
-            lost.append((lease.change if self.level >= REVOKING else self.clock, hold.lock.name, hold.token, reason))
-            if len(lost) > REMEMBERED_MAX or (self.level < REVOKING and lost[0][0] < self.clock - ENDED_REASON_MS):
+            lost = lease.lost_holds
+            lost.append(
+                (
+                    lease.change_number if self.level >= REVOKING_LEVEL else self.clock,
+                    hold.lock.name,
+                    hold.token,
+                    reason,
+                )
+            )
+            if len(lost) > REMEMBERED_MAX or (
+                self.level < REVOKING_LEVEL and lost[0][0] < self.clock - ENDED_REASON_MS
+            ):
                 self._forget_losses(lease, 1)
         else:
             self.record_end_reason(lease.client, lease.number, reason, text)
         self._emit(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
 
-    def acknowledge(self, lease: Session, change: int) -> None:
+    def acknowledge_losses(self, lease: Session, change: int) -> None:
         """Drop the session's records of lost locks up to the change number ``change``, which the session's owner has
         seen. The caller must first notify any snapshot in progress (touch the session)."""
-        lost = lease.lost
+        lost = lease.lost_holds
         if lost and lost[0][0] <= change:
             self._forget_losses(lease, sum(row[0] <= change for row in lost))
 
     def _forget_losses(self, lease: Session, count: int) -> None:
-        if self.level >= HARDENED:
-            lease.forgotten = max(lease.forgotten, lease.lost[count - 1][0])
-        del lease.lost[:count]
+        if self.level >= HARDENED_LEVEL:
+            lease.last_pruned_change = max(lease.last_pruned_change, lease.lost_holds[count - 1][0])
+        del lease.lost_holds[:count]
 
     def _emit(
         self, lease: Lease, kind: int, seq: int, name: str, token: int, deadline: int, reason: int, text: str = ""
     ) -> None:
         client = lease.client
         event = Event(
-            client.tenant.number, client.number, int(kind), seq, lease.number, name, token, deadline, lease.change,
+            client.tenant.number, client.number, int(kind), seq, lease.number, name, token, deadline,
+            lease.change_number,
             int(reason), text,
         )  # fmt: skip
         self.events.append(event)

@@ -16,7 +16,14 @@ from itertools import islice
 from typing import Final
 
 from holdfast.protocol.frames import PROCESS_SEPARATOR, SDK_HELD, EventKind, QuotaShare
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import (
+    COORDINATING_LEVEL,
+    DELEGATING_LEVEL,
+    HARDENED_LEVEL,
+    NEWEST,
+    REVOKING_LEVEL,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.records import NEVER_RESTORED, Restored
@@ -26,13 +33,13 @@ from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFU
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, LeaseTable
 from .rows import (
     CACHE,
+    CLAIM_POOL_SLOT,
     EXCLUSIVE,
+    GRANTED_BY_STEAL,
+    GRANTED_FROM_QUEUE,
     OFFER,
     PERMITS,
-    POOL_SLOT,
-    QUEUED,
     RESOURCE_HELD,
-    STOLEN,
     Client,
     DelegatedHold,
     Hold,
@@ -44,9 +51,9 @@ from .rows import (
     Tenant,
     Waiter,
 )
-from .work import GRANT_NEXT, RECALL, Span, WorkBudget, merge_spans
+from .work import GRANT_NEXT, RECALL, ArrivalRange, WorkBudget, merge_spans
 
-TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
+RESERVABLE_TOKENS_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
 """The maximum number of a tenant's fencing tokens that delegated holds may reserve per millisecond. This is half of the
 tokens that are available per millisecond."""
 
@@ -54,12 +61,12 @@ tokens that are available per millisecond."""
 class LockTable(LeaseTable):
     def __init__(self, clock: int = 0, level: int = NEWEST, stamp: int = 0) -> None:
         super().__init__(clock, level, stamp)
-        self.handed_over: dict[tuple[int, int, int], Hold] = {}
+        self.handed_over_holds: dict[tuple[int, int, int], Hold] = {}
         """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
-        the inverse of ``Session.origins``."""
-        self.work = WorkBudget()
-        self.restored: Restored = NEVER_RESTORED
-        self.owned = bytes(SLOTS)
+        the inverse of ``Session.original_acquires``."""
+        self.work_budget = WorkBudget()
+        self.restore_guards: Restored = NEVER_RESTORED
+        self.owned_slots = bytes(SLOTS)
         """One byte for each slot, which is 1 if this group owns the slot."""
         self.moves = MoveState()
         self.caller = ""
@@ -69,10 +76,10 @@ class LockTable(LeaseTable):
         self.newly_claimable: dict[tuple[int, int, str], None] = {}
         """The (tenant, slot, name) of the locks that can now be granted to waiting claims, in the order in which they
         became free."""
-        self.unblocked: dict[Lock, None] = {}
+        self.unblocked_ancestors: dict[Lock, None] = {}
         """The folders (ancestor names) whose first waiter may now be unblocked, because a tree lock on one of their
         descendants has ended."""
-        self.sweeps: dict[tuple[int, int, str], Span] = {}
+        self.descendant_scans: dict[tuple[int, int, str], ArrivalRange] = {}
         """The (tenant, slot, name) of tree locks that ended while other requests were waiting for their descendants."""
 
     def wall_ms(self) -> int:
@@ -82,12 +89,12 @@ class LockTable(LeaseTable):
 
     def closed_ms(self) -> int:
         """Return the time for which the group is still closed after a restore, or 0 if it is open."""
-        return 0 if self.restored is NEVER_RESTORED else max(self.restored.closed_until - self.clock, 0)
+        return 0 if self.restore_guards is NEVER_RESTORED else max(self.restore_guards.closed_until - self.clock, 0)
 
     def set_owned(self, slot: int, *, is_owned: bool) -> None:
-        self.owned = self.owned[:slot] + bytes([is_owned]) + self.owned[slot + 1 :]
+        self.owned_slots = self.owned_slots[:slot] + bytes([is_owned]) + self.owned_slots[slot + 1 :]
 
-    def note_old_claimer(self, client: Client, caller: str) -> None:
+    def record_legacy_claimer(self, client: Client, caller: str) -> None:
         """Record that the client's claims do not follow the slot table, with the API key id from ``caller``."""
         key = caller.partition(PROCESS_SEPARATOR)[0].partition(" ")[0]
         self.moves.old_claimers[client.tenant.number, client.number] = key
@@ -104,65 +111,67 @@ class LockTable(LeaseTable):
     def upgrade_level(self) -> None:
         """Upgrade the state by one level."""
         self.level += 1
-        if self.level == DELEGATING:
+        if self.level == DELEGATING_LEVEL:
             self.stamped_at = self.clock
-        if self.level == COORDINATING:
+        if self.level == COORDINATING_LEVEL:
             for tenant in self.tenants.values():
-                tenant.account = Account(tenant.account.active_holds, self.clock)
-        if self.level == HARDENED:
+                tenant.stats = Account(tenant.stats.active_holds, self.clock)
+        if self.level == HARDENED_LEVEL:
             for tenant in self.tenants.values():
-                tenant.account.failures = None
+                tenant.stats.failures = None
                 self._note_waiting_claimers(tenant)
             for sessions in self.sessions.values():
                 for lease in sessions.values():
-                    self.touch_lease(lease)
-                    lease.forgotten = lease.lost[0][0] - 1 if lease.lost else lease.change
-        if self.level != REVOKING:
+                    self.before_lease_change(lease)
+                    lease.last_pruned_change = lease.lost_holds[0][0] - 1 if lease.lost_holds else lease.change_number
+        if self.level != REVOKING_LEVEL:
             return
-        unfreed, self.unfreed = self.unfreed, {}
+        unfreed, self.pending_frees = self.pending_frees, {}
         for queue in unfreed.values():
             for item in queue:
                 self.schedule_free(item)
         for sessions in self.sessions.values():
             for lease in sessions.values():
-                if lease.lost:
-                    self.touch_lease(lease)
+                if lease.lost_holds:
+                    self.before_lease_change(lease)
                     # Level 1 did not record the change number of each loss, so use the current one.
-                    lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
+                    lease.lost_holds = [
+                        (lease.change_number, name, token, reason) for _, name, token, reason in lease.lost_holds
+                    ]
 
     def _note_waiting_claimers(self, tenant: Tenant) -> None:
         """Count all waiting claims as old, because level 4 has not recorded which of them follow the slot table."""
-        for _, pool in sorted(tenant.pools.items()):
+        for _, pool in sorted(tenant.claim_pools.items()):
             if pool.queue is not None:
                 for waiter in pool.queue.values():
-                    self.note_old_claimer(waiter.lease.client, waiter.caller)
+                    self.record_legacy_claimer(waiter.lease.client, waiter.caller)
 
     # Quotas. Recalling delegated holds frees the quota of those that are unused.
 
-    def allot(self, quota_share: QuotaShare) -> None:
-        super().allot(quota_share)
+    def set_quota_share(self, quota_share: QuotaShare) -> None:
+        super().set_quota_share(quota_share)
         tenant = self.tenant(quota_share.tenant)
         if tenant.held > tenant.held_max:
             self.recall_all(tenant)
 
-    def note_refusal(self, tenant: Tenant, resource: int) -> None:
-        super().note_refusal(tenant, resource)
+    def count_quota_refusal(self, tenant: Tenant, resource: int) -> None:
+        super().count_quota_refusal(tenant, resource)
         if resource == RESOURCE_HELD:
             self.recall_all(tenant)
 
     def recall_all(self, tenant: Tenant) -> None:
-        if not tenant.delegated:
+        if not tenant.delegated_holds:
             return
-        for hold in list(islice(tenant.delegated, max(self.work.steps_left, 0))):
-            self.work.steps_left -= 1
+        for hold in list(islice(tenant.delegated_holds, max(self.work_budget.steps_left, 0))):
+            self.work_budget.steps_left -= 1
             self.recall(hold)
         # Ended holds stay in ``delegated`` until they are freed, so the task may have to wait for that.
-        if tenant.delegated and self.work.steps_left <= 0:
-            self.work.defer(tenant.number, (RECALL, 0, ""))
+        if tenant.delegated_holds and self.work_budget.steps_left <= 0:
+            self.work_budget.defer(tenant.number, (RECALL, 0, ""))
 
     def forget_tenant(self, tenant: Tenant) -> None:
         super().forget_tenant(tenant)
-        self.work.deferred.pop(tenant.number, None)
+        self.work_budget.deferred.pop(tenant.number, None)
 
     # Holds.
 
@@ -178,7 +187,7 @@ class LockTable(LeaseTable):
         if mode != CACHE:
             tenant.held += 1
             hold.caller = self.caller
-            account = tenant.account
+            account = tenant.stats
             account.grants += 1
             account.active_holds += 1
             account.lock_ms -= self.clock
@@ -191,15 +200,17 @@ class LockTable(LeaseTable):
         it."""
         tenant = lock.tenant
         first_token = tenant.last_token + 1
-        token_limit = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (self.clock - self.stamped_at) * TOKENS_AHEAD_PER_MS
+        token_limit = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (
+            self.clock - self.stamped_at
+        ) * RESERVABLE_TOKENS_PER_MS
         tenant.last_token = max(min(tenant.last_token + tokens, token_limit), first_token)
         hold = DelegatedHold(lock, lease, seq, first_token, tenant.last_token, self.clock)
         lock.add(hold)
         lease.attach(hold)
         tenant.held += 1
-        tenant.delegated[hold] = None
+        tenant.delegated_holds[hold] = None
         hold.caller = self.caller
-        account = tenant.account
+        account = tenant.stats
         account.grants += 1
         account.active_holds += 1
         account.lock_ms -= self.clock
@@ -213,16 +224,16 @@ class LockTable(LeaseTable):
         if hold.recall_deadline or self.has_ended(hold):
             return
         lock, lease = hold.lock, hold.lease
-        self.touch(lock)
+        self.before_lock_change(lock)
         hold.recall_deadline = self.clock + SETTLE_MS_MAX
-        del lock.tenant.delegated[hold]
+        del lock.tenant.delegated_holds[hold]
         lease.client.note_recall(lease.number)
-        lock.tenant.work += 1
+        lock.tenant.rows_processed += 1
         self._emit(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
 
     def _end_delegation(self, hold: DelegatedHold) -> None:
-        hold.lock.tenant.delegated.pop(hold, None)
-        recalled = hold.lease.client.recalled
+        hold.lock.tenant.delegated_holds.pop(hold, None)
+        recalled = hold.lease.client.recalled_leases
         if recalled:
             recalled.discard(hold.lease.number)
 
@@ -236,8 +247,8 @@ class LockTable(LeaseTable):
     def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes, caller: str) -> Hold:
         """Replace a delegated hold with an ordinary hold under ``token``, and fail the queued non-blocking acquires."""
         lock, lease = hold.lock, hold.lease
-        self.touch(lock)
-        self.touch_lease(lease)
+        self.before_lock_change(lock)
+        self.before_lease_change(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
         settled.requested_at, settled.flags, settled.metadata = hold.requested_at, hold.flags, metadata
         settled.caller = caller or hold.caller
@@ -246,7 +257,7 @@ class LockTable(LeaseTable):
         lock.add(settled)
         lease.attach(settled)
         self.notify_changed(lock)
-        self.work.charge_scan(lock.tenant, lock.request_count, 1)
+        self.work_budget.charge_scan(lock.tenant, lock.request_count, 1)
         for waiter in list(lock.queue.values()) if lock.queue is not None else ():
             if not waiter.is_blocking:
                 self.end_ticket(waiter, TIMED_OUT)
@@ -267,32 +278,32 @@ class LockTable(LeaseTable):
         The session is extended to the hold's old deadline if necessary, because a caller may rely on that deadline.
         """
         lease = hold.lease
-        self.touch_lease(lease)
-        self.touch_lease(session)
+        self.before_lease_change(lease)
+        self.before_lease_change(session)
         lease.detach(hold)
         self.remove_lease(lease)
-        if self.level >= REVOKING:
-            self.note_origin(session, hold, (lease.client.number, hold.seq))
+        if self.level >= REVOKING_LEVEL:
+            self.record_original_acquire(session, hold, (lease.client.number, hold.seq))
         hold.lease, hold.seq, hold.renewer = session, 0, None
         self._extend_deadline(session, lease.deadline)
         if not hold.needs_quota:
             session.uncounted_holds += 1
         session.attach(hold)
-        session.change += 1
+        session.change_number += 1
         self.notify_changed(hold.lock)
 
-    def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
+    def record_original_acquire(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
         """Record the (client, seq) of the original acquire of a hold that was handed over to the session."""
-        session.origins[hold.token] = origin
-        self.handed_over[(hold.lock.tenant.number, *origin)] = hold
+        session.original_acquires[hold.token] = origin
+        self.handed_over_holds[(hold.lock.tenant.number, *origin)] = hold
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """Remove a hold. The caller must call :meth:`grant_next` afterwards."""
         lock, lease = hold.lock, hold.lease
         if self.snapshot_observer is not None:
-            self.touch(lock)
-            self.touch_lease(lease)
-        if hold.request:
+            self.before_lock_change(lock)
+            self.before_lease_change(lease)
+        if hold.request_id:
             lock.forget_request(hold)
             if reason != CANCELLED:  # No caller has learned of a cancelled hold, so the request may be retried.
                 self._remember_request(hold)
@@ -303,63 +314,66 @@ class LockTable(LeaseTable):
             lock.tenant.held -= 1
         elif isinstance(lease, Session):
             lease.uncounted_holds -= 1
-        if hold.bucket is not None:
+        if hold.timer_bucket is not None:
             lock.tenant.timers.discard(hold)
         if hold.mode != CACHE:
             self._record_hold_end(hold, reason, text)
-        if hold.order:
-            self._leave_tree(lock, hold.order, hold.mode)
+        if hold.arrival:
+            self._leave_tree(lock, hold.arrival, hold.mode)
         self.notify_changed(lock)
         if hold.lock_delay and reason == EXPIRED:
             self._start_lock_delay(lock, hold.lock_delay)
-        if not hold.seq and isinstance(lease, Session) and hold.token in lease.origins:
-            del self.handed_over[(lock.tenant.number, *lease.origins[hold.token])]
+        if not hold.seq and isinstance(lease, Session) and hold.token in lease.original_acquires:
+            del self.handed_over_holds[(lock.tenant.number, *lease.original_acquires[hold.token])]
         lease.detach(hold)
         if not isinstance(lease, Session) or (lease.end_reason and lease.size() == 0):
             self.remove_lease(lease)
 
     def _remember_request(self, hold: Hold) -> None:
         """Record the hold's request id, so that later retries of the request get NOT_HELD."""
-        if self.level >= HARDENED:
-            hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.slot, hold.lock.name, self.clock, hold.token)
+        if self.level >= HARDENED_LEVEL:
+            hold.lock.tenant.request_ids.note_end(
+                hold.request_id, hold.lock.slot, hold.lock.name, self.clock, hold.token
+            )
 
     def _record_hold_end(self, hold: Hold, reason: int, text: str) -> None:
-        lease, account = hold.lease, hold.lock.tenant.account
+        lease, account = hold.lease, hold.lock.tenant.stats
         account.active_holds -= 1
         account.lock_ms += self.clock
-        if self.level < COORDINATING:
+        if self.level < COORDINATING_LEVEL:
             return
         # If a revoked hold is released, the history shows the reason for the revocation.
         if hold.revocation is not None:
             reason, text = hold.revocation.reason, hold.revocation.text
-        elif isinstance(lease, Session) and (lease.revoked or lease.end_reason):
-            reason, text = lease.revoked or reason, lease.text
-        waited_ms = hold.since - hold.requested_at if hold.grant_kind else 0
+        elif isinstance(lease, Session) and (lease.revoke_reason or lease.end_reason):
+            reason, text = lease.revoke_reason or reason, lease.text
+        waited_ms = hold.granted_at - hold.requested_at if hold.grant_kind else 0
         metadata = hold.metadata or lease.metadata
-        if metadata and self.level < HARDENED:
+        if metadata and self.level < HARDENED_LEVEL:
             metadata = b""
         ended = (
-            hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms, self.clock - hold.since,
+            hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms,
+            self.clock - hold.granted_at,
             self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold), metadata,
         )  # fmt: skip
-        account.note_end(ended)
+        account.record_ended_hold(ended)
 
-    def _leave_tree(self, lock: Lock, order: int, mode: int) -> None:
+    def _leave_tree(self, lock: Lock, arrival: int, mode: int) -> None:
         tenant = lock.tenant
-        blocked_from = tenant.tree.remove(order, mode == EXCLUSIVE)
-        for name in tenant.tree.awaited_above(lock.name):
+        blocked_from = tenant.tree.remove(arrival, mode == EXCLUSIVE)
+        for name in tenant.tree.awaited_ancestors(lock.name):
             folder = self.find(tenant, lock.slot, name)
             if folder is not None:
-                self.unblocked[folder] = None
-        if order < blocked_from and tenant.tree.is_awaited_below(lock.name):
+                self.unblocked_ancestors[folder] = None
+        if arrival < blocked_from and tenant.tree.has_waiting_descendant(lock.name):
             lock_key = (tenant.number, lock.slot, lock.name)
-            self.sweeps[lock_key] = merge_spans(self.sweeps.get(lock_key), (order, blocked_from))
+            self.descendant_scans[lock_key] = merge_spans(self.descendant_scans.get(lock_key), (arrival, blocked_from))
 
     def _start_lock_delay(self, lock: Lock, delay: int) -> None:
         """Block all grants of the lock for ``delay`` milliseconds (the lock delay of Chubby, OSDI 2006, section
         2.4)."""
-        lock.delay = LockDelay(max(lock.closed_until, self.clock + delay), is_pending=True)
-        lock.tenant.timers.postpone(lock, lock.closed_until)
+        lock.delay = LockDelay(max(lock.delayed_until, self.clock + delay), is_pending=True)
+        lock.tenant.timers.postpone(lock, lock.delayed_until)
 
     def cancel_lock_delay(self, lock: Lock) -> None:
         """End a lock delay early."""
@@ -371,13 +385,13 @@ class LockTable(LeaseTable):
         deadline."""
         if hold.revocation is not None or self.has_ended(hold):
             return
-        self.touch(hold.lock)
+        self.before_lock_change(hold.lock)
         self.notify_changed(hold.lock)
         self.notify_lost(hold, reason, text)
         hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
         if not hold.key_type:
             hold.lock.tenant.timers.add(hold, hold.revocation.until)
-        if hold.request:
+        if hold.request_id:
             self._remember_request(hold)
 
     def break_now(self, hold: Hold, reason: int, text: str) -> None:
@@ -399,7 +413,7 @@ class LockTable(LeaseTable):
         """
         lock, lease = hold.lock, hold.lease
         self.end_if_due(lease)
-        lock.tenant.work += 1
+        lock.tenant.rows_processed += 1
         reason = hold.revocation.reason if hold.revocation is not None else lease.end_reason
         if hold.revocation is None and reason != RELEASED and not lease.session:
             self.notify_lost(hold, reason)
@@ -411,11 +425,11 @@ class LockTable(LeaseTable):
 
         If the work budget runs out, the remaining holds keep blocking the lock until a later log entry frees them.
         """
-        if not self.unfreed and not lock.tenant.needs_slow_path:
+        if not self.pending_frees and not lock.tenant.needs_slow_path:
             return
-        holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED else lock.holders
-        for hold in [hold for hold in holders if self.has_ended(hold)][: max(self.work.steps_left, 1)]:
-            self.work.steps_left -= 1
+        holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED_LEVEL else lock.holders
+        for hold in [hold for hold in holders if self.has_ended(hold)][: max(self.work_budget.steps_left, 1)]:
+            self.work_budget.steps_left -= 1
             self.free_ended_hold(hold)
         if lock.queue is not None and self.has_wait_ended(next(iter(lock.queue.values()))):
             self.grant_next(lock)
@@ -426,7 +440,7 @@ class LockTable(LeaseTable):
         queue = lock.queue
         if queue is None:
             queue = lock.queue = OrderedDict()
-            lock.tenant.awaited[lock] = None
+            lock.tenant.awaited_locks[lock] = None
             self._unindex_offer(lock.mark(OFFER))
         waiter.caller = self.caller
         lock.note_request(waiter)
@@ -436,7 +450,7 @@ class LockTable(LeaseTable):
             queue.move_to_end(key, last=False)
         waiter.lease.attach(waiter)
         lock.tenant.waiters += 1
-        lock.tenant.timers.add(waiter, waiter.until)
+        lock.tenant.timers.add(waiter, waiter.deadline)
         self.notify_changed(lock)
         if len(queue) == 1:
             self.recall_unused(lock)
@@ -450,13 +464,18 @@ class LockTable(LeaseTable):
                     self.recall(hold)
                 return
             self._emit(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
-        self.work.charge_scan(lock.tenant, len(lock.holders), 1)
+        self.work_budget.charge_scan(lock.tenant, len(lock.holders), 1)
 
     def has_wait_ended(self, waiter: Waiter) -> bool:
         """Return whether the waiter can no longer get the lock, because it timed out or because its lease has ended or
         was revoked."""
         lease = waiter.lease
-        return lease.end_reason != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
+        return (
+            lease.end_reason != 0
+            or lease.revoke_reason != 0
+            or waiter.deadline <= self.clock
+            or lease.deadline <= self.clock
+        )
 
     def dequeue(self, waiter: Waiter) -> None:
         """Remove a waiter from its queue.
@@ -464,27 +483,27 @@ class LockTable(LeaseTable):
         The caller must call :meth:`grant_next` and remove a plain lease afterwards.
         """
         lock, lease = waiter.lock, waiter.lease
-        self.touch(lock)
-        self.touch_lease(lease)
+        self.before_lock_change(lock)
+        self.before_lease_change(lease)
         queue = lock.queue
         assert queue is not None
         del queue[(lease.client.number, waiter.seq)]
         lock.forget_request(waiter)
         if not queue:
             lock.queue = None
-            del lock.tenant.awaited[lock]
-        if lock.slot != POOL_SLOT:
-            lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.requested_at)
-            if waiter.order:
-                lock.tenant.tree.stop_waiting(waiter.order)
-                self._leave_tree(lock, waiter.order, waiter.mode)
+            del lock.tenant.awaited_locks[lock]
+        if lock.slot != CLAIM_POOL_SLOT:
+            lock.tenant.stats.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.requested_at)
+            if waiter.arrival:
+                lock.tenant.tree.stop_waiting(waiter.arrival)
+                self._leave_tree(lock, waiter.arrival, waiter.mode)
         self.notify_changed(lock)
         if waiter.uses_quota:
             lock.tenant.waiters -= 1
         elif isinstance(lease, Session):
             lease.uncounted_waiters -= 1
         lock.tenant.timers.discard(waiter)
-        lock.tenant.work += 1
+        lock.tenant.rows_processed += 1
         lease.detach(waiter)
 
     def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
@@ -492,23 +511,23 @@ class LockTable(LeaseTable):
 
         A claim that waits for an offer is not counted: it is an idle worker, and has not found any lock held.
         """
-        if waiter.lock.slot == POOL_SLOT and not waiter.lock.name.startswith("\n") and reason != REFUSED:
+        if waiter.lock.slot == CLAIM_POOL_SLOT and not waiter.lock.name.startswith("\n") and reason != REFUSED:
             return
         if not waiter.is_blocking and reason == TIMED_OUT:
             kind = FOUND_BUSY
-        elif waiter.is_blocking and waiter.until <= min(self.clock, waiter.lease.deadline):
+        elif waiter.is_blocking and waiter.deadline <= min(self.clock, waiter.lease.deadline):
             kind = TIMEOUT
         elif reason == REFUSED:
             kind = WAIT_REFUSED
         else:
             kind = WAIT_CANCELLED if reason in (CANCELLED, RELEASED) else LEASE_ENDED
-        waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.requested_at)
+        waiter.lock.tenant.stats.note_failure(kind, self.clock - waiter.requested_at)
 
     def describe_holder(self, lock: Lock) -> str:
         """Return the token of the lock's oldest hold, the number of holds and that hold's caller, for the error of a
         request that did not get the lock. The result is empty without a holder, and below level 5."""
         holders = lock.holders
-        if self.level < HARDENED or not holders or holders[0].mode == CACHE:
+        if self.level < HARDENED_LEVEL or not holders or holders[0].mode == CACHE:
             return ""
         return f"{holders[0].token} {len(holders)} {holders[0].caller}"
 
@@ -520,12 +539,12 @@ class LockTable(LeaseTable):
         lease = waiter.lease
         self.end_if_due(lease)
         reason = lease.end_reason or reason
-        self.note_failed_wait(waiter, lease.revoked or reason)
+        self.note_failed_wait(waiter, lease.revoke_reason or reason)
         self.dequeue(waiter)
-        if reason != RELEASED and not (lease.session and (lease.end_reason or lease.revoked)):
-            lease.change += 1
+        if reason != RELEASED and not (lease.session and (lease.end_reason or lease.revoke_reason)):
+            lease.change_number += 1
             self.record_end_reason(lease.client, waiter.seq, reason)
-            name = waiter.lock.name if waiter.lock.slot != POOL_SLOT else ""
+            name = waiter.lock.name if waiter.lock.slot != CLAIM_POOL_SLOT else ""
             holder = self.describe_holder(waiter.lock) if reason == TIMED_OUT else ""
             self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason, holder)
         if not lease.session:
@@ -534,11 +553,11 @@ class LockTable(LeaseTable):
     def grant_next(self, lock: Lock) -> None:
         """Grant the lock to as many live waiters at the head of the queue as fit, then remove the row if the lock is
         free."""
-        if lock.queue is not None and lock.closed_until <= self.clock:
+        if lock.queue is not None and lock.delayed_until <= self.clock:
             self._serve_queue(lock)
         if lock.queue is None and lock.held is None:
             lock.semaphore = None
-            if lock.slot != POOL_SLOT and self.is_claimable(lock):
+            if lock.slot != CLAIM_POOL_SLOT and self.is_claimable(lock):
                 self.wake_claims(lock)
         self.drop_if_free(lock)
 
@@ -553,47 +572,50 @@ class LockTable(LeaseTable):
             waiter = next(iter(lock.queue.values()))
             if self.has_wait_ended(waiter):
                 if self.frees_left <= 0:
-                    # The waiter is in ``unfreed`` or soon will be. The entry that frees it continues with the queue.
+                    # The waiter is in ``pending_frees`` or soon will be. The entry that frees it continues with the
+                    # queue.
                     return
                 self.frees_left -= 1
                 self.end_ticket(waiter, TIMED_OUT)
                 continue
-            if waiter.order and self._is_blocked(waiter):
+            if waiter.arrival and self._is_blocked(waiter):
                 return
-            fits = self.fits(lock, waiter.mode, waiter.permits)
+            fits = self.is_compatible(lock, waiter.mode, waiter.permits)
             if not fits and (
                 waiter.is_blocking or lock.holders[0].mode == CACHE or self.unsettled_hold(lock) is not None
             ):
                 return
             is_full = fits and tenant.held >= tenant.held_max
             # Deadlines that have passed but are not processed yet may be about to free quota.
-            if (not is_first and self.work.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
-                self.work.defer(tenant.number, (GRANT_NEXT, lock.slot, lock.name))
+            if (not is_first and self.work_budget.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
+                self.work_budget.defer(tenant.number, (GRANT_NEXT, lock.slot, lock.name))
                 return
             if not is_first:
-                self.work.steps_left -= work.TREE_STEPS if waiter.order else 1
+                self.work_budget.steps_left -= work.TREE_CHECK_STEPS if waiter.arrival else 1
             is_first = False
             if not fits:
                 self.end_ticket(waiter, TIMED_OUT)
             elif is_full:
-                self.note_refusal(tenant, RESOURCE_HELD)
+                self.count_quota_refusal(tenant, RESOURCE_HELD)
                 self.end_ticket(waiter, REFUSED)
             else:
                 self.grant_ticket(lock, waiter)
 
     def can_grant_tree_lock(self, waiter: Waiter) -> bool:
         """Return whether the first waiter of a queue is a tree lock that can be granted now."""
-        if not waiter.order or self.has_wait_ended(waiter) or self._is_blocked(waiter):
+        if not waiter.arrival or self.has_wait_ended(waiter) or self._is_blocked(waiter):
             return False
-        return self.fits(waiter.lock, waiter.mode, waiter.permits)
+        return self.is_compatible(waiter.lock, waiter.mode, waiter.permits)
 
     def _is_blocked(self, waiter: Waiter) -> bool:
         """Return whether the waiter depends on a lock other than the one that it is queued at. This can be true of a
         claim or a tree lock request."""
         lock = waiter.lock
-        return lock.slot == POOL_SLOT or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
+        return lock.slot == CLAIM_POOL_SLOT or lock.tenant.tree.blocks(
+            lock.name, waiter.arrival, waiter.mode == EXCLUSIVE
+        )
 
-    def fits(self, lock: Lock, mode: int, permits: int) -> bool:
+    def is_compatible(self, lock: Lock, mode: int, permits: int) -> bool:
         """Return whether a hold with this mode and number of permits is compatible with the current holders."""
         if lock.held is None:
             return True
@@ -604,21 +626,21 @@ class LockTable(LeaseTable):
 
     def grant_ticket(self, lock: Lock, waiter: Waiter) -> Hold:
         lease = waiter.lease
-        order = 0
-        if waiter.order and waiter.lock is lock:
+        arrival = 0
+        if waiter.arrival and waiter.lock is lock:
             # The hold inherits the waiter's position in the tree index.
-            self.touch(lock)
-            order, waiter.order = waiter.order, 0
-            lock.tenant.tree.stop_waiting(order)
+            self.before_lock_change(lock)
+            arrival, waiter.arrival = waiter.arrival, 0
+            lock.tenant.tree.stop_waiting(arrival)
         self.dequeue(waiter)
         hold = self.grant(lock, lease, waiter.seq, waiter.mode, waiter.permits)
-        hold.requested_at, hold.caller, hold.order = waiter.requested_at, waiter.caller, order
-        lock.tenant.account.note_wait(self.clock - waiter.requested_at)
+        hold.requested_at, hold.caller, hold.arrival = waiter.requested_at, waiter.caller, arrival
+        lock.tenant.stats.note_wait(self.clock - waiter.requested_at)
         hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
-        hold.grant_kind, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
+        hold.grant_kind, hold.request_id = GRANTED_BY_STEAL if waiter.steals else GRANTED_FROM_QUEUE, waiter.request_id
         hold.flags = SDK_HELD if waiter.sdk_held else 0
         lock.note_request(hold)
-        lease.change += 1
+        lease.change_number += 1
         deadline = lease.deadline - waiter.requested_at
         self._emit(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
         return hold

@@ -23,7 +23,7 @@ neighbour."""
 
 
 class NameIndex:
-    __slots__ = ("_bounds", "_earliest", "_orders", "_pages")
+    __slots__ = ("_arrivals", "_bounds", "_earliest", "_pages")
 
     def __init__(self) -> None:
         self._pages: list[list[Entry]] = []
@@ -31,7 +31,7 @@ class NameIndex:
         # The next three lists have one item per page.
         self._bounds: list[Entry] = []
         """The first entry of each page."""
-        self._orders: list[list[int]] = []
+        self._arrivals: list[list[int]] = []
         """The arrival numbers in each page, sorted."""
         self._earliest: list[int] = []
         """The lowest arrival number in each page."""
@@ -42,14 +42,14 @@ class NameIndex:
             return
         page_index = self._find_page(entry)
         insort(self._pages[page_index], entry)
-        insort(self._orders[page_index], entry[1])
+        insort(self._arrivals[page_index], entry[1])
         self._rebalance_page(page_index)
 
     def remove(self, entry: Entry) -> None:
         page_index = self._find_page(entry)
-        page, orders = self._pages[page_index], self._orders[page_index]
+        page, arrivals = self._pages[page_index], self._arrivals[page_index]
         del page[bisect_left(page, entry)]
-        del orders[bisect_left(orders, entry[1])]
+        del arrivals[bisect_left(arrivals, entry[1])]
         self._rebalance_page(page_index)
 
     def earliest_at(self, name: str) -> int:
@@ -67,17 +67,18 @@ class NameIndex:
 
     def earliest_under(self, prefix: str) -> int:
         """Return the lowest arrival number of the names that begin with ``prefix``, or ``NOT_FOUND``."""
-        orders, begin, end = self._find_prefix(prefix)
-        orders += self._earliest[begin:end]
-        return min(orders) if orders else NOT_FOUND
+        arrivals, begin, end = self._find_prefix(prefix)
+        arrivals += self._earliest[begin:end]
+        return min(arrivals) if arrivals else NOT_FOUND
 
     def between(self, prefix: str, low: int, high: int, limit: int) -> list[int]:
         """Return the lowest arrival numbers of the names under ``prefix`` that lie strictly between ``low`` and
         ``high``. At most ``limit`` numbers are returned."""
-        orders, begin, end = self._find_prefix(prefix)
-        orders.sort()
+        arrivals, begin, end = self._find_prefix(prefix)
+        arrivals.sort()
         runs: list[Iterator[int]] = [
-            islice(run, bisect_right(run, low), bisect_left(run, high)) for run in [orders, *self._orders[begin:end]]
+            islice(run, bisect_right(run, low), bisect_left(run, high))
+            for run in [arrivals, *self._arrivals[begin:end]]
         ]
         return list(islice(merge(*runs), limit))
 
@@ -90,14 +91,14 @@ class NameIndex:
         last, end = self._locate(prefix[:-1] + chr(ord(prefix[-1]) + 1))
         if first == last and end - begin < len(self._pages[first]):
             return [entry[1] for entry in self._pages[first][begin:end]], 0, 0
-        orders: list[int] = []
+        arrivals: list[int] = []
         if begin:
-            orders += [entry[1] for entry in self._pages[first][begin:]]
+            arrivals += [entry[1] for entry in self._pages[first][begin:]]
             first += 1
         if end < len(self._pages[last]):
-            orders += [entry[1] for entry in self._pages[last][:end]]
+            arrivals += [entry[1] for entry in self._pages[last][:end]]
             last -= 1
-        return orders, first, last + 1
+        return arrivals, first, last + 1
 
     def _find_page(self, entry: Entry) -> int:
         return bisect_right(self._bounds, entry, 1) - 1
@@ -115,14 +116,14 @@ class NameIndex:
             begin = max(page_index - 1, 0)
             self._replace(begin, begin + 2, self._pages[begin] + self._pages[begin + 1])
         else:
-            self._bounds[page_index], self._earliest[page_index] = page[0], self._orders[page_index][0]
+            self._bounds[page_index], self._earliest[page_index] = page[0], self._arrivals[page_index][0]
 
     def _replace(self, begin: int, end: int, entries: list[Entry]) -> None:
         """Replace a range of pages with the zero, one or two pages that ``entries`` needs."""
         half = len(entries) // 2
         pages = [entries[:half], entries[half:]] if len(entries) > PAGE_MAX else [entries] if entries else []
-        orders = [sorted([entry[1] for entry in page]) for page in pages]
+        arrivals = [sorted([entry[1] for entry in page]) for page in pages]
         self._pages[begin:end] = pages
         self._bounds[begin:end] = [page[0] for page in pages]
-        self._orders[begin:end] = orders
-        self._earliest[begin:end] = [run[0] for run in orders]
+        self._arrivals[begin:end] = arrivals
+        self._earliest[begin:end] = [run[0] for run in arrivals]

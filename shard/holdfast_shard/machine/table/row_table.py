@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, Protocol
 
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import SLOTS
 
 from .client_table import ClientTable
 from .rows import (
     CACHE,
+    CLAIM_POOL_SLOT,
     OFFER,
-    POOL_SLOT,
     Hold,
     Lock,
     Mark,
@@ -25,7 +25,7 @@ from .timers import NEVER
 Table = dict[int, dict[str, Lock]]
 """The lock rows of one slot, by tenant number and name."""
 
-_SLOT_NUMBERS: Final = tuple(range(POOL_SLOT + 1))
+_SLOT_NUMBERS: Final = tuple(range(CLAIM_POOL_SLOT + 1))
 """One shared integer object for each slot number, which saves memory in every row."""
 _EMPTY_TABLE: Final[Table] = {}
 """The table of every slot that has never had a row. It stays empty. A group that is one of many uses few slots."""
@@ -45,7 +45,7 @@ class Observer(Protocol):
 class RowTable(ClientTable):
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         super().__init__(clock, level, stamp)
-        self.tables: list[Table] = [_EMPTY_TABLE] * len(_SLOT_NUMBERS)
+        self.locks_by_slot: list[Table] = [_EMPTY_TABLE] * len(_SLOT_NUMBERS)
         self.name_order = KeyOrder()
         """The order of the names in large slots. A hash tag can put any number of names in one slot."""
         self.frees_left = 0
@@ -57,7 +57,7 @@ class RowTable(ClientTable):
 
     def notify_changed(self, lock: Lock) -> None:
         """Notify the observer that the lock has changed or is about to. The mere passing of time is not reported."""
-        if self.observer is not None and lock.slot != POOL_SLOT:
+        if self.observer is not None and lock.slot != CLAIM_POOL_SLOT:
             self.observer.touched(lock)
 
     def notify_unreported(self, count: int) -> None:
@@ -73,58 +73,58 @@ class RowTable(ClientTable):
     def find(self, tenant: Tenant, slot: int, name: str) -> Lock | None:
         if slot >= SLOTS:
             return None
-        names = self.tables[slot].get(tenant.number)
+        names = self.locks_by_slot[slot].get(tenant.number)
         return None if names is None else names.get(name)
 
-    def row(self, tenant: Tenant, slot: int, name: str) -> Lock:
+    def ensure_lock(self, tenant: Tenant, slot: int, name: str) -> Lock:
         """Return the row of a lock name, creating it if necessary. The caller may change the row without first
         notifying a snapshot in progress."""
         if self.snapshot_observer is not None:
             self.snapshot_observer.lock(tenant.number, slot, name)
-        table = self.tables[slot]
+        table = self.locks_by_slot[slot]
         names = table.get(tenant.number)
         if names is None:
             if table is _EMPTY_TABLE:
-                table = self.tables[slot] = {}
+                table = self.locks_by_slot[slot] = {}
             names = table[tenant.number] = {}
         lock = names.get(name)
         if lock is None:
             lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
             if len(names) > SMALL_SIZE:
-                self.name_order.added(tenant.number, slot, names, name)
+                self.name_order.on_added(tenant.number, slot, names, name)
         return lock
 
-    def pool(self, tenant: Tenant, key: str) -> Lock:
+    def ensure_claim_pool(self, tenant: Tenant, key: str) -> Lock:
         """Return the row at which the claims with this key wait, creating it if necessary."""
-        pool = self.row(tenant, POOL_SLOT, key)
-        if key not in tenant.pools:
+        pool = self.ensure_lock(tenant, CLAIM_POOL_SLOT, key)
+        if key not in tenant.claim_pools:
             tenant.add_pool(pool)
         return pool
 
     def is_free(self, lock: Lock) -> bool:
-        return lock.held is None and lock.queue is None and not lock.is_closed
+        return lock.held is None and lock.queue is None and not lock.in_lock_delay
 
     def is_claimable(self, lock: Lock) -> bool:
         """Return whether the lock name has an offer, or a claim is waiting for it."""
-        return lock.name in lock.tenant.pools_by_name or (lock.marks is not None and OFFER in lock.marks)
+        return lock.name in lock.tenant.claim_pools_by_name or (lock.marks is not None and OFFER in lock.marks)
 
     def drop_if_free(self, lock: Lock) -> None:
         """Remove the row if the lock is free and has no marks."""
         if not self.is_free(lock):
             return
-        if lock.slot == POOL_SLOT:
+        if lock.slot == CLAIM_POOL_SLOT:
             lock.tenant.remove_pool(lock)
-            if self.level >= HARDENED:
+            if self.level >= HARDENED_LEVEL:
                 self.frees_left -= lock.name.count("\n") // NAMES_PER_STEP
         if lock.marks is not None:
             return
-        table = self.tables[lock.slot]
+        table = self.locks_by_slot[lock.slot]
         names = table[lock.tenant.number]
         del names[lock.name]
         if not names:
             del table[lock.tenant.number]
         elif len(names) >= SMALL_SIZE:
-            self.name_order.removed(lock.tenant.number, lock.slot, names, lock.name)
+            self.name_order.on_removed(lock.tenant.number, lock.slot, names, lock.name)
 
     # Marks.
 
@@ -134,28 +134,28 @@ class RowTable(ClientTable):
             lock.marks = {}
         lock.marks[mark.kind] = mark
         lock.tenant.held += 1
-        lock.tenant.timers.add(mark, mark.until or NEVER)
+        lock.tenant.timers.add(mark, mark.expires_at or NEVER)
         self.notify_changed(lock)
 
     def raise_mark(self, mark: Mark, value: int, until: int) -> None:
         """Update a mark's value and expiry. The expiry never moves earlier, because a previous caller relies on it."""
-        self.touch(mark.lock)
+        self.before_lock_change(mark.lock)
         if value != mark.value:
             self.notify_changed(mark.lock)
         mark.value = value
-        if mark.until and (until > mark.until or not until):
-            mark.until = until
+        if mark.expires_at and (until > mark.expires_at or not until):
+            mark.expires_at = until
             mark.lock.tenant.timers.postpone(mark, until or NEVER)
 
     def remove_mark(self, mark: Mark) -> None:
         lock = mark.lock
         assert lock.marks is not None
-        self.touch(lock)
+        self.before_lock_change(lock)
         lock.tenant.timers.discard(mark)
         self._unindex_offer(mark)
         del lock.marks[mark.kind]
         lock.marks = lock.marks or None
-        lock.tenant.work += 1
+        lock.tenant.rows_processed += 1
         lock.tenant.held -= 1
         # A hold that shared the offer's quota now needs its own. Such a hold comes from a claim, so it is the only
         # holder.
@@ -169,17 +169,17 @@ class RowTable(ClientTable):
         self.notify_changed(lock)
         self.drop_if_free(lock)
 
-    def index_offer(self, offer: Mark, order: int) -> None:
+    def index_offer(self, offer: Mark, arrival: int) -> None:
         """Make an offer available to claims. It is queued behind the offers that became available earlier."""
-        self.touch(offer.lock)
-        offer.order = order
-        offer.lock.tenant.offers[order] = offer
-        offer.lock.tenant.offer_index.add((offer.lock.name, order))
+        self.before_lock_change(offer.lock)
+        offer.arrival = arrival
+        offer.lock.tenant.offers[arrival] = offer
+        offer.lock.tenant.offer_index.add((offer.lock.name, arrival))
 
     def _unindex_offer(self, offer: Mark | None) -> None:
-        if offer is None or not offer.order:
+        if offer is None or not offer.arrival:
             return
-        self.touch(offer.lock)
-        del offer.lock.tenant.offers[offer.order]
-        offer.lock.tenant.offer_index.remove((offer.lock.name, offer.order))
-        offer.order = 0
+        self.before_lock_change(offer.lock)
+        del offer.lock.tenant.offers[offer.arrival]
+        offer.lock.tenant.offer_index.remove((offer.lock.name, offer.arrival))
+        offer.arrival = 0

@@ -29,7 +29,7 @@ KIND_CLIENT: Final = 4
 KIND_TENANT: Final = 5
 KIND_MARK: Final = 6
 
-POOL_SLOT: Final = SLOTS
+CLAIM_POOL_SLOT: Final = SLOTS
 """An extra slot for the rows at which claims wait (pools). No lock name hashes to this slot."""
 OFFER: Final = int(MarkKind.OFFER)
 
@@ -43,9 +43,9 @@ RESOURCE_HELD, RESOURCE_WAITERS, RESOURCE_SESSIONS = 0, 1, 2
 
 token_of = attrgetter("token")
 
-FREE: Final = 0
-QUEUED: Final = 1
-STOLEN: Final = 2
+GRANTED_AT_ONCE: Final = 0
+GRANTED_FROM_QUEUE: Final = 1
+GRANTED_BY_STEAL: Final = 2
 """The values of ``Hold.grant_kind``, which records how a hold was obtained."""
 
 SEEN_BY_RETRY: Final = 2
@@ -55,9 +55,9 @@ attempt of the request can cancel the hold.
 The lowest bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
 Other clients cannot free such a hold until that client releases it or its deadline passes.
 """
-KEY_SHIFT: Final = 2
+KEY_TYPE_SHIFT: Final = 2
 """The position in ``Hold.flags`` of the ``KeyType`` of a Redis client's key."""
-KEY_OWNER: Final = 0
+REDIS_KEY_CLIENT: Final = 0
 """The client number of the leases of keys. No registered client has it."""
 
 
@@ -69,30 +69,31 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "_key_owner",
-        "account",
-        "awaited",
-        "clients",
-        "delegated",
-        "forgotten_ms",
+        "_redis_key_client",
+        "awaited_locks",
+        "claim_pools",
+        "claim_pools_by_name",
+        "client_count",
+        "delegated_holds",
         "held",
         "held_max",
         "last_active",
+        "last_arrival",
         "last_client",
-        "last_order",
         "last_token",
         "metadata_max",
         "needs_slow_path",
         "number",
         "offer_index",
         "offers",
-        "pools",
-        "pools_by_name",
-        "refused",
+        "refusal_counts",
+        "registration_floor_ms",
         "request_ids",
+        "rows_processed",
         "scan_steps",
         "sessions",
         "sessions_max",
+        "stats",
         "timers",
         "tree",
         "ttl_max",
@@ -100,7 +101,6 @@ class Tenant(Timed):
         "waiters",
         "waiters_max",
         "waiters_per_lock",
-        "work",
     )  # fmt: skip
 
     def __init__(
@@ -114,24 +114,24 @@ class Tenant(Timed):
         self.scan_steps = 0
         """The work that the tenant's operations on locks with many holders or waiters have cost in the current log
         entry."""
-        self.work = 0
+        self.rows_processed = 0
         """The number of rows expired, freed, dequeued, revoked or examined for the tenant so far. Not replicated."""
         self.last_token = stamp << TOKENS_PER_SECOND_BITS
         """The latest fencing token. It never decreases, so the tokens of every lock increase. Each tenant has its own
         token and client counters, so that gaps reveal nothing about other tenants."""
         self.last_client = stamp << CLIENTS_PER_SECOND_BITS
-        self.forgotten_ms = 0
+        self.registration_floor_ms = 0
         """The highest ``chosen_ms`` among the clients that the group has forgotten."""
         self.held = self.waiters = self.sessions = 0
-        self.delegated: dict[DelegatedHold, None] = {}
+        self.delegated_holds: dict[DelegatedHold, None] = {}
         """The delegated holds that have not been recalled, in token order."""
-        self.clients = 0
+        self.client_count = 0
         """The number of registered clients. When it is 0, the tenant can have nothing left but marks, keys and
         imported request ids, because a client is kept until after its holds and their lock delays have ended."""
-        self._key_owner: Client | None = None
+        self._redis_key_client: Client | None = None
         self.last_active = 0
         """For a deleted tenant, the time of its deletion or the last time that it had clients."""
-        self.bucket = None
+        self.timer_bucket = None
         """The tenant's timer bucket. Only a deleted tenant has a timer."""
         self.version = 0
         self.held_max = self.waiters_max = self.sessions_max = 0
@@ -140,12 +140,12 @@ class Tenant(Timed):
         """The maximum TTL in milliseconds. Like ``waiters_per_lock`` and ``metadata_max``, it never exceeds the
         service-wide limit."""
         self.metadata_max = METADATA_BYTES_MAX
-        self.refused = [0, 0, 0]
+        self.refusal_counts = [0, 0, 0]
         """The number of locks, waiters and sessions rejected by the quota share since the last usage report. Not
         replicated."""
-        self.account = Account()
+        self.stats = Account()
         self.request_ids = RequestIds(number, {} if request_index is None else request_index)
-        self.last_order = 0
+        self.last_arrival = 0
         """The counter that numbers tree locks, waiting claims, free offers and the leases of keys in arrival order."""
         # The remaining fields are indexes derived from the rows.
         self.tree = Tree()
@@ -153,50 +153,50 @@ class Tenant(Timed):
         """The offers whose locks are currently free, by arrival number."""
         self.offer_index = NameIndex()
         """An index of ``offers`` by name."""
-        self.pools: dict[str, Lock] = {}
+        self.claim_pools: dict[str, Lock] = {}
         """The pools, which are the rows at which claims wait. A pool's key is either an offer prefix, or the claimed
         lock names with a newline before each."""
-        self.pools_by_name: dict[str, Lock | dict[Lock, None]] = {}
+        self.claim_pools_by_name: dict[str, Lock | dict[Lock, None]] = {}
         """The pools whose claims are waiting for each lock name. A single pool is stored without a dict around it,
         because a dict would be several times the size of the name."""
-        self.awaited: dict[Lock, None] = {}
+        self.awaited_locks: dict[Lock, None] = {}
         """The rows that have waiters."""
 
-    def key_owner(self) -> Client:
+    def redis_key_client(self) -> Client:
         """Return the client that has the leases of the tenant's keys. It is not registered and has no other state."""
-        if self._key_owner is None:
-            self._key_owner = Client(KEY_OWNER, self, 0)
-        return self._key_owner
+        if self._redis_key_client is None:
+            self._redis_key_client = Client(REDIS_KEY_CLIENT, self, 0)
+        return self._redis_key_client
 
-    def forget_key_owner(self) -> None:
+    def forget_redis_key_client(self) -> None:
         """Break the cycle with that client, so that a tenant without keys can be freed although it is frozen."""
-        self._key_owner = None
+        self._redis_key_client = None
 
     def pools_waiting_for(self, name: str) -> list[Lock]:
-        pools = self.pools_by_name.get(name)
+        pools = self.claim_pools_by_name.get(name)
         return [] if pools is None else [pools] if isinstance(pools, Lock) else list(pools)
 
     def add_pool(self, pool: Lock) -> None:
-        self.pools[pool.name] = pool
+        self.claim_pools[pool.name] = pool
         for name in pool.name.split("\n")[1:]:
-            pools = self.pools_by_name.get(name)
+            pools = self.claim_pools_by_name.get(name)
             if isinstance(pools, dict):
                 pools[pool] = None
             else:
-                self.pools_by_name[name] = pool if pools is None else {pools: None, pool: None}
+                self.claim_pools_by_name[name] = pool if pools is None else {pools: None, pool: None}
 
     def remove_pool(self, pool: Lock) -> None:
-        del self.pools[pool.name]
+        del self.claim_pools[pool.name]
         for name in pool.name.split("\n")[1:]:
-            pools = self.pools_by_name[name]
+            pools = self.claim_pools_by_name[name]
             if isinstance(pools, dict) and len(pools) > 1:
                 del pools[pool]
             else:
-                del self.pools_by_name[name]
+                del self.claim_pools_by_name[name]
 
-    def next_order(self) -> int:
-        self.last_order += 1
-        return self.last_order
+    def next_arrival(self) -> int:
+        self.last_arrival += 1
+        return self.last_arrival
 
     def raise_counters(self, stamp: int) -> None:
         """Raise the token and client counters above all values issued before the timestamp ``stamp``. This works even
@@ -204,7 +204,7 @@ class Tenant(Timed):
         self.last_token = max(self.last_token, stamp << TOKENS_PER_SECOND_BITS)
         self.last_client = max(self.last_client, stamp << CLIENTS_PER_SECOND_BITS)
 
-    def allot(self, quota_share: QuotaShare) -> None:
+    def set_quota_share(self, quota_share: QuotaShare) -> None:
         """Apply a quota share, unless the tenant already has the same or a newer version."""
         if quota_share.version <= self.version:
             return
@@ -221,7 +221,7 @@ class Tenant(Timed):
         other rows."""
         return self.version == DELETED_VERSION
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         return (self.last_active + CLIENT_IDLE_MS, KIND_TENANT, self.number, 0, 0, "")
 
     @property
@@ -242,15 +242,15 @@ class Client(Timed):
     __slots__ = (
         "answers",
         "caller",
-        "chosen_ms",
-        "ended",
+        "end_reasons",
         "last_active",
         "leases",
         "nonce",
         "number",
         "process",
         "processes",
-        "recalled",
+        "recalled_leases",
+        "registration_ms",
         "sender",
         "tenant",
         "watermark",
@@ -260,16 +260,16 @@ class Client(Timed):
         self.number = number
         self.tenant = tenant
         self.nonce = b""
-        self.chosen_ms = 0
-        """The time in the ``REGISTRATION`` of a client that chose its own number, or 0. It is not on the group
+        self.registration_ms = 0
+        """The time in the ``REGISTRATION_INDEX`` of a client that chose its own number, or 0. It is not on the group
         clock."""
         self.watermark = 1
         self.answers: dict[int, Answer] = {}
         self.leases: dict[int, Lease] = {}
-        self.ended: dict[int, tuple[int, int, str]] = {}
+        self.end_reasons: dict[int, tuple[int, int, str]] = {}
         """The (time, reason, text) of each lease or ticket that ended although the client did not ask to end it. The
         key is the lease number or the ticket's sequence number."""
-        self.recalled: set[int] | None = None
+        self.recalled_leases: set[int] | None = None
         """The lease numbers of the client's delegated holds that have been recalled. This is an index of the rows. It
         is None until the first recall, because most clients never have one."""
         self.last_active = last_active
@@ -282,14 +282,14 @@ class Client(Timed):
         """The key id and address from which the client's latest batch came. Not replicated."""
         self.caller = ""
         """``sender`` and ``process`` in one string object, which the client's holds share. Not replicated."""
-        self.bucket = None
+        self.timer_bucket = None
 
     def note_recall(self, lease_number: int) -> None:
-        if self.recalled is None:
-            self.recalled = set()
-        self.recalled.add(lease_number)
+        if self.recalled_leases is None:
+            self.recalled_leases = set()
+        self.recalled_leases.add(lease_number)
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         return (self.last_active + CLIENT_IDLE_MS, KIND_CLIENT, self.tenant.number, self.number, 0, "")
 
 
@@ -300,10 +300,10 @@ class Lease(Timed):
     Most leases are plain, so the fields that only sessions need are class constants here to save memory.
     """
 
-    __slots__ = ("change", "client", "deadline", "end_reason", "number", "sole_item")
+    __slots__ = ("change_number", "client", "deadline", "end_reason", "number", "sole_item")
 
     session = b""
-    revoked = 0
+    revoke_reason = 0
     """The reason why the session was revoked, or 0. A revoked session cannot be extended and gets no grants."""
     text = ""
     metadata = b""
@@ -312,14 +312,14 @@ class Lease(Timed):
         self.client = client
         self.number = number
         self.deadline = deadline
-        self.change = 0
+        self.change_number = 0
         self.end_reason = 0
         """The reason why the lease ended, or 0 while it is live. An ended lease cannot be extended and gets no
         grants."""
         self.sole_item: Hold | Waiter | None = None
-        self.bucket = None
+        self.timer_bucket = None
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         return (self.deadline, KIND_LEASE, self.client.tenant.number, self.client.number, self.number, "")
 
     def holds(self) -> list[Hold]:
@@ -347,8 +347,23 @@ class Session(Lease):
     """The state of a session in this group: one lease that covers any number of holds and waiters."""
 
     __slots__ = (
-        "forgotten", "held", "held_by_seq", "incarnation", "is_announced", "lost", "metadata", "notes", "origins",
-        "pending_frees", "process", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters",
+        "held",
+        "held_by_seq",
+        "incarnation",
+        "is_announced",
+        "last_pruned_change",
+        "lost_holds",
+        "metadata",
+        "notes",
+        "original_acquires",
+        "pending_frees",
+        "process",
+        "revoke_reason",
+        "session",
+        "text",
+        "ttl",
+        "uncounted_holds",
+        "uncounted_waiters",
         "waiting",
     )  # fmt: skip
 
@@ -356,7 +371,7 @@ class Session(Lease):
         super().__init__(client, number, deadline)
         self.session = session
         self.ttl = ttl
-        self.revoked = 0
+        self.revoke_reason = 0
         self.text = ""
         self.metadata = b""
         self.process = ""
@@ -371,18 +386,18 @@ class Session(Lease):
         self.uncounted_holds = self.uncounted_waiters = 0
         """The numbers of holds and waiters that use no quota. With these counts, the session can be ended without
         scanning all its holds and waiters."""
-        self.lost: list[tuple[int, str, int, int]] = []
+        self.lost_holds: list[tuple[int, str, int, int]] = []
         """The (change number, name, token, reason) of each lost hold, kept until the owner acknowledges that change. At
         level 1 the first field is the time of the loss, and the record is kept for 60 s."""
-        self.forgotten = 0
-        """The change number of the latest record that was removed from ``lost`` (level 5 and later)."""
+        self.last_pruned_change = 0
+        """The change number of the latest record that was removed from ``lost_holds`` (level 5 and later)."""
         self.incarnation = b""
         """The value that distinguishes this session from others with the same id. SEAL sets it once."""
         self.notes = b""
         """The encoded notes about the session's parts in other groups (level 5 and later)."""
         self.is_announced = False
         """Whether another part has noted that this part holds locks, and this part has not been empty since."""
-        self.origins: dict[int, tuple[int, int]] = {}
+        self.original_acquires: dict[int, tuple[int, int]] = {}
         """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
         self.pending_frees: list[int] | None = None
         """The sequence numbers or tokens of the items that :meth:`next_to_free` has yet to return, in reverse order.
@@ -429,7 +444,7 @@ class Session(Lease):
             if item.seq:
                 del self.held_by_seq[item.seq]
             else:
-                self.origins.pop(item.token, None)
+                self.original_acquires.pop(item.token, None)
         else:
             del self.waiting[item.seq]
             if not self.waiting:
@@ -482,7 +497,7 @@ class Lock(Timed):
         """The holds and waiters that have a request id, by that id. None until the first one is added."""
         self.marks: dict[int, Mark] | None = None
         """The marks by kind, or None if there are none."""
-        self.bucket = None
+        self.timer_bucket = None
 
     def as_semaphore(self) -> Semaphore:
         if self.semaphore is None:
@@ -498,11 +513,11 @@ class Lock(Timed):
         return 0 if self.semaphore is None else self.semaphore.used
 
     @property
-    def closed_until(self) -> int:
+    def delayed_until(self) -> int:
         return 0 if self.delay is None else self.delay.until
 
     @property
-    def is_closed(self) -> bool:
+    def in_lock_delay(self) -> bool:
         return self.delay is not None and self.delay.is_pending
 
     def mark(self, kind: int) -> Mark | None:
@@ -518,14 +533,14 @@ class Lock(Timed):
         return [] if held is None else [held]
 
     @property
-    def key(self) -> Hold | None:
+    def redis_key(self) -> Hold | None:
         """The key of a Redis client that holds the name, if any."""
         hold = None if self.held is None else self.holders[0]
         return hold if hold is not None and hold.key_type else None
 
     @property
     def is_held_forever(self) -> bool:
-        key = self.key
+        key = self.redis_key
         return key is not None and key.lease.deadline == NEVER
 
     @property
@@ -567,15 +582,15 @@ class Lock(Timed):
             self.as_semaphore().used -= hold.permits
 
     def note_request(self, item: Hold | Waiter) -> None:
-        if item.request:
+        if item.request_id:
             if self.requests is None:
                 self.requests = {}
-            self.requests[item.request] = item
+            self.requests[item.request_id] = item
 
     def forget_request(self, item: Hold | Waiter) -> None:
         # If a revoked hold's request was repeated, the id now belongs to the newer hold or waiter.
-        if self.requests is not None and self.requests.get(item.request) is item:
-            del self.requests[item.request]
+        if self.requests is not None and self.requests.get(item.request_id) is item:
+            del self.requests[item.request_id]
 
     @property
     def is_semaphore(self) -> bool:
@@ -584,49 +599,49 @@ class Lock(Timed):
             return True
         return self.queue is not None and any(waiter.mode == PERMITS for waiter in self.queue.values())
 
-    def due_key(self) -> Key:
-        return (self.closed_until, KIND_LOCK_DELAY, self.tenant.number, 0, 0, self.name)
+    def timer_key(self) -> Key:
+        return (self.delayed_until, KIND_LOCK_DELAY, self.tenant.number, 0, 0, self.name)
 
 
 class Mark(Timed):
     """A gate, window or offer (see ``MarkKind``). An offer's value is the latest fencing token issued before the offer
     was made."""
 
-    __slots__ = ("kind", "lock", "order", "until", "value")
+    __slots__ = ("arrival", "expires_at", "kind", "lock", "value")
 
     def __init__(self, lock: Lock, kind: int, value: int, until: int) -> None:
         self.lock = lock
         self.kind = kind
         self.value = value
-        self.until = until
+        self.expires_at = until
         """The expiry time, or 0 for a permanent mark. Permanent marks also have a timer, so that all marks of a deleted
         tenant can be found in order through its timers."""
-        self.order = 0
+        self.arrival = 0
         """The arrival number of an offer while it is in ``Tenant.offer_index``, otherwise 0."""
-        self.bucket = None
+        self.timer_bucket = None
 
-    def due_key(self) -> Key:
-        return (self.until or NEVER, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
+    def timer_key(self) -> Key:
+        return (self.expires_at or NEVER, KIND_MARK, self.lock.tenant.number, self.kind, 0, self.lock.name)
 
 
 class Waiter(Timed):
     __slots__ = (
+        "arrival",
         "caller",
         "capacity",
+        "deadline",
         "is_blocking",
         "lease",
         "lock",
         "lock_delay",
         "metadata",
         "mode",
-        "order",
         "permits",
-        "request",
+        "request_id",
         "requested_at",
         "sdk_held",
         "seq",
         "steals",
-        "until",
     )  # fmt: skip
 
     def __init__(self, lock: Lock, lease: Lease, seq: int, requested_at: int, until: int) -> None:
@@ -636,32 +651,32 @@ class Waiter(Timed):
         self.requested_at = requested_at
         """The value of the group clock at the log entry that contained the acquire. Deadlines sent to the client are
         relative to this time."""
-        self.until = until
+        self.deadline = until
         self.mode = 0
         self.permits = 1
         self.capacity = 1
         self.metadata = b""
         self.lock_delay = 0
         self.steals = False
-        self.request = b""
+        self.request_id = b""
         self.sdk_held = False
         """Whether the resulting hold gets the ``SDK_HELD`` flag."""
         self.is_blocking = True
         """False for a non-blocking acquire. Such a request waits only while negative cache entries or delegated holds
         are being recalled."""
         self.caller = ""
-        self.order = 0
+        self.arrival = 0
         """The arrival number of a tree lock or claim, otherwise 0."""
-        self.bucket = None
+        self.timer_bucket = None
 
     @property
     def uses_quota(self) -> bool:
         """Whether the waiter counts in ``Tenant.waiters``. It no longer counts once the waiter or its lease is flagged
         as ended."""
-        return self.bucket is not None and not self.lease.end_reason and not self.lease.revoked
+        return self.timer_bucket is not None and not self.lease.end_reason and not self.lease.revoke_reason
 
-    def due_key(self) -> Key:
-        return (self.until, KIND_WAITER, self.lock.tenant.number, self.lease.client.number, self.seq, "")
+    def timer_key(self) -> Key:
+        return (self.deadline, KIND_WAITER, self.lock.tenant.number, self.lease.client.number, self.seq, "")
 
 
 class Revocation:
@@ -678,24 +693,24 @@ class Revocation:
 
 class Hold(Timed):
     __slots__ = (
+        "acquire_count",
+        "arrival",
         "caller",
-        "count",
         "flags",
         "grant_kind",
+        "granted_at",
         "lease",
         "lock",
         "lock_delay",
         "metadata",
         "mode",
         "needs_quota",
-        "order",
         "permits",
         "renewer",
-        "request",
+        "request_id",
         "requested_at",
         "revocation",
         "seq",
-        "since",
         "token",
     )  # fmt: skip
 
@@ -706,33 +721,33 @@ class Hold(Timed):
         self.token = token
         self.mode = mode
         self.permits = permits
-        self.since = self.requested_at = since
-        self.count = 1
+        self.granted_at = self.requested_at = since
+        self.acquire_count = 1
         """The number of times that the session has acquired the lock reentrantly."""
         self.metadata = b""
         self.lock_delay = 0
-        self.request = b""
+        self.request_id = b""
         """The caller's request id, which lets a retry through another client find this hold."""
         self.flags = 0
         """A combination of the bits ``SDK_HELD`` and ``SEEN_BY_RETRY`` (level 2 and later), or the type of a key."""
-        self.grant_kind = FREE
+        self.grant_kind = GRANTED_AT_ONCE
         self.needs_quota = mode != CACHE
         """Whether the hold needs its own unit of quota. A hold obtained by claiming an offer shares that offer's unit
         for as long as the offer exists."""
         self.caller = ""
-        self.order = 0
+        self.arrival = 0
         """The arrival number of a tree lock, otherwise 0."""
         self.revocation: Revocation | None = None
         self.renewer: tuple[int, int] | None = None
         """A pair for an ``SDK_HELD`` hold that a client other than its owner renews (level 3 and later). The first
         value is the renewing client's number. The second is the last deadline that was sent to any other client."""
-        self.bucket = None
+        self.timer_bucket = None
         """The hold's timer bucket. Only a revoked hold has a timer, unless it is a key, which ends with its lease."""
 
     @property
     def key_type(self) -> int:
         """The ``KeyType`` if the hold is the key of a Redis client, otherwise 0."""
-        return self.flags >> KEY_SHIFT
+        return self.flags >> KEY_TYPE_SHIFT
 
     @property
     def uses_quota(self) -> bool:
@@ -740,9 +755,9 @@ class Hold(Timed):
         ended."""
         if not self.needs_quota or self.lease.end_reason:
             return False
-        return self.revocation is None or self.bucket is not None or self.key_type != 0
+        return self.revocation is None or self.timer_bucket is not None or self.key_type != 0
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         until = self.revocation.until if self.revocation is not None else 0
         return (until, KIND_HOLD, self.lock.tenant.number, self.lease.client.number, self.token, "")
 

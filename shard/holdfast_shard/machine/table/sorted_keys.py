@@ -66,14 +66,14 @@ class KeyOrder:
     def __init__(self) -> None:
         self._indexes: dict[tuple[int, int], SortedKeys] = {}
 
-    def added(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
+    def on_added(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
         index = self._indexes.get((tenant, slot))
         if index is not None:
             index.add(key)
         elif len(table) >= 2 * SMALL_SIZE:
             self._indexes[tenant, slot] = SortedKeys(table)
 
-    def removed(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
+    def on_removed(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
         if len(table) <= SMALL_SIZE:
             self._indexes.pop((tenant, slot), None)
         elif (tenant, slot) in self._indexes:

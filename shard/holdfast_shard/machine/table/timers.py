@@ -30,13 +30,13 @@ _key_of: Final = itemgetter(0)
 class Timed:
     """An item that can have a timer. This is a base class because compiled code accesses protocol attributes slowly."""
 
-    __slots__ = ("bucket",)
+    __slots__ = ("timer_bucket",)
 
-    bucket: Bucket | None
+    timer_bucket: Bucket | None
     """The bucket that contains the item, or None if it is not scheduled. :class:`Timers` manages this field."""
 
     @abstractmethod
-    def due_key(self) -> Key: ...
+    def timer_key(self) -> Key: ...
 
 
 class Bucket:
@@ -59,31 +59,31 @@ class Timers(Timed):
     never affects the order or time at which items are returned.
     """
 
-    __slots__ = ("_bounds", "_buckets", "_group", "_soonest", "_tenant_number", "quiet_until")
+    __slots__ = ("_bounds", "_buckets", "_group", "_soonest", "_tenant_number", "earliest_deadline")
 
     def __init__(self, group: Timers | None = None, number: int = 0) -> None:
         """Create the timers of tenant ``number``. This object is itself scheduled as a single item in ``group``, the
         timers of the whole group."""
         self._group = group
         self._tenant_number = number
-        self.bucket = None
-        self.quiet_until = NEVER
+        self.timer_bucket = None
+        self.earliest_deadline = NEVER
         """A lower bound on the earliest deadline."""
         self._buckets = [Bucket(_lower_bound(-1))]
         self._bounds = [self._buckets[0].bound]
         """The lower bound of each bucket. The first bucket also takes the keys below its bound."""
         self._soonest: Timed | None = None
         """The item with the earliest deadline. This cached value is valid only while that item is still scheduled and
-        is due at ``quiet_until``."""
+        is due at ``earliest_deadline``."""
 
-    def due_key(self) -> Key:
-        return (self.quiet_until, 0, self._tenant_number, 0, 0, "")
+    def timer_key(self) -> Key:
+        return (self.earliest_deadline, 0, self._tenant_number, 0, 0, "")
 
     def add(self, item: Timed, deadline: int) -> None:
         """Schedule an item that is not scheduled yet. ``deadline`` is the first field of its key."""
         index = len(self._buckets) - 1
         if index and deadline <= self._buckets[index].first_due:
-            index = bisect_right(self._bounds, item.due_key(), 1) - 1
+            index = bisect_right(self._bounds, item.timer_key(), 1) - 1
         bucket = self._buckets[index]
         size = len(bucket.items)
         if size >= BUCKET_FULL:
@@ -93,20 +93,20 @@ class Timers(Timed):
                 self._buckets.insert(index + 1, bucket)
                 self._bounds.insert(index + 1, bucket.bound)
         bucket.items[item] = None
-        item.bucket = bucket
+        item.timer_bucket = bucket
         if deadline > bucket.last_due:
             bucket.last_due = deadline
         if size >= BUCKET_MAX:
             self._split_bucket(index, BUCKET_FULL)
-        if deadline < self.quiet_until:
+        if deadline < self.earliest_deadline:
             self._set_soonest(item, deadline)
 
     def discard(self, item: Timed) -> None:
         """Cancel the item's timer, if it has one."""
-        bucket = item.bucket
+        bucket = item.timer_bucket
         if bucket is None:
             return
-        item.bucket = None
+        item.timer_bucket = None
         del bucket.items[item]
         size = len(bucket.items)
         if size > bucket.shrink_at:
@@ -131,15 +131,15 @@ class Timers(Timed):
     def next_due(self) -> int | None:
         """Return the earliest deadline, or None if there is none."""
         soonest = self._soonest
-        if soonest is None or soonest.bucket is None or soonest.due_key()[0] != self.quiet_until:
-            self.take(-1, 0)
-        return self.quiet_until if self.quiet_until < NEVER else None
+        if soonest is None or soonest.timer_bucket is None or soonest.timer_key()[0] != self.earliest_deadline:
+            self.pop_due(-1, 0)
+        return self.earliest_deadline if self.earliest_deadline < NEVER else None
 
     def has_due(self, clock: int) -> bool:
         """Return whether an item is due at ``clock``."""
-        if self.quiet_until <= clock:
+        if self.earliest_deadline <= clock:
             self.next_due()
-        return self.quiet_until <= clock
+        return self.earliest_deadline <= clock
 
     def count(self) -> int:
         """Return the number of items that have a deadline. Items that are scheduled for ``NEVER`` do not count."""
@@ -150,10 +150,10 @@ class Timers(Timed):
             elif index and bucket.first_due >= NEVER:
                 break
             else:
-                count += sum(item.due_key()[0] < NEVER for item in bucket.items)
+                count += sum(item.timer_key()[0] < NEVER for item in bucket.items)
         return count
 
-    def take(self, clock: int, limit: int) -> list[tuple[Key, Timed]]:
+    def pop_due(self, clock: int, limit: int) -> list[tuple[Key, Timed]]:
         """Remove and return up to ``limit`` items that are due at ``clock``, in the order of their keys."""
         expired: list[tuple[Key, Timed]] = []
         while self._buckets[0].items:
@@ -169,9 +169,9 @@ class Timers(Timed):
 
     def _set_soonest(self, item: Timed | None, deadline: int) -> None:
         self._soonest = item
-        if deadline == self.quiet_until:
+        if deadline == self.earliest_deadline:
             return
-        self.quiet_until = deadline
+        self.earliest_deadline = deadline
         if self._group is not None:
             self._group.discard(self)
             if deadline < NEVER:
@@ -183,7 +183,7 @@ class Timers(Timed):
         Items whose keys have grown beyond the bucket's range move to the correct bucket.
         """
         old = self._buckets[index]
-        rows = [(item.due_key(), item) for item in old.items]
+        rows = [(item.timer_key(), item) for item in old.items]
         rows.sort(key=_key_of)
         end = len(rows) if index + 1 == len(self._bounds) else bisect_left(rows, self._bounds[index + 1], key=_key_of)
         if end == len(rows) <= size:
@@ -216,7 +216,7 @@ class GroupTimers(Timers):
         tenants = self._due_tenant_timers(clock)
         rows: list[tuple[Key, Timed]] = []
         for timers in tenants:
-            rows += timers.take(clock, max(limit // len(tenants), 1))
+            rows += timers.pop_due(clock, max(limit // len(tenants), 1))
         rows.sort(key=_key_of)
         return [item for _, item in rows]
 
@@ -226,7 +226,7 @@ class GroupTimers(Timers):
 
     def _due_tenant_timers(self, clock: int) -> list[Timers]:
         due_timers: list[Timers] = []
-        for key, timers in self.take(clock, NEVER):
+        for key, timers in self.pop_due(clock, NEVER):
             assert isinstance(timers, Timers)
             self.add(timers, key[0])
             if timers.has_due(clock):
@@ -244,5 +244,5 @@ def _build_bucket(rows: list[tuple[Key, Timed]]) -> Bucket:
     bucket.last_due, bucket.shrink_at = rows[-1][0][0], len(rows) >> 2
     for _, item in rows:
         bucket.items[item] = None
-        item.bucket = bucket
+        item.timer_bucket = bucket
     return bucket

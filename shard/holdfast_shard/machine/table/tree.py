@@ -32,11 +32,11 @@ class _Requests:
     def remove(self, entry: Entry) -> None:
         name = entry[0]
         self.index.remove(entry)
-        next_order = self.index.earliest_at(name)
-        if next_order == NOT_FOUND:
+        next_arrival = self.index.earliest_at(name)
+        if next_arrival == NOT_FOUND:
             del self.earliest[name]
         else:
-            self.earliest[name] = next_order
+            self.earliest[name] = next_arrival
 
 
 class Tree:
@@ -49,48 +49,48 @@ class Tree:
         """The name of every request, by arrival number."""
         self._all, self._exclusive, self._waiting = _Requests(), _Requests(), _Requests()
 
-    def blocks(self, name: str, order: int, exclusive: bool) -> bool:
+    def blocks(self, name: str, arrival: int, exclusive: bool) -> bool:
         """Return whether an earlier request for an ancestor or descendant of ``name`` conflicts with this request."""
         conflicting = self._all if exclusive else self._exclusive
-        if conflicting.index.earliest_under(name + "/") < order:
+        if conflicting.index.earliest_under(name + "/") < arrival:
             return True
-        return any(conflicting.earliest.get(folder, NOT_FOUND) < order for folder in folders_of(name))
+        return any(conflicting.earliest.get(folder, NOT_FOUND) < arrival for folder in folders_of(name))
 
-    def add(self, name: str, order: int, exclusive: bool, waits: bool) -> None:
-        """Add a request. Its ``order`` must be higher than that of all earlier requests."""
-        self.names[order] = name
-        entry = (name, order)
+    def add(self, name: str, arrival: int, exclusive: bool, waits: bool) -> None:
+        """Add a request. Its ``arrival`` must be higher than that of all earlier requests."""
+        self.names[arrival] = name
+        entry = (name, arrival)
         self._all.add(entry)
         if exclusive:
             self._exclusive.add(entry)
         if waits:
             self._waiting.add(entry)
 
-    def stop_waiting(self, order: int) -> None:
+    def stop_waiting(self, arrival: int) -> None:
         """Record that a request has left its queue, with or without a grant."""
-        self._waiting.remove((self.names[order], order))
+        self._waiting.remove((self.names[arrival], arrival))
 
-    def remove(self, order: int, exclusive: bool) -> int:
+    def remove(self, arrival: int, exclusive: bool) -> int:
         """Remove a request that is not waiting.
 
         Return the arrival number up to which requests for descendants of its name may now be unblocked. Later requests
         remain blocked by the next request of the same kind for that name.
         """
-        name = self.names.pop(order)
-        self._all.remove((name, order))
+        name = self.names.pop(arrival)
+        self._all.remove((name, arrival))
         if exclusive:
-            self._exclusive.remove((name, order))
+            self._exclusive.remove((name, arrival))
         return (self._exclusive if exclusive else self._all).earliest.get(name, NOT_FOUND)
 
-    def awaited_above(self, name: str) -> list[str]:
+    def awaited_ancestors(self, name: str) -> list[str]:
         """Return the ancestors (folders) of ``name`` for which a request is waiting."""
         awaited = self._waiting.earliest
         return [folder for folder in folders_of(name) if folder in awaited] if awaited else []
 
-    def is_awaited_below(self, name: str) -> bool:
+    def has_waiting_descendant(self, name: str) -> bool:
         return self._waiting.index.earliest_under(name + "/") != NOT_FOUND
 
-    def waiting_below(self, name: str, low: int, high: int, limit: int) -> list[int]:
+    def waiting_descendants(self, name: str, low: int, high: int, limit: int) -> list[int]:
         """Return the first ``limit`` requests that wait for a descendant of ``name`` and have an arrival number between
         ``low`` and ``high``."""
         return self._waiting.index.between(name + "/", low, high, limit)

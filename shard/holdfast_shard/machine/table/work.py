@@ -15,15 +15,15 @@ UNLIMITED: Final = 1 << 60
 CROWD_MAX = 32  # not Final, so that tests can lower it in compiled code
 """The number of holders, waiters or pools of one lock that an operation may read without being charged to the work
 budget."""
-TREE_STEPS: Final = 4
+TREE_CHECK_STEPS: Final = 4
 """The work that it costs to check whether a tree lock can be granted. The check looks up each ancestor of the lock's
 name."""
 
 GRANT_NEXT: Final = 0
 """The task that grants a lock to the waiters at the head of its queue."""
-SWEEP: Final = 1
+SCAN_DESCENDANTS: Final = 1
 """The task that grants the tree locks on a name's descendants once they are no longer blocked."""
-SERVE: Final = 2
+GRANT_TO_CLAIM: Final = 2
 """The task that grants a free lock to the oldest claim that waits for it."""
 RECALL: Final = 3
 """The task that recalls a tenant's delegated holds."""
@@ -32,12 +32,12 @@ END_CLAIMS: Final = 4
 
 Task = tuple[int, int, str]
 """A deferred task: (kind, slot, name). It refers to its row by name, so it is harmless if the row has been removed."""
-Span = tuple[int, int]
+ArrivalRange = tuple[int, int]
 """The range of arrival numbers that a task examines."""
-FULL_SPAN: Final = (0, NOT_FOUND)
+ALL_ARRIVALS: Final = (0, NOT_FOUND)
 
 
-def merge_spans(old: Span | None, new: Span) -> Span:
+def merge_spans(old: ArrivalRange | None, new: ArrivalRange) -> ArrivalRange:
     """Return the smallest span that covers both of the given spans."""
     return new if old is None else (min(old[0], new[0]), max(old[1], new[1]))
 
@@ -47,7 +47,7 @@ class WorkBudget:
 
     def __init__(self) -> None:
         self.steps_max = self.steps_left = UNLIMITED
-        self.deferred: dict[int, OrderedDict[Task, Span]] = {}
+        self.deferred: dict[int, OrderedDict[Task, ArrivalRange]] = {}
         """The deferred tasks of each tenant, with the tenants in turn order. This is part of the replicated state."""
         self._slow_path_tenants: list[Tenant] = []
 
@@ -57,7 +57,7 @@ class WorkBudget:
             tenant = self._slow_path_tenants.pop()
             tenant.needs_slow_path, tenant.scan_steps = False, 0
 
-    def defer(self, tenant: int, task: Task, span: Span = FULL_SPAN) -> None:
+    def defer(self, tenant: int, task: Task, span: ArrivalRange = ALL_ARRIVALS) -> None:
         """Defer a task to the tenant's next turn. A task that is already deferred keeps its position."""
         tasks = self.deferred.get(tenant)
         if tasks is None:
@@ -82,5 +82,5 @@ class WorkBudget:
         """Charge the tenant for the holders or waiters that one indivisible operation iterates over."""
         if rows > CROWD_MAX:
             tenant.scan_steps += rows // rows_per_step
-            tenant.work += rows // rows_per_step
+            tenant.rows_processed += rows // rows_per_step
             self.require_slow_path(tenant)

@@ -31,16 +31,16 @@ from .exchange import exchange
 from .join_messages import Joined, JoinRequest, decode_joined, is_final_refusal
 from .members import MEMBERS_FILE, write_members
 
-RESPONSE_S: Final = 4.0
+RESPONSE_TIMEOUT_S: Final = 4.0
 RETRY_S: Final = 0.5
-CONFLICT_S: Final = 15.0
+CONFLICT_RETRY_FOR_S: Final = 15.0
 """The time for which a newcomer asks again if its address belongs to a node that is up. The cluster needs a few seconds
 to notice that a node has gone."""
 IDENTITY_BYTES: Final = 16
 
 _EXPECTED_FILES: Final = (IDENTITY_FILE, JOINED_FILE, MEMBERS_FILE, FORMATION_FILE, LOCK_FILE, "lost+found")
 """The files that an interrupted attempt or a new file system may have left."""
-_WRONG_SERVER: Final = (WrongCluster, BadMessage, ssl.SSLCertVerificationError)
+_WRONG_SERVER_ERRORS: Final = (WrongCluster, BadMessage, ssl.SSLCertVerificationError)
 
 log = logging.getLogger("holdfast.node")
 
@@ -126,10 +126,10 @@ async def _request_join(
             # TLS proves that the server is a node of the token's cluster before the token is sent.
             link_tls = None if tls is None else tls.for_any_node(token.cluster)
             try:
-                body = await exchange(address, link_tls, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_S)
+                body = await exchange(address, link_tls, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_TIMEOUT_S)
                 return _validate_response(decode_joined(body), token)
             except Conflict as error:
-                conflict_deadline = conflict_deadline or loop.time() + CONFLICT_S
+                conflict_deadline = conflict_deadline or loop.time() + CONFLICT_RETRY_FOR_S
                 if loop.time() >= conflict_deadline:
                     raise JoinRefused(f"cannot join: {error}") from None
                 errors[address] = error
@@ -139,7 +139,7 @@ async def _request_join(
                     raise JoinRefused(f"cannot join: {error}") from None
                 errors[address] = error
         reason = "; ".join(f"{address}: {_explain_error(error)}" for address, error in errors.items())
-        if all(isinstance(error, _WRONG_SERVER) for error in errors.values()):
+        if all(isinstance(error, _WRONG_SERVER_ERRORS) for error in errors.values()):
             raise JoinRefused(f"cannot join: {reason}")
         if log_throttle.allow(tuple(map(type, errors.values()))):
             log.warning("cannot join yet; retrying", extra={"why": reason})

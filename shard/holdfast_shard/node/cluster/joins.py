@@ -43,9 +43,9 @@ from .members import Members
 
 JOINS_MAX: Final = 32
 """The number of requests that a node works on at a time."""
-COMMIT_S: Final = 2.0
+COMMIT_TIMEOUT_S: Final = 2.0
 """The longest time for which the leader waits for its proposal to be applied."""
-FORWARD_S: Final = 3.0
+FORWARD_TIMEOUT_S: Final = 3.0
 """The longest time for which another node waits for the leader."""
 POLL_S: Final = 0.01
 """The interval at which the leader checks whether its proposal has been applied."""
@@ -149,15 +149,15 @@ class JoinServer:
         meta.check_join(join)
         if meta.layout.node_by_identity(join.identity) is None:
             self._propose(internal_request(Kind.JOIN, [command_options(encode(join))]))
-        for _ in range(round(COMMIT_S / POLL_S)):
+        for _ in range(round(COMMIT_TIMEOUT_S / POLL_S)):
             if (node := meta.layout.node_by_identity(join.identity)) is not None:
-                self._check_unused(node, meta.layout)
+                self._check_never_started(node, meta.layout)
                 log.info("a node has joined", extra={"peer": node.node, "address": join.address})
                 return encode(Joined(node.node, self._formation(), self._members.book.addresses))
             await asyncio.sleep(POLL_S)
         raise Unavailable("the meta group has not recorded the join yet")
 
-    def _check_unused(self, node: NodeLayout, layout: Layout) -> None:
+    def _check_never_started(self, node: NodeLayout, layout: Layout) -> None:
         """Refuse to repeat the response for a node that has run. It has lost its votes and entries since."""
         is_formed = any(record.node == node.node for record in self._formation().nodes)
         if is_formed or node.state == "active" or any(node.node in group.voters for group in layout.groups):
@@ -171,7 +171,9 @@ class JoinServer:
         members = self._members
         messages = [(Msg.JOIN, 0, encode(request))]
         attempts = [
-            asyncio.create_task(exchange(address, members.tls_for(node, self._tls), messages, Msg.JOIN, FORWARD_S))
+            asyncio.create_task(
+                exchange(address, members.tls_for(node, self._tls), messages, Msg.JOIN, FORWARD_TIMEOUT_S)
+            )
             for node, address in members.meta_addresses().items()
             if node != members.record.node
         ]

@@ -29,7 +29,7 @@ from holdfast_shard.raft.disk_errors import DiskError
 MEMBERS_FILE: Final = "members.json"
 MEMBERS_VERSION: Final = 1
 NODE_NUMBER_MAX: Final = (1 << 31) - 1
-GATHER_S: Final = 0.05
+PUBLISH_DELAY_S: Final = 0.05
 """The time for which changes are collected before they are stored and passed on."""
 RETRY_S: Final = 5.0
 """The time after which a failed write is repeated."""
@@ -101,13 +101,13 @@ class Members:
         self._on_layout = on_layout
         self._genesis = genesis_layout(formation.nodes, formation.groups)
         self._is_running = False
-        self._has_failed = False
+        self._has_write_failed = False
         self._timer: asyncio.TimerHandle | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
-        self.own_report = ReportedAddress("", 0)
+        self.own_address_report = ReportedAddress("", 0)
         """This node's report of its address."""
         self.book = AddressBook(self._on_book_changed)
-        self.book.merge_logged({record.node: record.address for record in formation.nodes}, 0)
+        self.book.merge_meta_addresses({record.node: record.address for record in formation.nodes}, 0)
         self.book.merge(self._load())
         self._published_version = self.layout.version
 
@@ -149,23 +149,23 @@ class Members:
         The version is at least the Unix time, so that it exceeds those of earlier starts even if the file is lost or
         old. If the clock is wrong too, :meth:`merge` corrects the version.
         """
-        stored = self.book.addresses.reported.get(self._node, self.own_report)
+        stored = self.book.addresses.reported.get(self._node, self.own_address_report)
         self._is_running = True
         self._set_own_address(address, max(stored.version + 1, wall_ms))
 
     def _set_own_address(self, address: str, version: int) -> None:
-        self.own_report = ReportedAddress(address, min(version, VERSION_MAX))
-        self.book.merge(Addresses({self._node: self.own_report}))
+        self.own_address_report = ReportedAddress(address, min(version, VERSION_MAX))
+        self.book.merge(Addresses({self._node: self.own_address_report}))
 
     def merge(self, update: Addresses) -> None:
         """Adopt what is newer in a peer's addresses. If they contradict this node's own report, supersede them."""
         others = dict(update.reported)
-        echoed_report = others.pop(self._node, self.own_report)
-        if echoed_report != self.own_report and echoed_report.version >= self.own_report.version:
-            self._set_own_address(self.own_report.address, echoed_report.version + 1)
+        echoed_report = others.pop(self._node, self.own_address_report)
+        if echoed_report != self.own_address_report and echoed_report.version >= self.own_address_report.version:
+            self._set_own_address(self.own_address_report.address, echoed_report.version + 1)
         # The book ignores this node's own report until it has heard that the node has joined.
         self.book.merge(
-            replace(update, reported=others | {self._node: self.own_report} if self._is_running else others)
+            replace(update, reported=others | {self._node: self.own_address_report} if self._is_running else others)
         )
 
     def encode_addresses(self) -> bytes:
@@ -176,7 +176,7 @@ class Members:
         if not self._is_running:
             return
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._publish_and_store)
+            self._timer = asyncio.get_running_loop().call_later(PUBLISH_DELAY_S, self._publish_and_store)
         for node in moved:
             if node != self._node:
                 log.info("a node has a new address", extra={"peer": node, "address": self.book.address_of(node)})
@@ -204,13 +204,13 @@ class Members:
         try:
             write_members(self._disk, self._cluster, self.book.addresses)
         except (OSError, DiskError) as error:
-            if not self._has_failed:
+            if not self._has_write_failed:
                 log.warning("cannot write members.json; retrying", extra={"why": str(error)})
-            self._has_failed = True
+            self._has_write_failed = True
             if self._is_running:
                 self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._store)
         else:
-            self._has_failed = False
+            self._has_write_failed = False
 
     def close(self) -> None:
         """Stop passing on changes, and store those that are still being collected."""

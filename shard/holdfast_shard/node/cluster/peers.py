@@ -32,7 +32,7 @@ from .old_copies import WriteNumbers
 DIAL_DELAY_S: Final = 0.5
 """The time for which the node with the lower number waits before it dials. Two connections that cross replace each
 other, so one node must go first."""
-DOWN_S: Final = 2.0
+DOWN_AFTER_S: Final = 2.0
 """The time without a connection after which a peer counts as down. It covers the wait before dialling."""
 DISCOVERY_S: Final = 2.0
 """The pause between two searches at the addresses of ``--join`` while no peer is connected."""
@@ -76,7 +76,7 @@ class Peers:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self.on_message = on_message
-        self._on_unfinished = on_unfinished
+        self._on_partial_message = on_unfinished
         self._silence_s_min = silence_s_min
         self.on_link: Callable[[int, Connection, int], None] | None = None
         """The callback for each new connection, with the peer's node number and the newest level that it supports."""
@@ -84,7 +84,7 @@ class Peers:
         self._gossip_peers: set[int] = set()
         """The connected peers that accept MEMBERS and WRITES messages."""
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
-        self._unreached: set[int] = set()
+        self._warned_peers: set[int] = set()
         """The peers for which a failure to connect has been logged since their last connection."""
         self._absent_since: dict[int, float] = {}
         """The time since which each peer without a connection has been dialled."""
@@ -110,9 +110,9 @@ class Peers:
                 self.redial(peer)
 
     def down_nodes(self) -> list[int]:
-        """Return the nodes that this node has been dialling for ``DOWN_S`` without success."""
+        """Return the nodes that this node has been dialling for ``DOWN_AFTER_S`` without success."""
         now = asyncio.get_running_loop().time()
-        return sorted(peer for peer, since in self._absent_since.items() if now - since >= DOWN_S)
+        return sorted(peer for peer, since in self._absent_since.items() if now - since >= DOWN_AFTER_S)
 
     def redial(self, peer: int) -> None:
         """Start dialling a peer from the beginning, unless it is connected."""
@@ -125,7 +125,9 @@ class Peers:
         """Return whether the peer's address is known, unless this node has replaced the peer at that address."""
         members = self._members
         address = members.book.current.get(peer)
-        return address is not None and (address != members.own_report.address or peer in members.layout.remaining_nodes)
+        return address is not None and (
+            address != members.own_address_report.address or peer in members.layout.remaining_nodes
+        )
 
     def _stop_dialing(self, peer: int) -> None:
         task = self._dial_tasks.pop(peer, None)
@@ -175,7 +177,7 @@ class Peers:
         peer = hello.node
         if hello.to in (0, self._node):
             self._stop_dialing(peer)
-            if peer in self._unreached:
+            if peer in self._warned_peers:
                 log.info("connected again", extra={"peer": peer})
             self._adopt_connection(peer, connection, bool(hello.address), hello.levels[1])
         if not hello.address:
@@ -187,10 +189,10 @@ class Peers:
         assert self.on_message is not None
         old = self._connections.get(peer)
         self._connections[peer] = connection
-        self._unreached.discard(peer)
+        self._warned_peers.discard(peer)
         self._absent_since.pop(peer, None)
         connection.silence_s_min = self._silence_s_min
-        connection.on_unfinished = partial(self._on_unfinished, peer)
+        connection.on_partial_message = partial(self._on_partial_message, peer)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
         connection.receivers[Msg.WRITES] = partial(self._on_writes, connection)
@@ -257,12 +259,12 @@ class Peers:
                 connection.abort(decode_refusal(body).error())
 
         def on_error(reason: str) -> None:
-            self._unreached.add(peer)
+            self._warned_peers.add(peer)
             log.warning("cannot connect to node", extra={"peer": peer, "why": reason})
 
         task = self._dial_tasks[peer]
         dialer: Dialer = Dialer(
-            lambda: members.book.next_attempt(peer, [self._node, *self._connections]),
+            lambda: members.book.next_address_to_try(peer, [self._node, *self._connections]),
             lambda: Hello(
                 PROTOCOL_VERSION,
                 Role.NODE,
@@ -273,8 +275,8 @@ class Peers:
                 levels=SUPPORTED_LEVELS,
                 wall_ms=self._clocks.wall_ms,
                 to=peer,
-                address=members.own_report.address,
-                address_version=members.own_report.version,
+                address=members.own_address_report.address,
+                address_version=members.own_address_report.version,
                 writes=self._write_numbers.for_handshake(peer),
             ),
             tls=lambda: members.tls_for(peer, self._tls),

@@ -18,7 +18,7 @@ from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.layout import ControllerView, Layout
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.messages import Msg, Welcome, slot_owners
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
@@ -36,15 +36,15 @@ ROUND_S: Final = 1.0
 """The time between two regular rounds."""
 EXTRA_ROUND_S: Final = 0.02
 """The time from progress in a membership change to an extra round. It doubles with each round without progress."""
-RESPONSE_S: Final = 1.0
+REPORT_TIMEOUT_S: Final = 1.0
 """The longest time for which a round waits for reports."""
-PAUSE_S: Final = 0.5
+ROUND_GAP_MIN_S: Final = 0.5
 """The shortest time before a regular round, from the end of the previous one or from the controller's start."""
 TRANSFER_ROUND_TRIPS: Final = 4
 """The round trips that a transfer takes. A survey during a transfer would miscount the groups of both nodes."""
-CONNECT_S: Final = 3.0
+CONNECT_WAIT_S: Final = 3.0
 """The longest time for which the first round waits for connections. A node without one would count as down."""
-EXPORT_S: Final = 60.0
+EXPORT_TIMEOUT_S: Final = 60.0
 """The time limit for a message with the export of a move, which may have 1 MiB, while its connection stays open."""
 REPORT_MAX_AGE_S: Final = 2.5
 """The age up to which a report is used. A slow node may respond to every survey too late for its round."""
@@ -59,10 +59,10 @@ class Controller:
     """
 
     def __init__(
-        self, node: int, local: StepExecutor, now: Callable[[], float], *, propose: Callable[[bytes], None]
+        self, node: int, executor: StepExecutor, now: Callable[[], float], *, propose: Callable[[bytes], None]
     ) -> None:
         self._node = node
-        self._executor = local
+        self._executor = executor
         self._now = now
         self._propose = propose
         self._loop = asyncio.get_running_loop()
@@ -80,7 +80,7 @@ class Controller:
         self._started_at = self._surveyed_at = 0.0
         self._faults = FaultWatch()
         self._round = 0
-        self._is_regular = True
+        self._is_regular_round = True
         """Whether the open round is a regular one. Only those move leaders for balance."""
         self._regular_round_at = 0.0
         """The time of the next regular round."""
@@ -95,7 +95,7 @@ class Controller:
         self._move_replies: dict[int, tuple[Connection, asyncio.Future[MoveReply | None]]] = {}
         """The mover's open requests, by number."""
         self._last_request_id = 0
-        self._is_placed = False
+        self._is_placement_done = False
         """Whether the last round found the voters of all groups as wanted."""
         self._last_waiting: tuple[Waiting, ...] | None = None
         """The changes that the last round waited for, apart from the moves that the mover is carrying out."""
@@ -129,7 +129,7 @@ class Controller:
                 now=self._now,
             )
             self._started_at, self._faults = self._now(), FaultWatch()
-            self._regular_round_at = self._started_at + PAUSE_S
+            self._regular_round_at = self._started_at + ROUND_GAP_MIN_S
             self._schedule_round(ROUND_S)
         elif previous is not meta.layout:
             _log_groups(previous, meta.layout)
@@ -141,10 +141,10 @@ class Controller:
             # Only the next round shows whether replicas must move at the new level.
             self.view = replace(self.view, level=meta.level, settled=False)
 
-    def hold_moves(self, seconds: float) -> None:
+    def suspend_moves(self, seconds: float) -> None:
         """Begin no move and add no group for this time from now. The open move is finished."""
         if self._mover is not None:
-            self._mover.held_until = self._now() + seconds
+            self._mover.suspended_until = self._now() + seconds
 
     def _request_extra_round(self) -> None:
         """Start an extra round as soon as the open one has ended."""
@@ -171,7 +171,7 @@ class Controller:
         """Use a new connection, unless the node runs a release that has no controller."""
         self._connections.pop(node, None)
         self._connected_nodes.add(node)
-        if welcome.levels[1] >= HARDENED:
+        if welcome.levels[1] >= HARDENED_LEVEL:
             self._connections[node] = connection
             connection.receivers[Msg.SURVEY] = partial(self._on_report, node, connection)
             connection.receivers[Msg.MOVE] = self._on_move_reply
@@ -188,7 +188,7 @@ class Controller:
         self._move_replies[request_id] = connection, reply
         connection.send(Msg.MOVE, 0, request_id, encode(request))
         try:
-            async with asyncio.timeout(EXPORT_S if request.step or request.wants_export else REPORT_MAX_AGE_S):
+            async with asyncio.timeout(EXPORT_TIMEOUT_S if request.step or request.wants_export else REPORT_MAX_AGE_S):
                 return await reply
         except TimeoutError:
             return None
@@ -219,18 +219,18 @@ class Controller:
             return
         self._surveyed_at = now
         self._round = self._round % 0xFFFFFFFF + 1
-        self._is_regular = is_regular
+        self._is_regular_round = is_regular
         if is_regular:
             self._regular_round_at = now + ROUND_S
         self._drop_closed_links()
         self._reports[self._node] = now, self._executor.report()
         self._pending_nodes = set(self._connections) if is_regular else self._connections.keys() - self._late_nodes
         self._broadcast(Msg.SURVEY, lambda _: b"")
-        self._set_timer(RESPONSE_S if self._pending_nodes else 0.0, self._finish_round)
+        self._set_timer(REPORT_TIMEOUT_S if self._pending_nodes else 0.0, self._finish_round)
 
     def _is_connecting(self, now: float) -> bool:
         """Return whether the first round should still wait for a connection to one of this node's peers."""
-        is_early = self.view is None and now - self._started_at < CONNECT_S
+        is_early = self.view is None and now - self._started_at < CONNECT_WAIT_S
         return is_early and not self._connected_nodes.issuperset(self._executor.connected_at)
 
     def _drop_closed_links(self) -> None:
@@ -251,7 +251,9 @@ class Controller:
             return
         self._reports[node] = self._now(), decode_node_report(body)
         if request_id == self._round and node in self._pending_nodes:
-            self._round_trips_s[node] = min(self._round_trips_s.get(node, RESPONSE_S), self._now() - self._surveyed_at)
+            self._round_trips_s[node] = min(
+                self._round_trips_s.get(node, REPORT_TIMEOUT_S), self._now() - self._surveyed_at
+            )
             self._pending_nodes.remove(node)
             self._late_nodes.discard(node)
             if not self._pending_nodes:
@@ -269,13 +271,13 @@ class Controller:
             if now - received_at < REPORT_MAX_AGE_S
         }
         plan = MembershipPlan(meta.layout, reports, self._leader_steps.slow)
-        if meta.level >= HARDENED:
-            plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
-        self._is_placed = meta.level >= HARDENED and not plan.waiting
-        slots_waiting = mover.review(plan.leaders, plan.move_statuses(), self._round_trip_s)
-        silent = {node for node in meta.layout.remaining_nodes if node not in reports or node in self._late_nodes}
-        self._faults.observe(silent, plan.leaders, now)
-        steps = self._choose_transfers(meta.layout, reports, plan.changing)
+        if meta.level >= HARDENED_LEVEL:
+            plan.choose(is_placed=self._is_placement_current(meta.layout, reports), may_add=not mover.is_suspended)
+        self._is_placement_done = meta.level >= HARDENED_LEVEL and not plan.waiting
+        slots_waiting = mover.on_survey(plan.leaders, plan.move_statuses(), self._round_trip_s)
+        unresponsive = {node for node in meta.layout.remaining_nodes if node not in reports or node in self._late_nodes}
+        self._faults.observe(unresponsive, plan.leaders, now)
+        steps = self._choose_transfers(meta.layout, reports, plan.changing_groups)
         steps = replace(
             steps,
             transfers=(*plan.transfers, *steps.transfers),
@@ -293,28 +295,31 @@ class Controller:
         self._broadcast(Msg.STEPS, partial(_encode_for, steps))
         self._executor.execute(steps)
 
-    def _was_placed(self, layout: Layout, up: Collection[int]) -> bool:
+    def _is_placement_current(self, layout: Layout, up_nodes: Collection[int]) -> bool:
         view = self.view
-        return self._is_placed and view is not None and view.layout is layout and set(view.up) == set(up)
+        return self._is_placement_done and view is not None and view.layout is layout and set(view.up) == set(up_nodes)
 
-    def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
-        if not self._is_regular:
+    def _choose_transfers(
+        self, layout: Layout, reports: Mapping[int, NodeReport], changing_groups: Collection[int]
+    ) -> Steps:
+        if not self._is_regular_round:
             return replace(self._leader_steps, transfers=(), history=self._executor.history())
         preferred = nodes_in_zone(layout, layout.leader_zone)
         drained = range(layout.lock_groups + 1, len(layout.groups))
         history, since_fault_s = self._executor.history(), self._now() - self._faults.fault_at
         self._leader_steps = choose_steps(
-            reports, history, self._late_nodes, changing, preferred, drained, since_fault_s
+            reports, history, self._late_nodes, changing_groups, preferred, drained, since_fault_s
         )
         transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._leader_steps.transfers else 0.0
-        self._regular_round_at = max(self._regular_round_at, self._now() + PAUSE_S + transfer_s)
+        self._regular_round_at = max(self._regular_round_at, self._now() + ROUND_GAP_MIN_S + transfer_s)
         return self._leader_steps
 
     def _update_view(
-        self, meta: MetaMachine, up: Collection[int], leaders: dict[int, int], waiting: tuple[Waiting, ...]
+        self, meta: MetaMachine, up_nodes: Collection[int], leaders: dict[int, int], waiting: tuple[Waiting, ...]
     ) -> None:
         self.view = ControllerView(
-            meta.layout, meta.version, meta.level, tuple(sorted(up)), tuple(sorted(self._leader_steps.slow)), leaders,
+            meta.layout, meta.version, meta.level, tuple(sorted(up_nodes)), tuple(sorted(self._leader_steps.slow)),
+            leaders,
             waiting, settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
             slots=dict(Counter(slot_owners(meta.table))), moves=meta.last_move,
         )  # fmt: skip

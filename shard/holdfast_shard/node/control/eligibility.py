@@ -18,7 +18,7 @@ import msgspec
 
 from holdfast.protocol.errors import BadMessage
 from holdfast.protocol.frames import DECODE_ERRORS, decoder, encode
-from holdfast.protocol.levels import DISTRIBUTED
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
 from holdfast_shard.raft.elections import LAGGING_ENTRIES
@@ -26,10 +26,10 @@ from holdfast_shard.raft.replica import Replica
 
 REFRESH_S: Final = 0.5
 """The interval at which a node checks whether it has a change to send to its peers."""
-UNREACHED_S: Final = 5.0
+HAND_OVER_AFTER_S: Final = 5.0
 """The time for which a node must lack most routers before it hands over its groups. A router that starts or fails does
 not connect to or disconnect from all nodes at the same moment."""
-LOST_ROUTER_S: Final = 2.5
+ROUTER_GRACE_S: Final = 2.5
 """The time for which a router that has disconnected still counts for readiness. If it has failed, the peers report that
 meanwhile. Each node would otherwise conclude that it alone has lost the router."""
 STALE_DNS_S: Final = 40.0
@@ -74,7 +74,7 @@ def leader_commit(replica: Replica) -> int | None:
     if replica.ready:
         return replica.commit_index
     leader = replica.leader
-    if leader is None or leader == replica.me or not replica.reachable(leader):
+    if leader is None or leader == replica.node_id or not replica.reachable(leader):
         return None
     return replica.follower.leader_commit if replica.follower.leader_term == replica.term else None
 
@@ -98,14 +98,14 @@ class Eligibility:
         self._replicas = replicas
         self._routers = routers
         self._now = now
-        self._started_at = self._reached_at = now()
+        self._started_at = self._enough_routers_at = now()
         self._recent_routers: dict[str, float] = {}
-        """The time at which each router was last seen connected, for ``LOST_ROUTER_S``."""
+        """The time at which each router was last seen connected, for ``ROUTER_GRACE_S``."""
         self._connections: dict[int, Connection] = {}
         self._sent_states: dict[int, PeerState] = {}
         self._peer_states: dict[int, PeerState] = {}
         self.must_hand_over = False
-        """Whether this node has lacked most routers for ``UNREACHED_S``."""
+        """Whether this node has lacked most routers for ``HAND_OVER_AFTER_S``."""
 
     @property
     def uptime_s(self) -> float:
@@ -131,7 +131,7 @@ class Eligibility:
     def add_peer(self, peer: int, connection: Connection, level: int) -> None:
         """Use a new connection. The state precedes all Raft messages, so a peer that has caught up has received it."""
         self.remove_peer(peer)
-        if level >= DISTRIBUTED:
+        if level >= DISTRIBUTED_LEVEL:
             self._connections[peer] = connection
             connection.receivers[Msg.ELIGIBILITY] = partial(self._on_state, peer, connection)
             self._publish()
@@ -145,13 +145,13 @@ class Eligibility:
         while True:
             now, routers = self._now(), self._routers()
             recent = {
-                router: seen_at for router, seen_at in self._recent_routers.items() if now - seen_at < LOST_ROUTER_S
+                router: seen_at for router, seen_at in self._recent_routers.items() if now - seen_at < ROUTER_GRACE_S
             }
             self._recent_routers = recent | dict.fromkeys(routers, now)
             reason = self._compare_routers(routers, is_starting=False)
             if not reason:
-                self._reached_at, self.must_hand_over = now, False
-            elif not self.must_hand_over and now - self._reached_at >= UNREACHED_S:
+                self._enough_routers_at, self.must_hand_over = now, False
+            elif not self.must_hand_over and now - self._enough_routers_at >= HAND_OVER_AFTER_S:
                 self.must_hand_over = True
                 log.warning("routers do not reach this node", extra={"why": f"the node {reason}"})
             self._publish()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.frames import Kind, encode
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
 from holdfast_shard.machine import LockMachine
@@ -42,7 +42,7 @@ from .messages import (
 
 WINDOW_S: Final = 3.0
 """The time that a reported median covers."""
-SLACK_S: Final = 0.5
+WINDOW_SLACK_S: Final = 0.5
 """The amount by which the window may be shorter, because it begins and ends at a survey."""
 SAMPLES_MIN: Final = 3
 """The number of samples that a median needs, so that one slow sync of an idle node means nothing."""
@@ -61,20 +61,20 @@ class RecentMedian:
     def __init__(self, recent: deque[float]) -> None:
         self._recent = recent
         self._count = 0
-        self._read_at = self._since = -inf
+        self._read_at = self._sampling_since = -inf
         self._batches: deque[tuple[float, list[float]]] = deque()
 
     def read(self, count: int, now: float) -> float | None:
         """Return the median, or None if it is not known yet. ``count`` is the number of samples ever added."""
         if now - self._read_at > WINDOW_S:
-            self._since = now  # The new samples may be of any age.
+            self._sampling_since = now  # The new samples may be of any age.
         else:
             self._batches.append((now, list(islice(reversed(self._recent), count - self._count))))
         self._count, self._read_at = count, now
-        while self._batches and now - self._batches[0][0] > WINDOW_S - SLACK_S:
+        while self._batches and now - self._batches[0][0] > WINDOW_S - WINDOW_SLACK_S:
             self._batches.popleft()
         samples = [sample for _, batch in self._batches for sample in batch]
-        is_known = now - self._since >= WINDOW_S - SLACK_S and len(samples) >= SAMPLES_MIN
+        is_known = now - self._sampling_since >= WINDOW_S - WINDOW_SLACK_S and len(samples) >= SAMPLES_MIN
         return median_low(samples) if is_known else None
 
 
@@ -99,8 +99,8 @@ class StepExecutor:
         self._zone = zone
         self._now = now
         self.keeps_leaders = keeps_leaders
-        self._syncs = RecentMedian(engine.recent_syncs)
-        self._lateness = RecentMedian(engine.recent_lateness)
+        self._sync_median = RecentMedian(engine.recent_syncs)
+        self._loop_lag_median = RecentMedian(engine.recent_loop_lags)
         self.connected_at: dict[int, float] = {}
         """The time at which each connected peer connected. The node maintains it."""
         self._slow_reason = ""
@@ -153,13 +153,16 @@ class StepExecutor:
         return NodeReport(
             tuple(
                 _replica_report(
-                    replica, self._move_status(group), obstacles[group], may_always_vote=engine.may_always_vote(replica)
+                    replica,
+                    self._move_status(group),
+                    obstacles[group],
+                    may_always_vote=engine.may_vote_after_restart(replica),
                 )
                 for group, replica in engine.host.replicas.items()
             ),
             {peer: now - since for peer, since in self.connected_at.items()},
-            self._syncs.read(sum(engine.syncs.counts), now),
-            self._lateness.read(engine.timer_calls, now),
+            self._sync_median.read(sum(engine.syncs.counts), now),
+            self._loop_lag_median.read(engine.timer_calls, now),
             self.keeps_leaders,
             self._replica_manager.version,
             zone=self._zone,
@@ -217,7 +220,7 @@ class StepExecutor:
     def _reconfigurable_leader(self, group: int) -> Replica | None:
         """Return the group's replica if it leads, and the group is at a level at which members and slots may change."""
         replica = self._engine.host.replicas.get(group)
-        if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED:
+        if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED_LEVEL:
             return None
         return replica
 
@@ -256,5 +259,7 @@ def _replica_report(
 def _streaming_followers(replica: Replica) -> tuple[int, ...]:
     replication = replica.replication
     return tuple(
-        peer for peer in replica.peers if replica.leading and replica.reachable(peer) and replication.sent(peer)
+        peer
+        for peer in replica.peers
+        if replica.leading and replica.reachable(peer) and replication.last_sent_index(peer)
     )

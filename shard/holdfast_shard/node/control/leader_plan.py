@@ -12,12 +12,12 @@ from holdfast_shard.raft.elections import LAGGING_ENTRIES
 
 from .messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer
 
-SLOW_S: Final = 0.025
+SLOW_THRESHOLD_S: Final = 0.025
 SLOW_FACTOR: Final = 4
-"""A slow node's median exceeds both ``SLOW_S`` and this multiple of the other nodes' median."""
-CONNECTED_S: Final = 10.0
+"""A slow node's median exceeds both ``SLOW_THRESHOLD_S`` and this multiple of the other nodes' median."""
+CONNECTED_MIN_S: Final = 10.0
 """The time for which a node must have been connected to a leader before it takes over from that leader."""
-RECOVERED_S: Final = 60.0
+SLOW_COOLDOWN_S: Final = 60.0
 """The time after which a node that was slow may take over again."""
 MOVE_EVERY_S: Final = 60.0
 """The shortest time between two moves of one group for balance."""
@@ -37,22 +37,24 @@ def choose_steps(
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
     send its learners another snapshot. ``preferred`` names the nodes in the leader zone. ``drained`` names
-    the groups that should have no slots, which balance ignores. While ``since_fault_s`` is below ``CONNECTED_S``, only
-    unreached and slow nodes hand over, because holders may need the rest of their leases to get past the fault.
+    the groups that should have no slots, which balance ignores. While ``since_fault_s`` is below ``CONNECTED_MIN_S``,
+    only unreached and slow nodes hand over, because holders may need the rest of their leases to get past the fault.
     """
     slow = find_slow(reports)
-    slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
-    moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
-    plan = _LeaderPlan(reports, slow_s, moved_s, late, changing, preferred)
+    since_slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < SLOW_COOLDOWN_S} | dict.fromkeys(
+        slow, 0.0
+    )
+    since_moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
+    plan = _LeaderPlan(reports, since_slow_s, since_moved_s, late, changing, preferred)
     plan.move_off_unreached()
     plan.move_off_slow(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
-    is_stable = since_fault_s >= CONNECTED_S
+    is_stable = since_fault_s >= CONNECTED_MIN_S
     if is_stable and not plan.transfers:
         plan.move_into_leader_zone()
     if is_stable and not plan.transfers:
         plan.balance(drained)
-    moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
-    return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
+    since_moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
+    return Steps(tuple(plan.transfers), slow, tuple(plan.wait_reasons), History(since_slow_s, since_moved_s))
 
 
 def replicas_by_group(reports: Mapping[int, NodeReport]) -> dict[int, dict[int, ReplicaReport]]:
@@ -100,7 +102,7 @@ def _outliers(values: Mapping[int, float | None]) -> dict[int, tuple[float, floa
     outliers = {}
     for node, measured in sorted(values.items()):
         others = [value for other, value in values.items() if other != node and value is not None]
-        if measured is not None and others and measured > max(SLOW_S, SLOW_FACTOR * median(others)):
+        if measured is not None and others and measured > max(SLOW_THRESHOLD_S, SLOW_FACTOR * median(others)):
             outliers[node] = measured, median(others)
     return outliers
 
@@ -111,15 +113,15 @@ class _LeaderPlan:
     def __init__(
         self,
         reports: Mapping[int, NodeReport],
-        slow_s: Mapping[int, float],
-        moved_s: Mapping[int, float],
+        since_slow_s: Mapping[int, float],
+        since_moved_s: Mapping[int, float],
         late: Collection[int],
         changing: Collection[int],
         preferred: Collection[int],
     ) -> None:
         self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
-        self._since_slow_s = slow_s
-        self._since_moved_s = moved_s
+        self._since_slow_s = since_slow_s
+        self._since_moved_s = since_moved_s
         self._late_nodes = late
         self._changing_groups = changing
         self._preferred_nodes = preferred
@@ -128,7 +130,7 @@ class _LeaderPlan:
         for group, leader in find_leaders(self._replicas).items():
             self._groups_by_leader[leader].append(group)
         self.transfers: list[Transfer] = []
-        self.waiting: list[str] = []
+        self.wait_reasons: list[str] = []
 
     def move_off_unreached(self) -> None:
         """Move all groups off the nodes that the routers do not reach."""
@@ -141,9 +143,9 @@ class _LeaderPlan:
         for source in sorted(self._groups_by_leader.keys() & set(slow)):
             for group in list(self._groups_by_leader[source]):
                 if source not in slow_disks and self.is_overloaded(group):
-                    self.waiting.append(
+                    self.wait_reasons.append(
                         f"group {group} stays on the slow node {source}, because most of its nodes have been slow"
-                        f" within the last {RECOVERED_S:.0f} s"
+                        f" within the last {SLOW_COOLDOWN_S:.0f} s"
                     )
                 else:
                     self._hand_over(group, source, "slow")
@@ -156,7 +158,7 @@ class _LeaderPlan:
             self._move(group, source, min(in_zone or targets, key=self._leader_count), reason)
         else:
             explanation = ", and ".join(obstacles.values()) or "no other node can take it over"
-            self.waiting.append(f"group {group} should leave the {reason} node {source}, but {explanation}")
+            self.wait_reasons.append(f"group {group} should leave the {reason} node {source}, but {explanation}")
 
     def is_overloaded(self, group: int) -> bool:
         """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
@@ -181,7 +183,7 @@ class _LeaderPlan:
                     break
                 if in_zone and all(obstacles.values()):
                     explanation = ", and ".join(obstacles.values())
-                    self.waiting.append(f"group {group} should move into the leader zone, but {explanation}")
+                    self.wait_reasons.append(f"group {group} should move into the leader zone, but {explanation}")
 
     def balance(self, ignored: Collection[int]) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
@@ -205,10 +207,10 @@ class _LeaderPlan:
         leader, follower = self._replicas[group][source], self._replicas[group][target]
         connected_s = self._reports[source].connected_s.get(target)
         if target in self._since_slow_s:
-            return f"node {target} has been slow within the last {RECOVERED_S:.0f} s"
+            return f"node {target} has been slow within the last {SLOW_COOLDOWN_S:.0f} s"
         if connected_s is None or target in self._late_nodes:
             return f"node {target} does not respond"
-        if connected_s < CONNECTED_S:
+        if connected_s < CONNECTED_MIN_S:
             return _describe_new_node(target)
         return why_not_successor(target, follower, leader)
 
@@ -243,7 +245,7 @@ class _LeaderPlan:
                 if self._leader_count(target) <= self._leader_count(source) - 2:
                     moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
                     explanation = self.obstacle(group, source, target) or new_node_obstacle or moved
-                    self.waiting.append(
+                    self.wait_reasons.append(
                         f"group {group} should move from node {source} to node {target}, but {explanation}"
                     )
                     return
@@ -251,7 +253,7 @@ class _LeaderPlan:
     def _new_node_obstacles(self) -> Iterator[str]:
         """Yield a text for each node whose connections are all new. One unstable link does not make a newcomer."""
         for node, report in self._reports.items():
-            if report.connected_s and max(report.connected_s.values()) < CONNECTED_S:
+            if report.connected_s and max(report.connected_s.values()) < CONNECTED_MIN_S:
                 yield _describe_new_node(node)
 
     def _movable_groups(self, node: int) -> list[int]:
@@ -294,4 +296,4 @@ def has_caught_up(follower: ReplicaReport, leader: ReplicaReport) -> bool:
 
 
 def _describe_new_node(node: int) -> str:
-    return f"node {node} has been connected for less than {CONNECTED_S:.0f} s"
+    return f"node {node} has been connected for less than {CONNECTED_MIN_S:.0f} s"

@@ -40,11 +40,11 @@ IMPORT_BYTES_PER_S: Final = 50_000
 """The slowest rate at which a leader is assumed to replicate an import. It delays a repetition to that leader."""
 PAUSE_ROUND_TRIPS: Final = 4
 """The round trips that are added to a pause: its commit, the commit of a release, the status and the export step."""
-REST_FACTOR: Final = 3
+COOLDOWN_FACTOR: Final = 3
 """The time between two moves, as a multiple of the time that the last one took. Callers have the nodes meanwhile."""
-REST_MAX_S: Final = 0.25
+COOLDOWN_MAX_S: Final = 0.25
 """The longest such time. A move that took longer was mostly waiting."""
-TABLE_SPREAD_S: Final = 1.0
+TABLE_PROPAGATION_S: Final = 1.0
 """The time that routers get to learn a new slot table before the claims of release 0.4.0 are ended."""
 
 log = logging.getLogger("holdfast.node")
@@ -78,12 +78,12 @@ class SlotMover:
         """The last status of each group whose leader is reached."""
         self._stuck_slots: dict[int, tuple[float, Obstacle]] = {}
         """The slots that could not move, each with the time of the attempt."""
-        self._claims_seen: dict[tuple[int, int], float] = {}
+        self._legacy_claims_seen_at: dict[tuple[int, int], float] = {}
         """The time at which each (group, finished move) was first seen to have old claims to end."""
         self._round_trip_s = 0.0
         self._export = 0, b""
         """The number of a move, and its export."""
-        self.held_until = -inf
+        self.suspended_until = -inf
         """The time until which no further move begins."""
 
     @property
@@ -91,8 +91,8 @@ class SlotMover:
         return self._task is not None
 
     @property
-    def is_held(self) -> bool:
-        return self._now() < self.held_until
+    def is_suspended(self) -> bool:
+        return self._now() < self.suspended_until
 
     def after_turn(self) -> None:
         """Take note that the meta group has applied entries."""
@@ -102,7 +102,7 @@ class SlotMover:
         if self._task is not None:
             self._task.cancel()
 
-    def review(
+    def on_survey(
         self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus], round_trip_s: float = 0.0
     ) -> list[Waiting]:
         """Take the result of a survey, and start moving if that is possible. Return why the slots are not as wanted."""
@@ -118,7 +118,7 @@ class SlotMover:
     def _explain_waiting(self, move: Move | None, waiting: list[Waiting]) -> list[Waiting]:
         if move is None:
             held = [Waiting(each.group, "catching_up", "slots wait for a backup to finish") for each in waiting[:1]]
-            return held if self.is_held else waiting
+            return held if self.is_suspended else waiting
         description = f"the move of slots from group {move.source} to group {move.target}"
         for group in (move.source, move.target):
             if group not in self._statuses:
@@ -130,8 +130,10 @@ class SlotMover:
         now, move = self._now(), self._meta.move
         pending = [(group, each.claims_to_end) for group, each in self._statuses.items() if each.claims_to_end]
         finished = [pair for pair in pending if move is None or pair[1] < move.number]
-        self._claims_seen = {pair: self._claims_seen.get(pair, now) for pair in finished}
-        return dict(pair for pair, seen_at in self._claims_seen.items() if now - seen_at >= TABLE_SPREAD_S)
+        self._legacy_claims_seen_at = {pair: self._legacy_claims_seen_at.get(pair, now) for pair in finished}
+        return dict(
+            pair for pair, seen_at in self._legacy_claims_seen_at.items() if now - seen_at >= TABLE_PROPAGATION_S
+        )
 
     def _build_plan(self) -> SlotPlan:
         meta, now = self._meta, self._now()
@@ -144,7 +146,7 @@ class SlotMover:
         )
 
     def _choose_move(self, plan: SlotPlan) -> Move | None:
-        return None if self.is_held else plan.choose(self._meta.last_move + 1)
+        return None if self.is_suspended else plan.choose(self._meta.last_move + 1)
 
     async def _run(self) -> None:
         meta = self._meta
@@ -158,7 +160,7 @@ class SlotMover:
             while meta.move == move:
                 await self._propose_record(end)
             _log_move("moved slots", move, end.slots)
-            await asyncio.sleep(min(REST_FACTOR * (self._now() - started_at), REST_MAX_S))
+            await asyncio.sleep(min(COOLDOWN_FACTOR * (self._now() - started_at), COOLDOWN_MAX_S))
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._task = None

@@ -21,7 +21,7 @@ from holdfast_shard.machine import META_GROUP
 MOVES_MAX: Final = 16
 """The number of changing groups up to which further replicas begin to move for a better spread."""
 
-_Crowding = tuple[int, int]
+_ColocatedPairs = tuple[int, int]
 _Move = tuple[GroupLayout, int, int]
 """A group, the node that gives up its replica, and the node that gets one."""
 
@@ -51,7 +51,7 @@ def place_replicas(
     placement.spread_out()
     if all(node in up for node in layout.remaining_nodes):
         placement.balance_load()
-    return placement.wanted
+    return placement.wanted_voters
 
 
 class _Placement:
@@ -60,23 +60,23 @@ class _Placement:
         self._remaining_nodes = set(layout.remaining_nodes)
         self._zones = {each.node: each.zone or f"node {each.node}" for each in layout.nodes}
         self._regions = {node: region_of(zone) for node, zone in self._zones.items()}
-        self._up = up
-        self._down = down
+        self._up_nodes = up
+        self._down_nodes = down
         self._leaders = leaders
-        self.wanted: dict[int, set[int]] = {}
-        self._load: Counter[int] = Counter()
+        self.wanted_voters: dict[int, set[int]] = {}
+        self._replica_counts: Counter[int] = Counter()
         """The number of working groups that want each node."""
         self._active_groups = range(META_GROUP + 1, layout.lock_groups + 1)
         """The groups that should have slots. The meta group and drained groups cause little work."""
         for group in layout.groups:
-            self.wanted[group.group] = set()
+            self.wanted_voters[group.group] = set()
             for node in group.wanted_voters & self._remaining_nodes:
                 if node in group.voters or node not in down:
                     self._add(group, node)
 
     def resize(self, group: GroupLayout, size: int) -> None:
         """Add or drop nodes until the group has this size, or else the highest odd size that is possible."""
-        wanted = self.wanted[group.group]
+        wanted = self.wanted_voters[group.group]
         while len(wanted) < size and (candidates := self._candidates(group)):
             self._add(group, min(candidates, key=partial(self._cost_of_adding, group)))
         self._replace_unreachable(group)
@@ -92,41 +92,43 @@ class _Placement:
     def spread_out(self) -> None:
         """Move replicas away from regions and zones in which their groups have too many."""
         moves_left = self._moves_left()
-        best_crowding = {size: self._least_crowding(size) for size in set(map(len, self.wanted.values()))}
+        best_crowding = {
+            size: self._fewest_colocated_pairs(size) for size in set(map(len, self.wanted_voters.values()))
+        }
         for group in self._groups:
-            wanted = self.wanted[group.group]
+            wanted = self.wanted_voters[group.group]
             while (
                 moves_left > 0
-                and self._crowding(wanted) > best_crowding[len(wanted)]
+                and self._colocated_pairs(wanted) > best_crowding[len(wanted)]
                 and (move := self._spreading_move(group))
             ):
                 self._move(*move)
                 moves_left -= 1
 
-    def _least_crowding(self, size: int) -> _Crowding:
+    def _fewest_colocated_pairs(self, size: int) -> _ColocatedPairs:
         """Return the best crowding that this many of the nodes that are up can have."""
         chosen: set[int] = set()
-        while len(chosen) < size and (others := self._remaining_nodes.intersection(self._up) - chosen):
-            chosen.add(min(sorted(others), key=lambda node: self._crowding([*chosen, node])))
-        return self._crowding(chosen)
+        while len(chosen) < size and (others := self._remaining_nodes.intersection(self._up_nodes) - chosen):
+            chosen.add(min(sorted(others), key=lambda node: self._colocated_pairs([*chosen, node])))
+        return self._colocated_pairs(chosen)
 
     def _spreading_move(self, group: GroupLayout) -> _Move | None:
         """Return the move that lowers a group's crowding most. The voters that stay must be up."""
-        wanted = self.wanted[group.group]
+        wanted = self.wanted_voters[group.group]
         options = [
             (
-                self._crowding([*(wanted - {source}), target]),
-                self._load[target] - self._load[source],
+                self._colocated_pairs([*(wanted - {source}), target]),
+                self._replica_counts[target] - self._replica_counts[source],
                 self._cost_of_moving(source, target, group),
                 source,
                 target,
             )
             for source in wanted
-            if all(node in self._up for node in wanted - {source})
-            for target in self._remaining_nodes.intersection(self._up) - wanted
+            if all(node in self._up_nodes for node in wanted - {source})
+            for target in self._remaining_nodes.intersection(self._up_nodes) - wanted
         ]
         best = min(options, default=None)
-        return (group, best[-2], best[-1]) if best is not None and best[0] < self._crowding(wanted) else None
+        return (group, best[-2], best[-1]) if best is not None and best[0] < self._colocated_pairs(wanted) else None
 
     def balance_load(self) -> None:
         """Move replicas of lock groups to nodes that have at least two fewer, unless that adds to their crowding."""
@@ -137,13 +139,15 @@ class _Placement:
             self._move(*move)
 
     def _moves_left(self) -> int:
-        return MOVES_MAX - sum(self.wanted[group.group] != set(group.voters) for group in self._groups)
+        return MOVES_MAX - sum(self.wanted_voters[group.group] != set(group.voters) for group in self._groups)
 
     def _balancing_move(self) -> _Move | None:
-        nodes = sorted(self._remaining_nodes, key=lambda node: (self._load[node], node))
+        nodes = sorted(self._remaining_nodes, key=lambda node: (self._replica_counts[node], node))
         for source in takewhile(lambda node: self._is_imbalanced(node, nodes[0]), reversed(nodes)):
             hosted = [
-                each for each in self._groups if each.group in self._active_groups and source in self.wanted[each.group]
+                each
+                for each in self._groups
+                if each.group in self._active_groups and source in self.wanted_voters[each.group]
             ]
             for target in takewhile(partial(self._is_imbalanced, source), nodes):
                 groups = [each for each in hosted if self._may_move(each, source, target)]
@@ -152,13 +156,15 @@ class _Placement:
         return None
 
     def _is_imbalanced(self, source: int, target: int) -> bool:
-        return self._load[target] <= self._load[source] - 2
+        return self._replica_counts[target] <= self._replica_counts[source] - 2
 
     def _may_move(self, group: GroupLayout, source: int, target: int) -> bool:
-        wanted = self.wanted[group.group]
-        return target not in wanted and self._crowding([*(wanted - {source}), target]) <= self._crowding(wanted)
+        wanted = self.wanted_voters[group.group]
+        return target not in wanted and self._colocated_pairs([*(wanted - {source}), target]) <= self._colocated_pairs(
+            wanted
+        )
 
-    def _crowding(self, nodes: Iterable[int]) -> _Crowding:
+    def _colocated_pairs(self, nodes: Iterable[int]) -> _ColocatedPairs:
         """Return how many pairs of the nodes share a region, and how many share a zone. Fewer is better."""
         regions = zones = 0
         for first, second in combinations(nodes, 2):
@@ -169,29 +175,31 @@ class _Placement:
     def _cost_of_moving(self, source: int, target: int, group: GroupLayout) -> tuple[int, ...]:
         """Prefer a move that needs no further copy, then a group with few changes, then one that keeps its leader."""
         copies = (target not in group.voters) - (source not in group.voters)
-        changes = len(self.wanted[group.group].difference(group.voters))
+        changes = len(self.wanted_voters[group.group].difference(group.voters))
         return copies, changes, source == self._leaders.get(group.group)
 
     def _candidates(self, group: GroupLayout) -> list[int]:
-        others = self._remaining_nodes - self.wanted[group.group]
-        return [node for node in others if node in self._up or node in group.voters]
+        others = self._remaining_nodes - self.wanted_voters[group.group]
+        return [node for node in others if node in self._up_nodes or node in group.voters]
 
     def _replace_unreachable(self, group: GroupLayout) -> None:
         """Keep a voter that was to be removed, if another one has gone down since. That one is removed instead."""
-        wanted = self.wanted[group.group]
+        wanted = self.wanted_voters[group.group]
         spare = [
-            node for node in group.voters if node not in wanted and node in self._remaining_nodes and node in self._up
+            node
+            for node in group.voters
+            if node not in wanted and node in self._remaining_nodes and node in self._up_nodes
         ]
-        for replacement, dropped in zip(spare, sorted(wanted.intersection(self._down)), strict=False):
+        for replacement, dropped in zip(spare, sorted(wanted.intersection(self._down_nodes)), strict=False):
             self._move(group, dropped, replacement)
 
     def _cost_of_adding(self, group: GroupLayout, node: int) -> tuple[int, ...]:
-        crowding = self._crowding([*self.wanted[group.group], node])
+        crowding = self._colocated_pairs([*self.wanted_voters[group.group], node])
         return (
-            node not in self._up,
+            node not in self._up_nodes,
             node not in group.voters,
             *crowding,
-            self._load[node],
+            self._replica_counts[node],
             not group.includes(node),
             node,
         )
@@ -199,17 +207,25 @@ class _Placement:
     def _gain_of_dropping(self, group: GroupLayout, node: int) -> tuple[int, ...]:
         is_follower = node != self._leaders.get(group.group)
         is_new = node not in group.wanted_voters
-        relief = [-pairs for pairs in self._crowding(self.wanted[group.group] - {node})]
-        return node not in self._up, node not in group.voters, is_new, *relief, self._load[node], is_follower, node
+        relief = [-pairs for pairs in self._colocated_pairs(self.wanted_voters[group.group] - {node})]
+        return (
+            node not in self._up_nodes,
+            node not in group.voters,
+            is_new,
+            *relief,
+            self._replica_counts[node],
+            is_follower,
+            node,
+        )
 
     def _move(self, group: GroupLayout, source: int, target: int) -> None:
         self._drop(group, source)
         self._add(group, target)
 
     def _add(self, group: GroupLayout, node: int) -> None:
-        self.wanted[group.group].add(node)
-        self._load[node] += group.group in self._active_groups
+        self.wanted_voters[group.group].add(node)
+        self._replica_counts[node] += group.group in self._active_groups
 
     def _drop(self, group: GroupLayout, node: int) -> None:
-        self.wanted[group.group].remove(node)
-        self._load[node] -= group.group in self._active_groups
+        self.wanted_voters[group.group].remove(node)
+        self._replica_counts[node] -= group.group in self._active_groups

@@ -14,7 +14,7 @@ from holdfast_shard.formation import place_slots
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import ExportSlots, MoveStatus, Obstacle, PauseSlots
 
-SUGGESTED_GROUPS_MAX: Final = 256
+RING_GROUPS_MAX: Final = 256
 """The number of groups up to which slots follow the hash ring. A larger ring would take too long to compute."""
 EXPORT_MARGIN: Final = 0.2
 """The part of the pause that is left when the source exports although some slots are still in use."""
@@ -43,7 +43,7 @@ def next_step(move: Move, layout: Layout, source: MoveStatus | None, target: Mov
 
 @lru_cache(maxsize=1)
 def _ring_owners(groups: int) -> Sequence[int]:
-    return place_slots(range(1, groups + 1)) if groups <= SUGGESTED_GROUPS_MAX else ()
+    return place_slots(range(1, groups + 1)) if groups <= RING_GROUPS_MAX else ()
 
 
 class SlotPlan:
@@ -70,7 +70,7 @@ class SlotPlan:
         wanted = layout.wanted_slots(slots)
         self._surplus = {group: slots[group] - count for group, count in wanted.items() if slots[group] > count}
         self._deficit = {group: count - slots[group] for group, count in wanted.items() if slots[group] < count}
-        self._unready = dict(self._find_unready(slots, has_initial_shares))
+        self._unready_targets = dict(self._find_unready(slots, has_initial_shares))
         """The groups that lack slots but cannot take any yet."""
 
     def _find_unready(
@@ -101,7 +101,7 @@ class SlotPlan:
     def choose(self, number: int) -> Move | None:
         """Return the next move. Slots that the hash ring gives to a group that lacks some go first."""
         sources = {group for group in self._surplus if self._obstacle(group) is None}
-        targets = self._deficit.keys() - self._unready.keys()
+        targets = self._deficit.keys() - self._unready_targets.keys()
         if not sources or not targets:
             return None
         ring = _ring_owners(self._layout.wanted_groups) or self._owners
@@ -144,7 +144,7 @@ class SlotPlan:
 
     def waiting(self) -> list[Waiting]:
         """Return the reasons why the slots are not as wanted. There are none if they are."""
-        unready = [each for group, each in self._unready.items() if each.group == group]
+        unready = [each for group, each in self._unready_targets.items() if each.group == group]
         return [*(self._obstacle(group) or self._explain_surplus(group) for group in sorted(self._surplus)), *unready]
 
     def _explain_surplus(self, group: int) -> Waiting:

@@ -27,11 +27,11 @@ class MembershipPlan:
     def __init__(self, layout: Layout, reports: Mapping[int, NodeReport], slow: Collection[int] = ()) -> None:
         self._layout = layout
         self._reports = reports
-        self._slow = slow
+        self._slow_nodes = slow
         self._replicas = replicas_by_group(reports)
         self.leaders = find_leaders(self._replicas)
         self._leader_counts = Counter(self.leaders.values())
-        self._receiving = {
+        self._copying_group_by_node = {
             node: group
             for group, leader in self.leaders.items()
             for node, is_ready in self._replicas[group][leader].learners.items()
@@ -44,7 +44,7 @@ class MembershipPlan:
         self.transfers: list[Transfer] = []
         self.waiting: list[Waiting] = []
         """One item for each group whose voters are not as wanted, and for each node that joins or has a new zone."""
-        self.changing = {group.group for group in layout.groups if group.newcomers or group.outgoing}
+        self.changing_groups = {group.group for group in layout.groups if group.newcomers or group.outgoing}
         """The groups that are adding or removing a voter."""
 
     def choose(self, *, is_placed: bool = False, may_add: bool = True) -> None:
@@ -151,13 +151,15 @@ class MembershipPlan:
         if _has_surplus(group, size):
             return self._remove_voter(group, leader)
         ready = [node for node in group.newcomers if self.can_promote(group, report, node)]
-        dead = self.dead_outgoing(group, leader)
-        if group.outgoing and not dead:
+        disconnected = self.disconnected_outgoing_voters(group, leader)
+        if group.outgoing and not disconnected:
             # A running voter is worth more than a newcomer that may not lead.
             ready = [node for node in ready if not self._reports[node].unreached]
-        if ready and dead and len(group.voters) % 2 == 1:
+        if ready and disconnected and len(group.voters) % 2 == 1:
             # Adding first would raise the majority, which the group might then reach only with the newcomer.
-            return self._configure(group, leader, set(group.voters) - {dead[0]}, f"remove node {dead[0]}")
+            return self._configure(
+                group, leader, set(group.voters) - {disconnected[0]}, f"remove node {disconnected[0]}"
+            )
         if len(ready) >= _ready_newcomers_needed(group):
             return self._configure(group, leader, {*group.voters, ready[0]}, f"add node {ready[0]}")
         if group.withdrawing:
@@ -190,14 +192,14 @@ class MembershipPlan:
             if node in current_learners:
                 learners.append(node)
             elif self._can_receive(group, leader, node):
-                self._receiving[node] = group.group
+                self._copying_group_by_node[node] = group.group
                 learners.append(node)
         if set(learners) != current_learners.keys():
             self.learners[group.group] = tuple(learners)
 
     def _can_receive(self, group: GroupLayout, leader: int, node: int) -> bool:
         is_connected = node in self._reports[leader].connected_s
-        return is_connected and node not in self._receiving and self.has_synced_layout(group, node)
+        return is_connected and node not in self._copying_group_by_node and self.has_synced_layout(group, node)
 
     def _explain_newcomer(self, group: GroupLayout, leader: int, node: int) -> Waiting:
         if node not in self._reports or node not in self._reports[leader].connected_s:
@@ -206,7 +208,7 @@ class MembershipPlan:
             return _waiting(group, "catching_up", f"should add node {node}, which has not stored the new layout yet")
         if self._replicas[group.group][leader].learners.get(node) and (unreached := self._reports[node].unreached):
             return _waiting(group, "unreached", f"should add node {node}, which {unreached}")
-        busy_with = self._receiving.get(node, group.group)
+        busy_with = self._copying_group_by_node.get(node, group.group)
         if busy_with != group.group:
             return _waiting(group, "catching_up", f"should add node {node}, which is copying group {busy_with} first")
         return _waiting(group, "catching_up", f"is being copied to node {node}")
@@ -224,7 +226,7 @@ class MembershipPlan:
 
     # Removing.
 
-    def dead_outgoing(self, group: GroupLayout, leader: int) -> list[int]:
+    def disconnected_outgoing_voters(self, group: GroupLayout, leader: int) -> list[int]:
         """Return the outgoing voters that are not connected to the leader."""
         return [node for node in group.outgoing if node != leader and node not in self._reports[leader].connected_s]
 
@@ -244,7 +246,7 @@ class MembershipPlan:
             return self._explain_lagging(group, summary, set(group.voters) - {leader})
         preferred = nodes_in_zone(self._layout, self._layout.leader_zone)
         target = min(
-            targets, key=lambda each: (each in self._slow, each not in preferred, self._leader_counts[each], each)
+            targets, key=lambda each: (each in self._slow_nodes, each not in preferred, self._leader_counts[each], each)
         )
         self._leader_counts[target] += 1
         self.transfers.append(Transfer(group.group, report.term, leader, target, "membership"))

@@ -11,18 +11,18 @@ from contextlib import suppress
 from holdfast.protocol.batches import command_of
 from holdfast.protocol.changes import decode_change
 from holdfast.protocol.errors import Code, InvalidArgument
-from holdfast.protocol.frames import DECODE_ERRORS, decode_attributed
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.frames import DECODE_ERRORS, decode_stamped_with_caller
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.messages import Refusal
 from holdfast.protocol.text.labels import check_portable_labels
 
 
 def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
     """Return the rejection for a request to the meta group, or None if the leader may propose the request."""
-    if level >= HARDENED:
+    if level >= HARDENED_LEVEL:
         return None
     try:
-        batches = decode_attributed(group_request)
+        batches = decode_stamped_with_caller(group_request)
     except DECODE_ERRORS:
         return None
     try:

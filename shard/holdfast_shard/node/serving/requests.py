@@ -30,7 +30,7 @@ class GroupRequest:
         timing: Timing | None = None,
     ) -> None:
         self.caller: Final = caller
-        self.request: Final = request_id
+        self.request_id: Final = request_id
         self.body: Final = body
         self.arrived_at: Final = arrived
         """The arrival time in seconds, on the engine loop's clock."""
@@ -58,7 +58,7 @@ class GroupRequest:
                 live_positions.append(position)
         deadline = self.arrived_at + shortest_wait_s([self.time_left_ms[position] for position in live_positions])
         return GroupRequest(
-            self.caller, self.request, encode(batches), self.arrived_at, self.time_left_ms, deadline,
+            self.caller, self.request_id, encode(batches), self.arrived_at, self.time_left_ms, deadline,
             tuple(live_positions),
             self.traceparent, self.timing,
         )  # fmt: skip
@@ -69,7 +69,8 @@ class GroupRequest:
         return self.live_positions == ()
 
     def pad_answers(self, answers: bytes) -> bytes:
-        """Map the results for ``body`` back to the original batches, with ``DROPPED`` for each dropped batch."""
+        """Map the results for ``body`` back to the original batches, with ``DROPPED_BATCH_ANSWERS`` for each dropped
+        batch."""
         if self.live_positions is None:
             return answers
         padded: list[msgspec.Raw | None] = [None] * len(self.time_left_ms)
@@ -99,7 +100,7 @@ class Reply:
         timing: Timing | None = None,
     ) -> None:
         self.caller: Final = caller
-        self.request: Final = request_id
+        self.request_id: Final = request_id
         self.answers: Final = answers
         self.refusal: Final = refusal
         self.timing: Final = timing

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Final, Protocol
 
-from holdfast.protocol._distance import Distance
+from holdfast.protocol._distance import RoundTripEstimator
 from holdfast.protocol.errors import BadMessage, Code, TooLarge
 from holdfast.protocol.frames import DECODE_ERRORS, Event, decoder, encode
-from holdfast.protocol.levels import REVOKING
+from holdfast.protocol.levels import REVOKING_LEVEL
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
     ENTRY_BYTES_MAX,
@@ -63,14 +63,14 @@ LevelCallback = Callable[[Refusal | None], None]
 log = logging.getLogger("holdfast.node")
 
 
-def _tick_in_ms(machine: Machine, reading_ms: int, now: float) -> int:
-    """Return the milliseconds until the next tick of a group whose clock would read ``reading_ms`` at ``now``.
+def _tick_in_ms(machine: Machine, clock_ms: int, now: float) -> int:
+    """Return the milliseconds until the next tick of a group whose clock would read ``clock_ms`` at ``now``.
 
     Ticks fall on multiples of the interval, so that one sync covers the ticks of all groups that a node leads.
     """
-    is_early = machine.base_ms > 0 and machine.clock_ms - machine.base_ms < EARLY_MS
+    is_early = machine.term_start_ms > 0 and machine.clock_ms - machine.term_start_ms < EARLY_MS
     interval_s = EARLY_TICK_S if is_early else TICK_S
-    last_entry_at = now - (reading_ms - machine.clock_ms) / 1000
+    last_entry_at = now - (clock_ms - machine.clock_ms) / 1000
     tick_at = ceil((last_entry_at + TICK_GAP_MIN_S) / interval_s) * interval_s
     return max(ceil((tick_at - now) * 1000), 0)
 
@@ -143,7 +143,7 @@ class GroupService:
         self.machine = machine
         self._replica = replica
         self._propose = propose
-        self._stamp = stamp
+        self._current_stamp = stamp
         self._stamped_term = 0
         """The last term in which this replica proposed a log entry. A leader's first entry in each term carries a
         timestamp."""
@@ -159,7 +159,7 @@ class GroupService:
         been applied."""
         self._in_flight: dict[int, _ProposedEntry] = {}
         """The log entries that this replica has proposed and whose outcome is not known yet, by ascending index."""
-        self._distance = Distance()
+        self._commit_latency = RoundTripEstimator()
         self._proposed_at = 0.0
         self.commits = Durations()
         """The histogram of the time from proposing an entry to committing it."""
@@ -172,7 +172,7 @@ class GroupService:
         """A cached lower bound for the next expiry or tick, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
-        self._active: list[GroupService] = [] if active is None else active
+        self._active_services: list[GroupService] = [] if active is None else active
         self.is_active = False
         """Whether this service is in ``active``. The engine loop resets this when it removes the service."""
 
@@ -200,7 +200,7 @@ class GroupService:
         """Make the engine loop visit this group in its next turn, and send the group's output."""
         if not self.is_active:
             self.is_active = True
-            self._active.append(self)
+            self._active_services.append(self)
 
     # Input.
 
@@ -267,7 +267,7 @@ class GroupService:
                 self.handovers.add(result.events, now - (arrived_at or proposed.proposed_at))
             self.recent_commits.append(now - proposed.proposed_at)
             self.commits.add(now - proposed.proposed_at)
-            self._distance.add(now, now - proposed.proposed_at, 0)
+            self._commit_latency.add(now, now - proposed.proposed_at, 0)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
                 if group_request.caller is not None:
                     if group_request.live_positions is not None:
@@ -275,7 +275,7 @@ class GroupService:
                     timing = group_request.timing
                     if timing is not None:
                         timing.on_applied(entry, proposed.proposed_at, now, self.commits)
-                    self.replies.append(Reply(group_request.caller, group_request.request, answers, None, timing))
+                    self.replies.append(Reply(group_request.caller, group_request.request_id, answers, None, timing))
             if ready and proposed.reads:
                 for group_request in proposed.reads:
                     if group_request.timing is not None:
@@ -327,14 +327,14 @@ class GroupService:
             return 0 if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX else self._next_pipelined_in_ms(now)
         if self._in_flight:
             return None
-        return 0 if self.machine.backlog else self.due_in_ms(now)
+        return 0 if self.machine.has_backlog else self.due_in_ms(now)
 
     def _next_pipelined_in_ms(self, now: float) -> int | None:
         """Return the milliseconds until an entry may exceed ``ENTRIES_IN_FLIGHT_MAX``, or None if it may not.
 
         Only small entries do, so distance does not raise the bound on the bytes in flight.
         """
-        gap_s = self._distance.round_trip_s / ENTRIES_PER_ROUND_TRIP
+        gap_s = self._commit_latency.round_trip_s / ENTRIES_PER_ROUND_TRIP
         if not gap_s or len(self._in_flight) >= PIPELINED_ENTRIES_MAX:
             return None
         if sum(proposed.size for proposed in self._in_flight.values()) >= ENTRY_BYTES_MAX:
@@ -352,7 +352,7 @@ class GroupService:
             try:
                 answers = group_request.pad_answers(self.machine.read(group_request.body, budget))
                 self.replies.append(
-                    Reply(group_request.caller, group_request.request, answers, None, group_request.timing)
+                    Reply(group_request.caller, group_request.request_id, answers, None, group_request.timing)
                 )
             except Exception:
                 # A read changes no state and would fail on any other leader too, so it must not crash the node.
@@ -382,18 +382,18 @@ class GroupService:
         """Return the milliseconds until the group's next deadline or tick, or None if it has neither."""
         clock_ms, idle_until = self._idle_until
         machine = self.machine
-        if now < idle_until and clock_ms <= machine.timers.quiet_until:
+        if now < idle_until and clock_ms <= machine.timers.earliest_deadline:
             # Use the cached bound. Most new deadlines are later than the earliest existing one.
             return ceil((idle_until - now) * 1000)
         due_ms = machine.due_ms()
-        if due_ms is None and not machine.is_timing:
+        if due_ms is None and not machine.has_running_timers:
             return None
         clock_ms = machine.clock_at(self._replica.elapsed_ms(now))
         wait_ms = _tick_in_ms(machine, clock_ms, now)
         if due_ms is not None:
             # This check visits the tenants, so it waits until a tick is due. Its result holds only until the next
             # entry and is not cached.
-            if not wait_ms and not machine.is_timing:
+            if not wait_ms and not machine.has_running_timers:
                 return max(due_ms - clock_ms, 0)
             wait_ms = min(wait_ms, max(due_ms - clock_ms, 0))
         self._idle_until = clock_ms + wait_ms, now + wait_ms / 1000
@@ -401,7 +401,7 @@ class GroupService:
 
     def tick(self, now: float) -> None:
         """Propose an entry now if this replica leads a group with deadlines, so that the next leader loses no time."""
-        if self._replica.accepts_proposals and not self._in_flight and self.machine.is_timing:
+        if self._replica.accepts_proposals and not self._in_flight and self.machine.has_running_timers:
             self._propose_entry(now)
             self.activate()
 
@@ -410,7 +410,9 @@ class GroupService:
         group_request = group_request.without_expired(now)
         if not group_request.is_expired:
             return group_request
-        self.replies.append(Reply(group_request.caller, group_request.request, group_request.pad_answers(_NO_ANSWERS)))
+        self.replies.append(
+            Reply(group_request.caller, group_request.request_id, group_request.pad_answers(_NO_ANSWERS))
+        )
         return None
 
     def _take_writes(self, now: float) -> list[GroupRequest]:
@@ -464,9 +466,9 @@ class GroupService:
         were issued after that copy was made must not be issued again.
         """
         level = max(level for level, _ in self._level_requests) if self._level_requests else 0
-        if not level and self.machine.level < REVOKING:
+        if not level and self.machine.level < REVOKING_LEVEL:
             return None
-        stamp = self._stamp()
+        stamp = self._current_stamp()
         return Control(level, stamp) if level or stamp else None
 
     def _confirm_level_changes(self) -> None:
@@ -512,7 +514,7 @@ class GroupService:
 
     def _send_refusal(self, group_request: GroupRequest, refusal: Refusal) -> None:
         if group_request.caller is not None:
-            self.replies.append(Reply(group_request.caller, group_request.request, None, refusal))
+            self.replies.append(Reply(group_request.caller, group_request.request_id, None, refusal))
             self.activate()
 
     def close(self) -> None:

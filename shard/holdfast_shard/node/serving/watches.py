@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import LockView
 from holdfast.protocol.limits import WATCHED_CHANGES_MAX, WATCHES_PER_GROUP_MAX
-from holdfast.protocol.messages import Refusal, Watched, WatchRequest
+from holdfast.protocol.messages import Refusal, WatchRequest, WatchUpdate
 from holdfast_shard.machine import Lock, LockMachine, ReadBudget
 
 WatchKey = tuple[object, int]
@@ -35,7 +35,7 @@ class _Watch:
 class Notice:
     caller: object
     request: int
-    watched: Watched
+    watched: WatchUpdate
 
 
 class Watches:
@@ -85,7 +85,7 @@ class Watches:
             self._add(_Watch(caller, request_id, message.tenant, message.name, message.prefix))
 
     def _refuse(self, caller: object, request_id: int, code: Code, text: str) -> None:
-        self._refusals.append(Notice(caller, request_id, Watched(False, [], Refusal(code, text))))
+        self._refusals.append(Notice(caller, request_id, WatchUpdate(False, [], Refusal(code, text))))
         self.is_active = True
 
     def _add(self, watch: _Watch) -> None:
@@ -165,13 +165,13 @@ class Watches:
             self._read_changes(is_reading)
         for watch in [watch for watch in self._to_notify if is_reading(watch.caller)]:
             del self._to_notify[watch]
-            notices.append(Notice(watch.caller, watch.request, Watched(watch.needs_resync, watch.views)))
+            notices.append(Notice(watch.caller, watch.request, WatchUpdate(watch.needs_resync, watch.views)))
             watch.needs_resync, watch.views = False, []
         return notices
 
     def _read_changes(self, is_reading: Callable[[object], bool]) -> None:
         budget = ReadBudget()
-        while self._changed and not budget.spent:
+        while self._changed and not budget.is_exhausted:
             (tenant, name), slot = self._changed.popitem()
             view: LockView | None = None
             for watch in self._matching_watches(tenant, name):

@@ -104,7 +104,7 @@ class NodeMetrics:
         )
         histogram(
             "group.apply_seconds",
-            lambda: _by_group({group: replica.applier.runs for group, replica in self._replicas.items()}),
+            lambda: _by_group({group: replica.applier.durations for group, replica in self._replicas.items()}),
             "Time taken to apply a batch of one or more entries",
         )
         gauge("group.leading", per_replica(lambda replica: replica.engine.leading), "Whether this node leads the group")

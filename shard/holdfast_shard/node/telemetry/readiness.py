@@ -21,7 +21,7 @@ PORT_POLL_S: Final = 0.25
 log = logging.getLogger("holdfast.node")
 
 
-def why_incomplete(node: int, layout: Layout) -> str:
+def why_not_voting(node: int, layout: Layout) -> str:
     """Return why the node does not vote yet wherever it should, or an empty string if it does."""
     if pending := [group.group for group in layout.groups if node in group.newcomers]:
         return f"the node does not vote yet in groups {pending}"
@@ -59,12 +59,12 @@ class _HangUp(asyncio.Protocol):
 class ReadyPort:
     """A port that accepts connections only while the node is ready. It sends and reads nothing, so it needs no TLS.
 
-    It first opens when ``incomplete`` also returns no reason. After that, a replica that the node is still receiving
-    does not close it.
+    It first opens when ``why_not_voting`` also returns no reason. After that, a replica that the node is still
+    receiving does not close it.
     """
 
-    def __init__(self, incomplete: Callable[[], str], unready: Callable[[], Awaitable[str]]) -> None:
-        self._why_incomplete = incomplete
+    def __init__(self, why_not_voting: Callable[[], str], unready: Callable[[], Awaitable[str]]) -> None:
+        self._why_not_voting = why_not_voting
         self._why_unready = unready
         self._acceptor = Acceptor(_HangUp, tls=None, on_failed=lambda address, why: None)
         self._task: asyncio.Task[None] | None = None
@@ -78,7 +78,7 @@ class ReadyPort:
         return join_address(host, port)
 
     async def _track_readiness(self, host: str, port: int) -> None:
-        while self._why_incomplete():  # noqa: ASYNC110 - no single event ends the wait
+        while self._why_not_voting():  # noqa: ASYNC110 - no single event ends the wait
             await asyncio.sleep(PORT_POLL_S)
         is_open, log_throttle = False, LogThrottle()
         while True:

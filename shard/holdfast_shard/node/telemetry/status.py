@@ -75,7 +75,7 @@ def status_of(node: NodeParts, tenants: list[int]) -> dict[str, object]:
 def _health_status(node: NodeParts) -> dict[str, object]:
     return {
         "sync_ms": percentiles_ms(node.engine.recent_syncs),
-        "loop_late_ms": percentiles_ms(node.engine.recent_lateness),
+        "loop_late_ms": percentiles_ms(node.engine.recent_loop_lags),
         "clock_ahead_s": round(node.clocks.ahead_s(), 3),
         "slow": node.executor.slow_reason,
         "unreached": node.eligibility.why_unreached() if node.eligibility.must_hand_over else "",
@@ -108,7 +108,7 @@ def _group_status(node: NodeParts, replica: Replica, tenants: list[int]) -> dict
     if not tenants:
         status |= {
             "commit_ms": percentiles_ms(service.recent_commits) if replica.ready else None,
-            "apply_ms": percentiles_ms(replica.applier.recent_runs),
+            "apply_ms": percentiles_ms(replica.applier.recent_durations),
             "leader_changes": node.roles.leadership.changes.get(replica.group, 0),
             "checkpoints": [(index, digest.hex()) for index, digest in machine.checkpoints.values()],
             "voters": list(replica.voters),

@@ -74,7 +74,7 @@ def behind(cluster: Cluster, one: Client, monkeypatch: pytest.MonkeyPatch) -> No
 def overdue(cluster: Cluster) -> None:
     cluster.elapsed += 300
     cluster.entry()
-    assert cluster.machine.backlog
+    assert cluster.machine.has_backlog
 
 
 @pytest.mark.usefixtures("behind")

@@ -6,8 +6,18 @@ from typing import Any
 
 import pytest
 
-from holdfast.protocol.frames import LEFT_TO_USER, SDK_HELD, EventKind, Kind, Mode, Options, QuotaShare, Reason, Status
-from holdfast.protocol.levels import DELEGATING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.frames import (
+    HAND_OVER_FLAG,
+    SDK_HELD,
+    EventKind,
+    Kind,
+    Mode,
+    Options,
+    QuotaShare,
+    Reason,
+    Status,
+)
+from holdfast.protocol.levels import DELEGATING_LEVEL, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import (
     DELEGATED_HOLDS_MAX,
     DELEGATED_TOKENS_MAX,
@@ -100,7 +110,9 @@ def test_delegated_token_ranges_stay_below_the_tokens_of_a_group_restored_from_b
 
 
 def test_group_below_level_3_neither_delegates_nor_settles() -> None:
-    cluster = Cluster(LockMachine(type(GENESIS)("cluster", 1, GENESIS.slots, GENESIS.quota_shares, DELEGATING - 1)))
+    cluster = Cluster(
+        LockMachine(type(GENESIS)("cluster", 1, GENESIS.slots, GENESIS.quota_shares, DELEGATING_LEVEL - 1))
+    )
     one = cluster.client()
     held = delegated(one)
     assert (held.status, held.detail) == (Status.OK, None)
@@ -108,7 +120,7 @@ def test_group_below_level_3_neither_delegates_nor_settles() -> None:
     assert (refused.status, refused.detail) == (Status.INVALID, "kind 14 is no operation of a client")
     recall = section(0, 0, [Op(Kind.RECALL, 0, "a", token=1)])
     assert cluster.entry(frame(0, recall)).events == []
-    cluster.append(build_entry(cluster.term, cluster.elapsed, [], Control(DELEGATING)))
+    cluster.append(build_entry(cluster.term, cluster.elapsed, [], Control(DELEGATING_LEVEL)))
     assert delegated(one, "b").detail
     assert settle(one, held.token).status == Status.OK
 
@@ -271,7 +283,7 @@ def test_new_owner_of_a_hold_is_notified_before_a_release_by_another_client_free
     three = cluster.client()
     for is_taken in (False, True):
         first = delegated(one, ttl=10_000)
-        settle(one, first.token, mark=LEFT_TO_USER)
+        settle(one, first.token, mark=HAND_OVER_FLAG)
         if is_taken:
             settle(two, first.token)
             assert two.op(Kind.RENEW, "a", token=first.token, ttl=10_000).status == Status.OK
@@ -286,12 +298,12 @@ def test_client_that_takes_over_hold_can_free_it_immediately(
     cluster: Cluster, one: Client, two: Client, is_left_again: bool
 ) -> None:
     first = delegated(one)
-    settle(one, first.token, mark=LEFT_TO_USER)
+    settle(one, first.token, mark=HAND_OVER_FLAG)
     settle(two, first.token)
     assert two.op(Kind.RENEW, "a", token=first.token, ttl=MINUTE).status == Status.OK
     last = two
     if is_left_again:
-        settle(two, first.token, mark=LEFT_TO_USER)
+        settle(two, first.token, mark=HAND_OVER_FLAG)
         last = cluster.client()
         settle(last, first.token)
     assert last.release("a", first.token).detail is None

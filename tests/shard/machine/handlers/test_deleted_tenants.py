@@ -106,7 +106,7 @@ class World:
 
     def carry(self) -> None:
         """Send the quota shares to the lock group, and its usage report back."""
-        for quota_share in list(self.meta.machine.quota_shares.unreported(GROUP)):
+        for quota_share in list(self.meta.machine.quota_shares.unconfirmed_shares(GROUP)):
             tell(self.locks, quota_share)
         self.report(self.locks.machine.take_tenants_to_report())
 
@@ -137,7 +137,7 @@ def test_created_and_deleted_tenants_leave_no_rows() -> None:
         world.meta.make(SuspendTenant(f"acme{number}"))
         world.meta.make(DeleteTenant(f"acme{number}"))
         world.carry()
-        assert list(world.meta.machine.quota_shares.unreported(GROUP)) == []
+        assert list(world.meta.machine.quota_shares.unconfirmed_shares(GROUP)) == []
     world.locks.pass_time(1000)
     world.locks.pass_time(CLIENT_IDLE_MS)
     world.locks.pass_time(CLIENT_IDLE_MS)
@@ -164,4 +164,4 @@ def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     for _ in range(2):
         world.locks.pass_time(CLIENT_IDLE_MS)
     assert tenant not in world.locks.machine.tenant_numbers()
-    assert list(world.meta.machine.quota_shares.unreported(GROUP)) == []
+    assert list(world.meta.machine.quota_shares.unconfirmed_shares(GROUP)) == []

@@ -1,6 +1,6 @@
 """FINISH, and releases made on behalf of another party (``docs/internals/protocol.md``, Operations)."""
 
-from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, SDK_HELD, Kind, MarkKind, Reason, Status
+from holdfast.protocol.frames import RELEASED_BY_HOLDER, RELEASED_ON_BEHALF, SDK_HELD, Kind, MarkKind, Reason, Status
 
 
 def marks(client, name):
@@ -36,7 +36,7 @@ def test_finish_withdraws_the_offer_unless_it_was_offered_again_after_the_grant(
 
 def test_release_by_a_third_party_revokes_the_lock_and_release_by_the_holder_frees_it(one, two):
     token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD).token
-    assert one.op(Kind.RELEASE, "a", token=token, lease=FOR_OTHER).status == Status.OK
+    assert one.op(Kind.RELEASE, "a", token=token, lease=RELEASED_ON_BEHALF).status == Status.OK
     assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]
-    assert two.op(Kind.RELEASE, "a", token=token, lease=BY_HOLDER).status == Status.OK
+    assert two.op(Kind.RELEASE, "a", token=token, lease=RELEASED_BY_HOLDER).status == Status.OK
     assert not one.view("a").holders

@@ -97,10 +97,10 @@ def test_key_order_matches_a_table_that_grows_and_shrinks_past_its_thresholds() 
     ):
         for key in sorted(table)[size // 2 :][: max(len(table) - size, 0)]:
             table.remove(key)
-            order.removed(1, 0, table, key)
+            order.on_removed(1, 0, table, key)
         while len(table) < size:
             table.add(key := rng.randbytes(8))
-            order.added(1, 0, table, key)
+            order.on_added(1, 0, table, key)
         for lowest in (b"", rng.randbytes(8), max(table, default=b""), b"\xff" * 9):
             keys, scanned = order.starting_at(1, 0, table, lowest)
             assert list(keys) == sorted(key for key in table if key >= lowest)

@@ -553,7 +553,7 @@ def test_expired_holds_are_never_shown(cluster: Cluster, one: Client) -> None:
         one.acquire(name, lease=lease)
     cluster.elapsed += 1000
     cluster.entry()
-    assert cluster.machine.backlog
+    assert cluster.machine.has_backlog
     assert one.look(Kind.LIST).detail[0] == []
     assert one.acquire(names[-1]).status == Status.OK
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Status
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.levels import DELEGATING_LEVEL
 from holdfast.protocol.limits import CLIENT_IDLE_MS, DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
 from holdfast_shard.machine import Genesis, LockMachine
 from tests.shard.machine.driver import ALL_SLOTS, GENESIS, Client, Cluster
@@ -73,7 +73,7 @@ def test_mark_arguments_are_validated(cluster: Cluster, one: Client, field: str,
 
 
 def test_group_below_level_4_rejects_level_4_operations() -> None:
-    one = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, GENESIS.quota_shares, DELEGATING))).client()
+    one = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, GENESIS.quota_shares, DELEGATING_LEVEL))).client()
     for kind in (Kind.MARK, Kind.WITHDRAW, Kind.UNMARK, Kind.CLAIM, Kind.PROCLAIM):
         assert one.op(kind, "a/").status == Status.INVALID
     assert one.acquire("{t}/a", mode=Mode.TREE).status == Status.INVALID

@@ -10,8 +10,8 @@ from holdfast.protocol import limits
 from holdfast.protocol.batches import internal_request
 from holdfast.protocol.frames import (
     DELETED_VERSION,
-    FOLLOWS_TABLE,
-    FOLLOWS_TABLE_UNHELD,
+    FOLLOWS_SLOT_TABLE,
+    FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
     SDK_HELD,
     EventKind,
     Kind,
@@ -23,7 +23,13 @@ from holdfast.protocol.frames import (
     decode_answer_list,
     encode,
 )
-from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, COORDINATING, HARDENED, STAMP_MIN, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import (
+    CLIENTS_PER_SECOND_BITS,
+    COORDINATING_LEVEL,
+    HARDENED_LEVEL,
+    STAMP_MIN,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast.protocol.messages import WatchRequest
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
@@ -71,7 +77,7 @@ class Group(Cluster):
     def control(self, level: int = 0, stamp: int = 0) -> None:
         self.append(build_entry(self.term, self.elapsed, [], Control(level, stamp)))
 
-    def claim(self, client: Client | None = None, prefix: str = "{t}/", token: int = FOLLOWS_TABLE, **fields):
+    def claim(self, client: Client | None = None, prefix: str = "{t}/", token: int = FOLLOWS_SLOT_TABLE, **fields):
         return (client or self.two).op(Kind.CLAIM, prefix, token=token, ttl=60_000, **fields)
 
 
@@ -184,7 +190,7 @@ def test_deferred_grant_to_a_claim_pins_its_slot(a, monkeypatch) -> None:
 
 
 def test_closed_group_exports_nothing_and_says_when_it_opens(a) -> None:
-    a.machine._lock_table.restored = Restored(closed_until=1000)
+    a.machine._lock_table.restore_guards = Restored(closed_until=1000)
     assert a.export().stayed == {SLOT: "closed"}
     assert a.one.acquire(NAME).detail == a.machine.move_status().closed_ms == 1000
 
@@ -248,7 +254,7 @@ def test_malformed_step_changes_nothing(step) -> None:
 
 def test_steps_are_accepted_at_their_limits_and_only_from_level_5_on(a) -> None:
     step = PauseSlots(1, tuple(range(limits.MOVE_SLOTS_MAX)), limits.MOVE_PAUSE_MS_MAX)
-    assert (a.step(step), Group(level=COORDINATING).step(step)) == (Status.OK, Status.INVALID)
+    assert (a.step(step), Group(level=COORDINATING_LEVEL).step(step)) == (Status.OK, Status.INVALID)
 
 
 # Tokens.
@@ -300,7 +306,7 @@ def test_source_ignores_shares_that_still_include_its_exported_marks(a, b) -> No
     a.allow(PLENTY)
     assert a.machine.share_of(1)[0] == PLENTY - 1
     assert not shares.would_change(1, a.machine.take_usage(1))
-    shares.shift(a.machine.move_status().last.move, 1, 2, {1: 1})
+    shares.transfer_moved_quota(a.machine.move_status().last.move, 1, 2, {1: 1})
     a.allow(5, shares.quota_share(1, 1).version)
     assert a.machine.share_of(1)[0] == 5
 
@@ -321,13 +327,13 @@ def test_offers_of_a_large_slot_are_listed_over_several_entries_and_keep_their_o
     monkeypatch.setattr(limits, "MOVE_ROWS_MAX", 5)
     monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 4)
     move(a, b)
-    assert b.machine.backlog
+    assert b.machine.has_backlog
     assert [b.claim().detail for _ in names] == names
 
 
 def test_floors_of_a_restore_reach_a_group_that_was_added_later(a, b) -> None:
     floor = STAMP_MIN + 9 << TOKENS_PER_SECOND_BITS
-    a.machine._lock_table.restored = Restored(0, floor, 5000)
+    a.machine._lock_table.restore_guards = Restored(0, floor, 5000)
     move(a, b)
     assert b.one.mark(NAME, MarkKind.GATE, floor - 1).status == Status.BUSY
     assert b.one.mark(NAME, MarkKind.WINDOW, 5000).status == Status.BUSY
@@ -458,12 +464,14 @@ def test_snapshot_in_progress_shows_the_state_before_the_export_and_the_import(a
 
 @pytest.mark.parametrize("options", [None, Options(cursor=NAME)], ids=["tag", "names"])
 def test_claim_for_another_group_is_sent_on_only_if_it_follows_the_table(b, options) -> None:
-    tokens = (FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, SDK_HELD)
+    tokens = (FOLLOWS_SLOT_TABLE, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD, SDK_HELD)
     statuses = [b.claim(token=token, wait=5000, options=options).status for token in tokens]
     assert statuses == [Status.MOVED, Status.MOVED, Status.INVALID]
 
 
-@pytest.mark.parametrize(("token", "is_revoked"), [(FOLLOWS_TABLE, True), (FOLLOWS_TABLE_UNHELD, False)])
+@pytest.mark.parametrize(
+    ("token", "is_revoked"), [(FOLLOWS_SLOT_TABLE, True), (FOLLOWS_SLOT_TABLE_NOT_SDK_HELD, False)]
+)
 def test_claim_that_follows_the_table_says_whether_an_sdk_relies_on_it(a, token, is_revoked) -> None:
     held = a.claim(token=token, options=Options(cursor=NAME)).token
     a.one.release(NAME, held)
@@ -483,9 +491,9 @@ def test_old_claimer_stops_moves_until_the_group_has_forgotten_it(a) -> None:
 
 
 def test_claim_that_waits_during_the_upgrade_counts_as_old_until_its_client_claims_again() -> None:
-    group = Group(level=COORDINATING)
+    group = Group(level=COORDINATING_LEVEL)
     group.claim(wait=5000)
-    group.control(level=HARDENED)
+    group.control(level=HARDENED_LEVEL)
     assert group.export(1).stayed == {SLOT: "old_claims"}
     group.claim()
     assert group.export(2).slots == (SLOT,)

@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
-    BY_HOLDER,
     DELETED_VERSION,
+    RELEASED_BY_HOLDER,
     SDK_HELD,
     EventKind,
     Kind,
@@ -21,7 +21,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, METADATA_BYTES_MAX, TTL_MS_MAX
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.machine import LockMachine
@@ -98,7 +98,7 @@ def test_shortened_key_ends_at_its_new_deadline(cluster, one, two, ttl) -> None:
 def test_key_without_ttl_outlives_its_client_and_a_snapshot(cluster, one) -> None:
     token = create(one, "a", b"\0\xff").token
     update(one, "a", ttl=FOREVER)
-    assert not cluster.machine.is_timing
+    assert not cluster.machine.has_running_timers
     cluster.pass_time(2 * KEY_TTL_MS_MAX)
     cluster.restart()
     assert not cluster.machine.has_client(1, one.number)
@@ -125,7 +125,7 @@ REVOCATIONS = {
     "break": lambda client, _: client.op(Kind.FORCE, "a"),
     "steal": lambda client, _: client.acquire("a", ttl=60_000, steal=True),
     "release": lambda client, token: client.release("a", token),
-    "release as the holder": lambda client, token: client.op(Kind.RELEASE, "a", token=token, lease=BY_HOLDER),
+    "release as the holder": lambda client, token: client.op(Kind.RELEASE, "a", token=token, lease=RELEASED_BY_HOLDER),
 }
 
 
@@ -233,6 +233,6 @@ def test_deleting_a_tenant_ends_its_keys(cluster, one, monkeypatch) -> None:
 
 
 def test_keys_need_level_5() -> None:
-    client = Cluster(LockMachine(replace(GENESIS, level=COORDINATING))).client()
+    client = Cluster(LockMachine(replace(GENESIS, level=COORDINATING_LEVEL))).client()
     assert create(client, "a").detail == "kind 27 is no operation of a client"
     assert delete(client, "a").status == Status.INVALID

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, REGISTRATION, Kind, Options, Status, decode_answer_list
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, REGISTRATION_INDEX, Kind, Options, Status, decode_answer_list
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import CLIENT_IDLE_MS, TOKEN_MAX
 from holdfast_shard.machine import LockMachine
 from tests.shard.machine.driver import GENESIS, Answer, Cluster, Op, frame, section, unpack
@@ -17,7 +17,7 @@ def acquire(
     cluster: Cluster, number: int = CHOSEN_CLIENT_MIN, nonce: bytes = b"n" * 16, chosen_ms: int = 1000, tenant: int = 1
 ) -> Answer:
     batch = section(number, 1, [Op(Kind.ACQUIRE, 1, "a", ttl=1000)])
-    batch.options[REGISTRATION] = Options(request=nonce, limit=chosen_ms)
+    batch.options[REGISTRATION_INDEX] = Options(request=nonce, limit=chosen_ms)
     return unpack(decode_answer_list(cluster.entry(frame(tenant, batch)).answers[0])[0])[0]
 
 
@@ -51,4 +51,4 @@ def test_invalid_registration_creates_no_client(cluster: Cluster, wrong: dict) -
 
 
 def test_registration_is_ignored_below_level_6() -> None:
-    assert acquire(Cluster(LockMachine(replace(GENESIS, level=HARDENED)))).status == Status.UNREGISTERED
+    assert acquire(Cluster(LockMachine(replace(GENESIS, level=HARDENED_LEVEL)))).status == Status.UNREGISTERED

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import Kind, Options, Status
-from holdfast.protocol.session_notes import AS_PART, OWN_PART, Note, PartView, pack_notes, unpack_notes
+from holdfast.protocol.session_notes import OWN_PART, PART_VIEW_FLAG, Note, PartView, pack_notes, unpack_notes
 
 S = b"s" * 16
 
@@ -16,7 +16,7 @@ def keep(client, notes=b""):
 
 
 def part(client):
-    return msgspec.convert(client.look(Kind.HOLDS, token=AS_PART, options=Options(session=S)).detail, PartView)
+    return msgspec.convert(client.look(Kind.HOLDS, token=PART_VIEW_FLAG, options=Options(session=S)).detail, PartView)
 
 
 def hand_over(client, name):

@@ -15,7 +15,7 @@ from holdfast.protocol.messages import GroupRecord, SlotTable, slot_owners
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.layout import Added, Committed
-from holdfast_shard.machine.meta_state.quota_shares import NOTHING, Report, Usage
+from holdfast_shard.machine.meta_state.quota_shares import ZERO_AMOUNTS, Report, Usage
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from tests.shard.machine.meta_driver import QUOTAS, Meta, create, record_with
 
@@ -44,9 +44,9 @@ def new_tenant(meta, name="acme", total=1200):
 def confirm(meta, *groups, used=None):
     """Let the groups confirm their shares until none changes. ``used`` has the locks that each group holds."""
     shares = meta.machine.quota_shares
-    while due := [(group, share) for group in groups or shares.groups for share in shares.unreported(group)]:
+    while due := [(group, share) for group in groups or shares.groups for share in shares.unconfirmed_shares(group)]:
         for group, share in due:
-            use = Usage(share.tenant, share.version, ((used or {}).get(group, 0), 0, 0), NOTHING)
+            use = Usage(share.tenant, share.version, ((used or {}).get(group, 0), 0, 0), ZERO_AMOUNTS)
             meta.write(Kind.REPORT, Report(group, [use]))
 
 
@@ -173,7 +173,7 @@ def test_share_of_moved_marks_follows_them_under_a_new_version(meta):
     record(meta, Move(1, 1, 2, (0,)))
     record(meta, MoveEnd(1, (0,), {tenant: 100, 999: 5}))
     shares = meta.machine.quota_shares
-    assert [share.held for group in (1, 2) for share in shares.unreported(group)] == [500, 700]
+    assert [share.held for group in (1, 2) for share in shares.unconfirmed_shares(group)] == [500, 700]
     assert sum(row.reserved[0] for row in shares.export() if row.tenant == tenant) == 1200
 
 

@@ -132,7 +132,7 @@ class Run:
     def _note(self, group: Group, use: Usage) -> None:
         self.meta.report(Report(group.number, [use]), NEWEST)
         for other in self.groups.values():
-            for quota_share in self.meta.unreported(other.number):
+            for quota_share in self.meta.unconfirmed_shares(other.number):
                 self._after(WAY_S, partial(self._allot, other, quota_share))
 
     def _allot(self, group: Group, quota_share: QuotaShare) -> None:

@@ -11,7 +11,7 @@ from holdfast.protocol.changes import CreateJoinToken, RemoveNode, RevokeJoinTok
 from holdfast.protocol.errors import Code, Conflict, Forbidden, InvalidArgument
 from holdfast.protocol.frames import Status
 from holdfast.protocol.layout import NodeLayout
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.limits import JOIN_TOKENS_MAX, NODES_MAX
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.security.join_tokens import new_join_token
@@ -65,7 +65,7 @@ def test_join_needs_a_valid_token_even_for_a_known_identity(meta, identity):
 
 def test_no_node_joins_below_level_5():
     with pytest.raises(Conflict, match="holdfast upgrade"):
-        Meta(RECORD, COORDINATING).join(new_join_token("c"), "a")
+        Meta(RECORD, COORDINATING_LEVEL).join(new_join_token("c"), "a")
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,13 @@ import pytest
 
 from holdfast.protocol.changes import Action, Change, DeleteTenant, SuspendTenant
 from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED
+from holdfast.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.usage import (
     ADDRESSES_MAX,
     NO_COUNTS,
     REPORTERS_MAX,
     REVOKED_KEYS_MAX,
-    ROUTER_CAUSES,
+    ROUTER_FAILURE_CAUSES,
     WITH_KEYS,
     FullTenantReport,
     KeyCounts,
@@ -31,7 +31,7 @@ ONE_READ = (1, *NO_COUNTS[1:])
 
 
 class Meta:
-    def __init__(self, level: int = COORDINATING) -> None:
+    def __init__(self, level: int = COORDINATING_LEVEL) -> None:
         self.machine = MetaMachine(meta_of(), level)
         self.now_ms = 0
 
@@ -76,14 +76,14 @@ def test_rate_is_sum_over_routers_that_still_report() -> None:
 
 def test_meta_group_keeps_time_until_the_last_rate_has_expired_even_after_a_restore() -> None:
     meta, restored = Meta(), Meta()
-    assert not meta.machine.is_timing
+    assert not meta.machine.has_running_timers
     meta.report(1)
     restored.machine.restore(meta.machine.export())
     for machine in (meta.machine, restored.machine):
         for elapsed_ms in (RATE_VALID_MS - 1, RATE_VALID_MS):
-            assert machine.is_timing
+            assert machine.has_running_timers
             machine.apply(machine.applied_index + 1, 1, build_entry(1, elapsed_ms, []))
-        assert not machine.is_timing
+        assert not machine.has_running_timers
 
 
 def test_total_counts_all_use_although_only_the_latest_addresses_and_revoked_keys_are_kept() -> None:
@@ -118,17 +118,17 @@ def test_deleted_tenant_leaves_no_usage_even_after_late_report() -> None:
 
 
 def test_report_is_rejected_if_malformed_or_below_level_4() -> None:
-    assert Meta(DELEGATING).report(1) == Status.INVALID
+    assert Meta(DELEGATING_LEVEL).report(1) == Status.INVALID
     for counts, addresses in (((1,), {"a": 1}), ((-1, *NO_COUNTS[1:]), {"a": 1}), (ONE_READ, {})):
         report = RouterReport("a", 1, [TenantReport(1, 0, [KeyCounts(KEY, counts, addresses)])])
         assert Meta().write(Kind.METER, report) == Status.INVALID
 
 
 def test_refusals_without_a_key_are_stored_from_level_5_on_and_survive_a_snapshot() -> None:
-    refusals = (1,) * len(ROUTER_CAUSES)
+    refusals = (1,) * len(ROUTER_FAILURE_CAUSES)
     report = RouterReport("a", 1, [FullTenantReport(1, 0, [], refusals)])
     assert Meta().write(Kind.METER, report) == Status.INVALID
-    meta, restored = Meta(HARDENED), Meta(HARDENED)
+    meta, restored = Meta(HARDENED_LEVEL), Meta(HARDENED_LEVEL)
     assert [meta.write(Kind.METER, report), meta.report(2)] == [Status.OK] * 2
     restored.machine.restore(meta.machine.export())
     assert restored.read().refusals == refusals

@@ -8,7 +8,7 @@ from holdfast.protocol.changes import Change, SetCluster
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Status, encode
 from holdfast.protocol.layout import GroupLayout
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.messages import GroupRecord
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.layout import Committed, Wanted, Zoned
@@ -76,7 +76,7 @@ def test_only_the_operator_changes_the_cluster(meta):
 
 
 def test_layout_cannot_change_below_level_5():
-    meta = Meta(RECORD, COORDINATING)
+    meta = Meta(RECORD, COORDINATING_LEVEL)
     assert meta.code(SetCluster(5)) == Code.BAD_MESSAGE
     assert meta.arrange(Wanted(1, (1, 2, 4))) == Status.INVALID
     assert meta.machine.layout.version == 0

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from holdfast.protocol.frames import DELETED_VERSION, QuotaShare
-from holdfast.protocol.levels import HARDENED, NEWEST
+from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine.meta_state.quota_shares import (
     QuotaShares,
@@ -90,7 +90,7 @@ class World:
         self._send(lambda: self.meta.report(report, NEWEST))  # delivered to the meta leader at the time of arrival
 
     def carry(self, number: int) -> None:
-        for quota_share in list(self.meta.unreported(number)):
+        for quota_share in list(self.meta.unconfirmed_shares(number)):
             self._send(partial(self.groups[number].allot, quota_share))
 
     def _send(self, message: Callable[[], None]) -> None:
@@ -252,9 +252,13 @@ def test_lowered_share_stays_reserved_until_group_reports() -> None:
 def test_new_tenant_share_is_resent_until_every_group_confirms() -> None:
     meta = QuotaShares((1, 2, 3), {})
     meta.set_quotas(TENANT, quotas(10))
-    assert [[quota_share.held for quota_share in meta.unreported(group)] for group in (1, 2, 3)] == [[4], [3], [3]]
+    assert [[quota_share.held for quota_share in meta.unconfirmed_shares(group)] for group in (1, 2, 3)] == [
+        [4],
+        [3],
+        [3],
+    ]
     meta.report(Report(2, [Usage(TENANT, 1, (0, 0, 0), (0, 0, 0))]))
-    assert [len(list(meta.unreported(group))) for group in (1, 2, 3)] == [1, 0, 1]
+    assert [len(list(meta.unconfirmed_shares(group))) for group in (1, 2, 3)] == [1, 0, 1]
 
 
 def test_deleted_tenant_is_dropped_after_every_group_confirms() -> None:
@@ -263,19 +267,19 @@ def test_deleted_tenant_is_dropped_after_every_group_confirms() -> None:
     gone = QuotaShare(TENANT, DELETED_VERSION, 0, 0, 0, 0, 0, 0)
     copy = QuotaShares.from_rows((1, 2), {}, 2, meta.export())
     for each in (meta, copy):
-        assert [list(each.unreported(group)) for group in (1, 2)] == [[gone], [gone]]
+        assert [list(each.unconfirmed_shares(group)) for group in (1, 2)] == [[gone], [gone]]
         said = Usage(TENANT, DELETED_VERSION, (4, 0, 0), (0, 0, 0))
         late = Usage(TENANT, 1, (4, 0, 0), (0, 0, 0))
         assert each.would_change(1, said)
         assert not each.would_change(1, late), "it is being told already"
         each.report(Report(1, [late, said]))
-        assert [list(each.unreported(group)) for group in (1, 2)] == [[], [gone]]
+        assert [list(each.unconfirmed_shares(group)) for group in (1, 2)] == [[], [gone]]
         assert not each.would_change(1, said)
         each.report(Report(2, [said]))
         assert each.export() == []
         assert each.would_change(1, late), "a late word has made a row of it again"
         each.report(Report(1, [late]))
-        assert list(each.unreported(1)) == [gone]
+        assert list(each.unconfirmed_shares(1)) == [gone]
 
 
 def test_unassigned_tenant_numbers_are_not_treated_as_deleted() -> None:
@@ -285,7 +289,7 @@ def test_unassigned_tenant_numbers_are_not_treated_as_deleted() -> None:
         assert not meta.would_change(1, use)
         meta.report(Report(1, [use]))
     meta.report(Report(9, [Usage(TENANT, 0, (0, 0, 0), (0, 0, 0))]))
-    assert [list(meta.unreported(group)) for group in (1, 2, 9)] == [[], [], []]
+    assert [list(meta.unconfirmed_shares(group)) for group in (1, 2, 9)] == [[], [], []]
     row = ShareRow(TENANT + 1, 1, DELETED_VERSION, 0, *[(0, 0, 0)] * 4)
     with pytest.raises(ValueError, match="share"):
         QuotaShares.from_rows((1, 2), {TENANT: quotas(10)}, TENANT + 1, [*meta.export(), row])
@@ -294,10 +298,10 @@ def test_unassigned_tenant_numbers_are_not_treated_as_deleted() -> None:
 def test_changed_request_limits_are_sent_without_moving_shares() -> None:
     meta = QuotaShares((1, 2), {TENANT: quotas(10)})
     meta.set_quotas(TENANT, quotas(10, ttl_ms=5000))
-    told = [quota_share for group in (1, 2) for quota_share in meta.unreported(group)]
+    told = [quota_share for group in (1, 2) for quota_share in meta.unconfirmed_shares(group)]
     assert [(quota_share.held, quota_share.ttl_ms) for quota_share in told] == [(5, 5000), (5, 5000)]
     meta.set_quotas(TENANT, quotas(10, ttl_ms=5000))
-    assert [quota_share.version for group in (1, 2) for quota_share in meta.unreported(group)] == [2, 2]
+    assert [quota_share.version for group in (1, 2) for quota_share in meta.unconfirmed_shares(group)] == [2, 2]
 
 
 def test_unchanged_usage_needs_no_report() -> None:
@@ -321,7 +325,7 @@ def test_snapshot_round_trips_and_mismatched_tenants_are_rejected() -> None:
     copy = QuotaShares.from_rows(world.numbers, {TENANT: quotas(10)}, 2, rows)
     assert copy.export() == rows
     for group in world.numbers:
-        assert list(copy.unreported(group)) == list(world.meta.unreported(group))
+        assert list(copy.unconfirmed_shares(group)) == list(world.meta.unconfirmed_shares(group))
     bad: list[list[ShareRow]] = [rows[1:], [*rows, rows[0]]]
     for wrong in bad:
         with pytest.raises(ValueError, match="share"):
@@ -343,16 +347,16 @@ def targets_after(total: int, used: int, wanted: int, level: int) -> list[int]:
 
 
 def test_group_within_its_even_share_of_a_small_total_takes_nothing_from_the_others() -> None:
-    assert targets_after(1000, 225, 0, HARDENED) == [250, 250, 250, 250]
-    assert targets_after(1000, 225, 0, HARDENED - 1) == [250, 97, 97, 96]
+    assert targets_after(1000, 225, 0, HARDENED_LEVEL) == [250, 250, 250, 250]
+    assert targets_after(1000, 225, 0, HARDENED_LEVEL - 1) == [250, 97, 97, 96]
 
 
 def test_group_slightly_above_its_even_share_takes_little_from_the_others() -> None:
-    assert all(225 <= target < 250 for target in targets_after(1000, 250, 5, HARDENED)[1:])
+    assert all(225 <= target < 250 for target in targets_after(1000, 250, 5, HARDENED_LEVEL)[1:])
 
 
 def test_growing_group_takes_from_a_large_total_before_it_rejects_a_request() -> None:
-    assert targets_after(100_000, 20_000, 0, HARDENED) == [25_000, 10_000, 10_000, 10_000]
+    assert targets_after(100_000, 20_000, 0, HARDENED_LEVEL) == [25_000, 10_000, 10_000, 10_000]
 
 
 @pytest.mark.parametrize(("total", "groups"), [(8, 2), (8, 3), (20, 4)])

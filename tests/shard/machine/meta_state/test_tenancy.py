@@ -386,8 +386,10 @@ def test_random_changes_keep_indexes_consistent_and_restored_replica_identical(s
         change = Change(number, actor, "", 100 * at, _random_action(rng))
         assert meta.send(change) == other.send(change)
         tenancy = meta.machine.tenancy
-        assert tenancy._by_id == {tenant.id: tenant.number for tenant in tenancy.tenants.values()}
-        assert tenancy._by_key == {key.id: tenant.number for tenant in tenancy.tenants.values() for key in tenant.keys}
+        assert tenancy._tenant_by_id == {tenant.id: tenant.number for tenant in tenancy.tenants.values()}
+        assert tenancy._tenant_by_key == {
+            key.id: tenant.number for tenant in tenancy.tenants.values() for key in tenant.keys
+        }
         assert max(tenant.version for tenant in tenancy.tenants.values()) <= meta.machine.version
         if rng.random() < 0.05:
             other = Meta()
@@ -411,8 +413,8 @@ def test_quota_shares_follow_tenant_changes_and_usage_reports() -> None:
     payload = build_entry(1, 10, [frame(0, section(0, 0, [op, Op(Kind.REPORT, options=Options(change=b"x"))]))])
     (answers,) = decode_answer_list(meta.machine.apply(meta.machine.applied_index + 1, 1, payload).answers[0])
     assert answers.statuses == bytes([Status.OK, Status.INVALID])
-    assert list(shares.unreported(last)) == []
-    assert [quota_share.tenant for quota_share in shares.unreported(first)] == [acme]
+    assert list(shares.unconfirmed_shares(last)) == []
+    assert [quota_share.tenant for quota_share in shares.unconfirmed_shares(first)] == [acme]
     copy = Meta(record)
     copy.machine.restore(list(meta.machine.export()))
     assert copy.machine.rows_digest() == meta.machine.rows_digest()

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import (
-    EACH_CALLER,
+    CALLER_PER_OPERATION,
     SDK_HELD,
     Contention,
     Kind,
@@ -72,7 +72,7 @@ def test_observer_is_notified_of_metadata_and_marks_but_not_of_waiting_claims(cl
 
 
 def test_history_records_holder_and_end_reason(cluster: Cluster, one: Client, two: Client) -> None:
-    one.caller, two.caller = "key 10.0.0.1", EACH_CALLER
+    one.caller, two.caller = "key 10.0.0.1", CALLER_PER_OPERATION
     token = one.acquire("a").token
     two.acquire("a", ttl=1000, wait=5000, change=b"web 10.0.0.2")
     cluster.pass_time(300)
@@ -89,7 +89,7 @@ def test_history_records_holder_and_end_reason(cluster: Cluster, one: Client, tw
 
 @pytest.mark.parametrize("length", [CALLER_CHARS_MAX, CALLER_CHARS_MAX + 1])
 def test_caller_is_truncated_to_limit(one: Client, two: Client, length: int) -> None:
-    one.caller, two.caller = "x" * length, EACH_CALLER
+    one.caller, two.caller = "x" * length, CALLER_PER_OPERATION
     one.shared("a", change=b"forged")
     two.shared("a", change=b"\xff" * length)
     assert [hold.caller for hold in one.view("a").holders] == ["x" * CALLER_CHARS_MAX, "\ufffd" * CALLER_CHARS_MAX]

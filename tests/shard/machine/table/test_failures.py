@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol.frames import Kind, Options, Status, encode
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.protocol.usage import FAILURES, Failures, GroupUsage
 from holdfast_shard.machine.handlers import acquire
 from tests.shard.machine.driver import Client, Cluster, Op
@@ -89,7 +89,7 @@ def test_rejections_by_service_limits_are_counted(
 
 
 def test_failures_below_level_5_are_neither_shown_nor_stored(cluster: Cluster, one: Client) -> None:
-    cluster.machine.level = cluster.machine._lock_table.level = COORDINATING
+    cluster.machine.level = cluster.machine._lock_table.level = COORDINATING_LEVEL
     one.acquire("a")
     one.acquire("a")
     assert failures(cluster) == ({}, 0, 0)

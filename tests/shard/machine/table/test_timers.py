@@ -15,14 +15,14 @@ class Item(Timed):
     def __init__(self, number: int, due: int) -> None:
         self.number = number
         self.due = due
-        self.bucket = None
+        self.timer_bucket = None
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         return (self.due, 0, 0, self.number, 0, "")
 
 
 def take(timers: Timers, clock: int) -> list[Timed]:
-    return [item for _, item in timers.take(clock, NEVER)]
+    return [item for _, item in timers.pop_due(clock, NEVER)]
 
 
 TIMES = st.one_of(st.integers(0, 300), st.integers(0, 10_000), st.integers(0, 90_000_000))
@@ -57,10 +57,10 @@ def test_items_are_taken_as_soon_as_they_are_due(steps: list[tuple[str, int]], s
             timers.discard(timed.pop(max(timed)))
         elif what == "pass":
             clock += number
-            expected = sorted(item.due_key() for item in timed.values() if item.due <= clock)
+            expected = sorted(item.timer_key() for item in timed.values() if item.due <= clock)
             taken = take(timers, clock)
-            assert [item.due_key() for item in taken] == expected
-            assert all(item.bucket is None for item in taken)
+            assert [item.timer_key() for item in taken] == expected
+            assert all(item.timer_bucket is None for item in taken)
             timed = {at: item for at, item in timed.items() if item.due > clock}
         due = timers.next_due()
         if timed:
@@ -106,9 +106,9 @@ def test_discarded_item_may_share_key_with_later_item() -> None:
 class CountedItem(Item):
     looks = 0
 
-    def due_key(self) -> Key:
+    def timer_key(self) -> Key:
         CountedItem.looks += 1
-        return super().due_key()
+        return super().timer_key()
 
 
 @pytest.mark.parametrize("spread_ms", [1, 5000])
@@ -122,6 +122,6 @@ def test_taking_a_few_of_many_due_items_scans_only_one_bucket(spread_ms: int) ->
     taken: list[Timed] = []
     while timers.has_due(10_000):
         CountedItem.looks = 0
-        taken += [item for _, item in timers.take(10_000, 100)]
+        taken += [item for _, item in timers.pop_due(10_000, 100)]
         assert CountedItem.looks < BUCKET_MAX + 500
-    assert taken == sorted(items[2000:], key=Item.due_key)
+    assert taken == sorted(items[2000:], key=Item.timer_key)

@@ -122,7 +122,7 @@ def test_observer_sees_every_change_and_replica_stays_identical(steps: list[tupl
         before = {known: look(machine, known) for known in NAMES}
         notes.names.clear()
         step(clients, what, who, name, number, tokens)
-        while machine.backlog:
+        while machine.has_backlog:
             cluster.entry()
         changed = {known for known in NAMES if look(machine, known) != before[known]}
         assert changed <= notes.names

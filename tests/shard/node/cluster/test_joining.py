@@ -17,8 +17,8 @@ from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.formation import FormationError
 from holdfast.servers.meta_leader import MetaLeader
 from holdfast_shard.formation import (
+    CATCHING_UP_MARKER_FILE,
     FORMATION_FILE,
-    FRESH_FILE,
     IDENTITY_FILE,
     JOURNAL_MARKER_FILE,
     fill_directory,
@@ -71,7 +71,7 @@ class Cluster:
         disk = SimDisk()
         await self.join(disk, at, **options)
         node = await self.start(disk)
-        await until(lambda: not node.why_incomplete())
+        await until(lambda: not node.why_not_voting())
         return disk, node
 
     async def stop(self, number):
@@ -120,7 +120,7 @@ async def test_zone_is_recorded_at_the_join_and_follows_the_last_start(cluster):
 
 @pytest.mark.parametrize("has_become_voter", [False, True])
 async def test_replacement_stays_fresh_until_it_knows_the_controllers_layout(cluster, monkeypatch, has_become_voter):
-    monkeypatch.setattr(peers, "DOWN_S", 0.05)
+    monkeypatch.setattr(peers, "DOWN_AFTER_S", 0.05)
     await cluster.add(1)
     await until(lambda: layout_version(cluster.disks[1]) == cluster.layout.version)
     replacement, new = Replacement(2, [cluster.disks[1].copy()], "new"), SimDisk()
@@ -135,13 +135,13 @@ async def test_replacement_stays_fresh_until_it_knows_the_controllers_layout(clu
     node = await cluster.start(new)
     await until(node.peers.down_nodes)
     assert not node.engine.services
-    assert new.exists(FRESH_FILE), "the lost disk may have had replicas that this layout does not show"
+    assert new.exists(CATCHING_UP_MARKER_FILE), "the lost disk may have had replicas that this layout does not show"
 
     for disk in survivors:
         disk.kill()
         overwrite_formation(disk, replacement.formation)
         await cluster.start(disk)
-    await until(lambda: not new.exists(FRESH_FILE))
+    await until(lambda: not new.exists(CATCHING_UP_MARKER_FILE))
     assert [replica.may_vote for replica in node.engine.host.replicas.values()] == [True] * has_become_voter
 
 
@@ -175,7 +175,7 @@ async def test_sole_voter_on_a_replacement_that_never_catches_up_elects_itself_a
     reports = cluster.nodes[1].executor.report().replicas
     assert {each.group for each in reports if each.may_always_vote} == {0, *before}
     await until(lambda: led() == before)
-    assert new.exists(FRESH_FILE)
+    assert new.exists(CATCHING_UP_MARKER_FILE)
 
 
 async def test_interrupted_newcomer_gets_the_same_number(cluster):
@@ -228,9 +228,9 @@ async def test_invalid_and_excess_requests_are_refused(cluster, monkeypatch):
 
 async def test_newcomer_replaces_the_node_at_its_address_only_if_that_is_down(cluster, monkeypatch):
     await cluster.add(1)
-    monkeypatch.setattr(peers, "DOWN_S", 0.0)
+    monkeypatch.setattr(peers, "DOWN_AFTER_S", 0.0)
     with monkeypatch.context() as impatient:
-        impatient.setattr(joining, "CONFLICT_S", 0.0)
+        impatient.setattr(joining, "CONFLICT_RETRY_FOR_S", 0.0)
         with pytest.raises(JoinRefused, match="node 2 is running"):
             await cluster.join(SimDisk(), 1)
     await cluster.stop(2)

@@ -74,20 +74,20 @@ async def test_node_with_a_slow_clock_supersedes_its_earlier_report():
 
 async def test_logged_address_is_tried_too_because_the_node_may_run_an_earlier_release_again():
     book = started(disk_after_move()).book
-    book.merge_logged({1: "a:1", 2: "b:3", 3: "c:2"}, 8)
-    assert [book.next_attempt(2, [1]) for _ in range(3)] == ["b:2", "b:3", "b:2"]
+    book.merge_meta_addresses({1: "a:1", 2: "b:3", 3: "c:2"}, 8)
+    assert [book.next_address_to_try(2, [1]) for _ in range(3)] == ["b:2", "b:3", "b:2"]
     book.record_legacy_node(2)
     assert book.address_of(2) == "b:3"
 
 
 async def test_node_that_has_taken_the_address_of_a_peer_looks_for_it_at_the_other_addresses():
     book = started(SimDisk(seed=0), address="b:1").book
-    assert {book.next_attempt(2, [1, 3]) for _ in range(4)} == {"a:1"}
+    assert {book.next_address_to_try(2, [1, 3]) for _ in range(4)} == {"a:1"}
 
 
 def test_report_that_a_node_passes_on_supersedes_one_from_a_replaced_disk():
     book = AddressBook(lambda moved: None)
-    book.merge_logged({1: "a:1", 2: "b:1"}, 0)
+    book.merge_meta_addresses({1: "a:1", 2: "b:1"}, 0)
     replaced = Addresses({2: ReportedAddress("b:2", 30)})
     book.merge_from(2, replaced)
     assert book.address_of(2) == "b:2"

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.errors import BadMessage, WrongCluster
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast_shard.formation import fill_directory, new_formation
 from holdfast_shard.node.cluster import old_copies, peers
 from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy, WriteNumbers
@@ -86,7 +86,7 @@ async def test_old_copy_is_refused_by_restarted_peer_and_stays_stopped(cluster, 
 
 
 async def test_no_write_numbers_are_stored_below_level_5(cluster):
-    await cluster.form(first_level=COORDINATING, requires=COORDINATING)
+    await cluster.form(first_level=COORDINATING_LEVEL, requires=COORDINATING_LEVEL)
     await cluster.stop(1, 2, 3)
     assert not any(disk.exists(WRITES_FILE) for disk in cluster.disks.values())
 

@@ -87,7 +87,7 @@ def test_limited_number_of_groups_moves_at_once():
     cluster = three_nodes(groups=4 * MOVES_MAX, joining=1)
     for _ in range(3):
         plan = cluster.step(copies=False)
-    assert len(plan.changing) == MOVES_MAX
+    assert len(plan.changing_groups) == MOVES_MAX
     assert cluster.layout.node(4).state == "joining"
 
 

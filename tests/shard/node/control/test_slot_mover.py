@@ -20,7 +20,7 @@ from holdfast_shard.machine import Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control.messages import MoveReply
-from holdfast_shard.node.control.moves import RETRY_SLOT_S, TABLE_SPREAD_S, SlotMover
+from holdfast_shard.node.control.moves import RETRY_SLOT_S, TABLE_PROPAGATION_S, SlotMover
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.meta_driver import Meta, record_with
 
@@ -76,7 +76,7 @@ class World:
     def review(self):
         statuses = {number: each.machine.move_status() for number, each in self.groups.items()}
         reached = {number: status for number, status in statuses.items() if number not in self.unreached}
-        waiting = self.mover.review(dict.fromkeys(reached, 1), reached, self.round_trip_s)
+        waiting = self.mover.on_survey(dict.fromkeys(reached, 1), reached, self.round_trip_s)
         return {each.group: each.reason for each in waiting}
 
     async def run(self):
@@ -176,7 +176,7 @@ async def test_held_mover_finishes_the_open_move_and_begins_no_other():
 
     def hold(deliver):
         deliver()
-        world.mover.held_until = 10.0
+        world.mover.suspended_until = 10.0
 
     world.on_message = hold
     assert (await world.run(), world.meta.machine.last_move, world.meta.machine.move) == ({2: "catching_up"}, 1, None)
@@ -187,7 +187,7 @@ async def test_held_mover_finishes_the_open_move_and_begins_no_other():
 async def test_old_claims_are_ended_only_when_routers_have_had_time_to_learn_the_table():
     world = World()
     await world.run()
-    world.mover.review({2: 1}, {2: MoveStatus(claims_to_end=1)})
+    world.mover.on_survey({2: 1}, {2: MoveStatus(claims_to_end=1)})
     assert world.mover.claims_to_end() == {}
-    world.now += TABLE_SPREAD_S
+    world.now += TABLE_PROPAGATION_S
     assert world.mover.claims_to_end() == {2: 1}

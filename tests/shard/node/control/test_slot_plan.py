@@ -12,7 +12,7 @@ from holdfast.protocol.limits import MOVE_SLOTS_MAX, SLOTS
 from holdfast_shard.formation import place_slots
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import ExportSlots, MoveResult, MoveStatus, PauseSlots
-from holdfast_shard.node.control.slot_plan import SUGGESTED_GROUPS_MAX, SlotPlan, next_step
+from holdfast_shard.node.control.slot_plan import RING_GROUPS_MAX, SlotPlan, next_step
 
 TWO = tuple(place_slots([1, 2]))
 
@@ -54,7 +54,7 @@ def test_groups_get_equal_shares_with_the_fewest_slots_and_mostly_as_the_ring_su
 
 
 def test_many_groups_get_slots_without_the_ring():
-    assert plan_of(SUGGESTED_GROUPS_MAX + 1).choose(1).target > 2
+    assert plan_of(RING_GROUPS_MAX + 1).choose(1).target > 2
 
 
 def test_other_slots_are_taken_for_pinned_ones():

@@ -96,7 +96,7 @@ def test_node_copies_one_group_at_a_time():
         plan = cluster.step(copies=False)
     assert [group.learners for group in cluster.groups[1:]] == [{4: False, 5: False}, {}]
     assert plan.waiting[1].detail == "group 2 should add node 4, which is copying group 1 first"
-    assert plan.changing == {1, 2}
+    assert plan.changing_groups == {1, 2}
 
 
 def test_unreachable_voters_are_removed_first():

@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol import limits
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
-    DROPPED,
+    DROPPED_BATCH_ANSWERS,
     SDK_HELD,
     EventKind,
     Kind,
@@ -128,12 +128,12 @@ def test_read_waits_for_entry_proposed_after_its_arrival() -> None:
     leader.service.run_turn(0.0)
     leader.service.read(GroupRequest("r", 2, frame(1, section(0, 0, [Op(Kind.GET, 0, "a")]))))
     leader.commit()
-    assert [reply.request for reply in leader.service.replies] == [1]
+    assert [reply.request_id for reply in leader.service.replies] == [1]
     leader.service.run_turn(0.0)
     leader.commit()
     assert leader.due_at(0.0) == 0.0
     leader.service.run_turn(0.0)
-    assert [reply.request for reply in leader.service.replies] == [1, 2]
+    assert [reply.request_id for reply in leader.service.replies] == [1, 2]
 
 
 def test_large_reads_are_spread_over_several_turns_of_the_loop() -> None:
@@ -267,7 +267,10 @@ def impatient(request: int, *time_left_ms: int, arrived: float = 0.0) -> GroupRe
 def told(leader: Leader) -> dict[int, list[bool]]:
     """Return, for each request, whether each of its batches was executed."""
     taken, leader.service.replies = leader.service.replies, []
-    return {reply.request: [bytes(raw) != DROPPED for raw in decode_raw_list(reply.answers or b"")] for reply in taken}
+    return {
+        reply.request_id: [bytes(raw) != DROPPED_BATCH_ANSWERS for raw in decode_raw_list(reply.answers or b"")]
+        for reply in taken
+    }
 
 
 def test_batches_past_their_deadline_are_not_proposed() -> None:

@@ -88,7 +88,7 @@ def group_of_one_waits_for_its_disk() -> None:
 
 @row(
     "a follower claims only what is on its disk",
-    patch(Durability, "ackable_index", lambda self, term: self.matched(term)),
+    patch(Durability, "ackable_index", lambda self, term: self.match_index(term)),
 )
 def follower_claims_its_own_disk() -> None:
     cluster = Cluster(3)
@@ -105,7 +105,7 @@ def follower_claims_its_own_disk() -> None:
     assert replica(leader).commit_index == proposal.index
 
 
-@row("durability goes by write, not by index", patch(Durability, "truncated", lambda self, last: None))
+@row("durability goes by write, not by index", patch(Durability, "on_truncated", lambda self, last: None))
 def truncated_index_is_not_durable_again() -> None:
     cluster = Cluster(5)
     first = cluster.elect()

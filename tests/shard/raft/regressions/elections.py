@@ -87,7 +87,7 @@ def vote_request_is_answered_while_a_leader_lives() -> None:
     cluster.run_until(lambda: cluster.leader() is target, 0.5)
 
 
-@row("a broken connection starts the pre-vote", patch(elections.Elections, "leader_lost", lambda self, now: None))
+@row("a broken connection starts the pre-vote", patch(elections.Elections, "on_leader_lost", lambda self, now: None))
 def death_of_the_leader_is_noticed_at_once() -> None:
     cluster = Cluster(3)
     for _ in range(3):

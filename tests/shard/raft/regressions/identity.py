@@ -41,8 +41,8 @@ def _forget_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     def match(self: Durability, term: int, index: int) -> None:
         self._matched = max(self._matched, index)
 
-    monkeypatch.setattr(Durability, "match", match)
-    monkeypatch.setattr(Durability, "matched", lambda self, term: self._matched)
+    monkeypatch.setattr(Durability, "record_match", match)
+    monkeypatch.setattr(Durability, "match_index", lambda self, term: self._matched)
 
 
 @row("an ack keeps its term", _forget_terms)
@@ -56,7 +56,7 @@ def acknowledgement_dies_with_its_term() -> None:
     for n in range(5):
         first.host.propose(GROUP, b"t1-%d" % n, cluster.now)
     cluster.run(0.003)
-    assert replica(slow).durability.matched(replica(first).term) == base + 5
+    assert replica(slow).durability.match_index(replica(first).term) == base + 5
     # The next term's leader matches this log only up to `base`. The later entries are from the old leader.
     term = replica(first).term + 1
     previous = replica(slow).log.entry(base)[2]

@@ -97,7 +97,7 @@ def committed_entries_are_never_truncated() -> None:
     except ReplicaHalted as error:
         raise AssertionError("halted instead of refusing") from error
     assert replica(follower).last_index == last
-    assert replica(follower).refused == 1
+    assert replica(follower).protocol_violations == 1
 
 
 def _next_moves_back(progress: replication.Progress, index: int) -> None:
@@ -159,7 +159,7 @@ def backlog_is_sent_in_windows() -> None:
 # Entries and proposals.
 
 
-@row("only plain entries and no-ops are accepted", patch(replication, "known_type", lambda command: True))
+@row("only plain entries and no-ops are accepted", patch(replication, "has_known_type", lambda command: True))
 def membership_and_version_entries_are_refused() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
@@ -172,7 +172,7 @@ def membership_and_version_entries_are_refused() -> None:
             leader.number, Append(GROUP, term, last, log.last_term, 0, [(term, command)]), cluster.now
         )
     assert replica(follower).last_index == last
-    assert replica(follower).refused == 5
+    assert replica(follower).protocol_violations == 5
 
 
 @row("only a leader proposes", patch(Replica, "check_proposal", lambda self, payload: None))
@@ -191,7 +191,7 @@ def nothing_is_queued_for_another_term() -> None:
     assert b"ghost" not in cluster.machine(1).payloads()
 
 
-@row("applying yields to the loop", patch(Applier, "is_spent", lambda self, bytes_left, ends: False))
+@row("applying yields to the loop", patch(Applier, "is_budget_exhausted", lambda self, bytes_left, ends: False))
 def backlog_is_applied_in_parts() -> None:
     config = ReplicaConfig(apply_bytes=20_000)
     cluster = Cluster(1, config=config)
@@ -204,5 +204,5 @@ def backlog_is_applied_in_parts() -> None:
     before = replica(node).applied_index
     node.host.step(cluster.now)
     assert 0 < replica(node).applied_index - before <= 25
-    assert node.host.wakeup <= cluster.now
+    assert node.host.next_step_at <= cluster.now
     cluster.settle()
