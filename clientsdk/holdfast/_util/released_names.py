@@ -554,6 +554,7 @@ RENAMED_IN_MODULE: Final = {
     "holdfast.cli.credentials": {"find(rules=)": "allow_operator", "naming_variable": "explain_key_errors"},
     "holdfast.cli.durations": {"moment_ms": "parse_time_option_ms", "seconds": "parse_seconds"},
     "holdfast.cli.exits": {
+        "Exit.NOT_HAD": "TIMED_OUT",
         "Signalled": "SignalExitCode",
         "Stop": "CommandError",
         "exit_of": "exit_code_for_error",
