@@ -1,7 +1,8 @@
 """``python tests/system/released/record.py LEVEL [FILE]``: record random logs and the digests that they produce.
 
 Run this once for each level, before publishing the release that introduces it. With the packages and tests of a release
-on ``PYTHONPATH``, it records the behavior of that release. Every log starts at level 1.
+on ``PYTHONPATH``, it records the behavior of that release, so it must use the old names, which every release has.
+Every log starts at level 1.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+from holdfast.protocol.keys import SALT_BYTES, SECRET_CHARS, key_record
 
 from holdfast.protocol import changes
 from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, encode
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
-from holdfast.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.tenants import PLANS, KeyRole, Tenant, TenantState
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
 from tests.shard.machine import steps as trace_steps
@@ -146,7 +147,7 @@ def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
         keys = [
             usage.KeyCounts(
                 key,
-                tuple(rng.randrange(100) for _ in usage.COUNTER_NAMES),
+                tuple(rng.randrange(100) for _ in usage.COUNTED),
                 {f"10.0.1.{rng.randrange(20)}": 1_790_000_000_000 + number},
             )
             for key in [*(key.id for key in tenant.keys), f"revoked{rng.randrange(20)}"]
