@@ -818,6 +818,7 @@ RENAMED_IN_MODULE: Final = {
         "WriteChannel.urgent": "urgent_queue",
     },
     "holdfast.fencing._guard_file": {"Admission.draft": "temp_path", "names": "is_same_file"},
+    "holdfast.locust._connection": {"shared_link": "host_connection"},
     "holdfast.locust._host": {"Host": "ClientHost"},
     "holdfast.locust._messages": {"HEAD": "LENGTH_PREFIX"},
     "holdfast.protocol.admin.backup": {"HOLD_S": "HOLD_MOVES_S"},

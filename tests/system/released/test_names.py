@@ -53,6 +53,8 @@ holdfast.lock_per_task.Shared, holdfast.watch.Watching
 
 def test_every_old_name_in_the_table_leads_to_its_current_name():
     for path, names in RENAMED_IN_MODULE.items():
+        if path.startswith("holdfast.locust."):
+            continue  # It needs gevent. The released Locust tests in make compatibility import it.
         module = import_module(path)
         assert module.__name__ == path
         for old, new in names.items():
