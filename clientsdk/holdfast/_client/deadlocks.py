@@ -162,6 +162,7 @@ class WaitReporter:
                 raise acquire.error
 
     def _check(self) -> None:
+        """Report the acquires that have waited since the previous check to the router, for deadlock detection."""
         core = self._transport.core
         self._is_check_scheduled = False
         previous, self._pending = self._pending, {} if core.closing else self._find_pending()

@@ -46,7 +46,7 @@ def new_lock(
 ) -> L:  # fmt: skip
     """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
     if reentrant and session is None and not tree:
-        reentrant = False  # The client counts the levels, and the service sees an ordinary lock.
+        reentrant = False  # The client counts the nested acquires, and the service sees an ordinary lock.
     check_name(name)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
     options = None

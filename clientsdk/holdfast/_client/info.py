@@ -123,6 +123,7 @@ class SessionInfo:
 
 
 def lock_info(view: LockView) -> LockInfo:
+    """Convert a lock's state from its wire form. ``closed_ms`` is the remaining lock delay."""
     holders = tuple(_holder(holder) for holder in view.holders)
     marks = tuple(
         MarkInfo(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms / 1000 or None) for mark in view.marks
@@ -131,6 +132,7 @@ def lock_info(view: LockView) -> LockInfo:
 
 
 def _holder(view: HolderView) -> HolderInfo:
+    """Convert a holder from its wire form. ``why`` is how it got the lock, and ``leaving`` why it is being revoked."""
     key, _, address = view.caller.partition(" ")
     return HolderInfo(
         token=view.token,

@@ -112,6 +112,7 @@ class Lock(BaseLock[_Task]):
         self._transport.call_soon(self._release_if_owner_ended)
 
     def _release_if_owner_ended(self, _: _Task | None = None) -> None:
+        """Release a lock whose object the program has dropped, as soon as the task that relies on it has ended."""
         owner = self._owner
         if owner is not None and owner.done():
             # The caller goes on relying on an acquire that ran in a helper task.
@@ -158,6 +159,7 @@ class Lock(BaseLock[_Task]):
         return owner.done()
 
     def _is_owned_by(self, owner: _Task | None) -> bool:
+        """Return whether ``owner`` has acquired through this object, itself or in a finished task that it awaited."""
         if owner is None or self._owner is None:
             return False
         return self._owner is owner or (
@@ -208,6 +210,10 @@ class Lock(BaseLock[_Task]):
         return handle
 
     def _may_enter(self, handle: Self, owner: _Task) -> bool:
+        """Return whether a block in the task ``owner`` may use the grant in ``handle`` instead of acquiring its own.
+
+        It may if it continues the call that acquired the lock, or if that call has left the lock to this task alone.
+        """
         call, runner, locks = handle._acquire_call, handle._owner, (self, handle)
         if call is None or handle._call_path is None or handle._is_acquiring:
             return handle._is_owned_by(owner)
@@ -261,6 +267,7 @@ class Lock(BaseLock[_Task]):
         return [handle for ref in _context_handles.get() if (handle := ref()) is not None]
 
     def _caller_handle(self) -> Self:
+        """Return the copy of this lock object that the calling task uses, after following a restart by the test kit."""
         if self._transport.successor is not None:
             self._follow_restart()
         return self._find_handle(asyncio.current_task(self._transport.loop)) if self._other_handles else self
@@ -623,6 +630,7 @@ class Lock(BaseLock[_Task]):
             self._transport.notify(callback, reason)
 
     def _interrupt_block(self) -> None:
+        """Cancel the task that runs the ``async with`` body, because the lock is lost."""
         task = self._body_task
         if task is None:
             return
@@ -672,5 +680,6 @@ class Semaphore(Lock):
 
 
 def _add_context_handle(handle: Lock) -> None:
+    """Store a lock object in the current context, so that tasks which are created from it can find its grant."""
     live_refs = (ref for ref in _context_handles.get() if (other := ref()) is not None and other._is_used)
     _context_handles.set((weakref.ref(handle), *islice(live_refs, _CONTEXT_HANDLES_MAX - 1)))

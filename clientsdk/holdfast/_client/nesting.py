@@ -1,7 +1,7 @@
 """The bookkeeping of reentrant locks without a session, for both asyncio and threads.
 
-The outermost acquire takes an ordinary lock, so the service and the agent see nothing special. Each acquire or block is
-a *level* of that grant, and the end of the last level releases it.
+The outermost acquire takes an ordinary lock, so the service and the agent see nothing special. Each acquire or block
+counts as one acquire of that grant, and the end of the last one releases it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .base_lock import BaseLock, LostCallback
 
 @dataclass(eq=False)
 class ReentrantGrant:
-    """An ordinary held lock, with the levels that rely on it."""
+    """An ordinary held lock, with the acquires that rely on it."""
 
     lock: Any
     owner: Hashable
@@ -34,7 +34,7 @@ class ReentrantGrant:
         return any(acquire.is_block for acquire in self.acquires)
 
     def collect_callbacks(self) -> None:
-        """Subscribe the callbacks of each lock object that has a level, once per object."""
+        """Subscribe the callbacks of each lock object that has an acquire, once per object."""
         lists = {id(acquire.callbacks): acquire.callbacks for acquire in self.acquires}
         self.lock._callbacks = [callback for callbacks in lists.values() for callback in callbacks]
 
@@ -93,6 +93,7 @@ class Nesting(BaseLock[Any]):
     def _filter_own_acquires(
         self, acquires: list[tuple[NestedAcquire, ReentrantGrant]]
     ) -> list[tuple[NestedAcquire, ReentrantGrant]]:
+        """Return the acquires of the calling task or thread, or else those of an owner that it may be working for."""
         owner = self._current_owner()
         own = [entry for entry in acquires if entry[1].owner == owner]
         return own or [entry for entry in acquires if self._may_be_owners_helper(entry[1])]
@@ -105,7 +106,7 @@ class Nesting(BaseLock[Any]):
     def __repr__(self) -> str:
         return repr(self._caller_handle())
 
-    # Adding levels.
+    # Adding acquires.
 
     def _grant_of(self, owner: Hashable) -> ReentrantGrant | None:
         return _grants.get((self._client_key, self.name, hash(owner)))
@@ -114,7 +115,7 @@ class Nesting(BaseLock[Any]):
         _grants[self._client_key, self.name, hash(owner)] = grant
 
     def _nest(self, acquire: NestedAcquire, owner: Hashable) -> ReentrantGrant | None:
-        """Add the level to the owner's grant and return that. Return None if the owner must acquire the lock."""
+        """Add the acquire to the owner's grant and return that. Return None if the owner must acquire the lock."""
         grant = self._grant_of(owner)
         if grant is None or grant.owner != owner:
             return None
@@ -157,7 +158,7 @@ class Nesting(BaseLock[Any]):
         grant.collect_callbacks()
 
     def _adopt(self, acquire: NestedAcquire, owner: Hashable) -> ReentrantGrant | None:
-        """Let the first block on the result of ``try_lock`` or ``hand_over`` replace the level of that call."""
+        """Let the first block on the result of ``try_lock`` or ``hand_over`` replace the acquire of that call."""
         for first, grant in self._acquires.copy().items() if self.is_preacquired else ():
             with grant.mutex:
                 is_free = grant.owner == owner or grant.acquires == [first]
@@ -170,6 +171,7 @@ class Nesting(BaseLock[Any]):
         return None
 
     def _hand_over(self, handle: Self) -> Self:
+        """Move the caller's grant to a new reentrant lock object, which another task or thread can enter."""
         acquire, grant = self._acquire_to_release()
         if len(grant.acquires) > 1:
             raise InvalidArgument(f"lock {self.name!r} is nested: release the inner levels before handing it over")
@@ -181,12 +183,12 @@ class Nesting(BaseLock[Any]):
         other._add_acquire(acquire, ReentrantGrant(lock, None))
         return other
 
-    # Removing levels.
+    # Removing acquires.
 
     def _choose_acquire(
         self, acquires: list[tuple[NestedAcquire, ReentrantGrant]]
     ) -> tuple[NestedAcquire, ReentrantGrant]:
-        """Return the caller's latest level, or else the latest one of the oldest grant."""
+        """Return the caller's latest acquire, or else the latest one of the oldest grant."""
         if not acquires:
             raise NotHeld(f"lock {self.name!r} is not held")
         if own := self._filter_own_acquires(acquires):
@@ -196,16 +198,18 @@ class Nesting(BaseLock[Any]):
         return [entry for entry in acquires if entry[1] is acquires[0][1]][-1]
 
     def _acquire_to_release(self) -> tuple[NestedAcquire, ReentrantGrant]:
+        """Return the acquire that ``release()`` ends, preferring the caller's own and those outside ``with``."""
         acquires = self._own_acquires() or list(self._acquires.copy().items())
         acquires = [(acquire, grant) for acquire, grant in acquires if acquire in grant.acquires]
         return self._choose_acquire([entry for entry in acquires if not entry[0].is_block] or acquires)
 
     def _acquire_to_exit(self, generator: int) -> tuple[NestedAcquire, ReentrantGrant]:
+        """Return the acquire whose block is ending. ``generator`` is the id of the exiting generator's frame, or 0."""
         blocks = [entry for entry in self._acquires.copy().items() if entry[0].is_block]
         return self._choose_acquire([entry for entry in blocks if entry[0].generator_id == generator] or blocks)
 
     def _remove_acquire(self, acquire: NestedAcquire, *, is_release: bool = False) -> bool:
-        """End a level, and return whether it was the last one. A block that is released early stays until its exit."""
+        """End an acquire, and return whether it was the last. A block that is released early stays until its exit."""
         grant = self._acquires.get(acquire) if is_release and acquire.is_block else self._acquires.pop(acquire, None)
         if grant is None:
             return False

@@ -37,6 +37,7 @@ class ReentrantLock(Nesting, Lock):
         return grant
 
     def _start_in_task(self, acquire: NestedAcquire, lock: Lock, owner: Hashable) -> None:
+        """Record an outermost acquire for its task, and for the tasks that ran it through ``asyncio.wait_for``."""
         grant = self._record_grant(acquire, lock, owner)
         for caller, _ in lock._wait_for_callers:
             if (known := self._grant_of(caller)) is None or not known.acquires:

@@ -95,7 +95,7 @@ class SharedLockObject(Generic[Owner]):
         return []
 
     def _may_enter(self, handle: Self, owner: Owner) -> bool:
-        """Return whether the running call, which ``owner`` runs, has the grant in ``handle`` by rule 1 or 2."""
+        """Return whether a block of ``owner`` may use the grant in ``handle``, having acquired or been given it."""
         raise NotImplementedError
 
     def _not_held_error(self) -> LockLost | NotHeld:
@@ -141,7 +141,7 @@ class SharedLockObject(Generic[Owner]):
 
     @property
     def _block_may_adopt_grant(self) -> bool:
-        """Whether rule 3 applies to this object."""
+        """Whether the grant belongs to the first ``with`` block on this object, as after ``try_lock``."""
         return self.is_preacquired
 
     @property
@@ -252,6 +252,7 @@ class SharedLockObject(Generic[Owner]):
             self._other_handles = self._other_handles or None
 
     def _keep_only(self, is_needed: Callable[[Self], bool]) -> None:
+        """Drop the copies of this lock object that are not needed, but remember their unreleased lost grants."""
         handles = {}
         for owner, other in (self._other_handles or {}).items():
             if is_needed(other):
@@ -263,6 +264,7 @@ class SharedLockObject(Generic[Owner]):
     # Late releases.
 
     def _save_unreported_loss(self, handle: Self) -> None:
+        """Remember a lost grant whose lock object is being reused or dropped, so that its late release raises."""
         if (handle._is_granted or handle._awaits_release) and not handle._is_release_counted:
             lost = _LostGrant(handle._not_held_error(), handle._acquirer_predicate())
             if handle is not self:

@@ -144,6 +144,7 @@ class Claiming(Recipe):
     _history: History
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Check the API key's permissions, and acquire one of the listed or offered names within ``limit``."""
         core, (names, prefix) = self._step_transport.core, self._choice
         if not (names or prefix or limit.is_nonblocking):
             raise InvalidArgument("there are no names to wait for: pass at least one")
@@ -161,6 +162,7 @@ class Claiming(Recipe):
             del core.table_callbacks[parallel.wake]
 
     async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
+        """Try the groups one by one for a free name, and then queue in all of them if the caller may wait."""
         core = self._step_transport.core
         routing = _Routing(core, self._choice)
         requests = routing.requests
@@ -224,6 +226,7 @@ class Claiming(Recipe):
             self._cancel_or_release_others(attempts)
 
     async def _wait_in_all(self, parallel: Parallel, routing: _Routing, limit: WaitLimit) -> None:
+        """Queue in every group that may have one of the names, keep the first grant, and undo the other requests."""
         attempts: _Attempts = {}
         try:
             routing.follow_table()
@@ -253,6 +256,7 @@ class Claiming(Recipe):
         attempts[Attempt(parallel, self._hold_for(request, wait_ms), is_relied_on=self._is_relied_on)] = request
 
     def _hold_for(self, request: _Request | str, wait_ms: int) -> Hold:
+        """Return a hold for one name, or for a claim in one group. The ``cursor`` option carries the claim's names."""
         if isinstance(request, str):
             return self._new_hold(request, wait_ms)
         options = replace(self._options or Options(), cursor="\n".join(request.names))
@@ -268,6 +272,7 @@ class Claiming(Recipe):
         return error or LockLost(hold.name, hold.token, hold.reason, hold.reason_text)
 
     def _adopt_first_held(self, attempts: _Attempts) -> bool:
+        """Make the first granted attempt this claim's hold, and return whether there was one."""
         held = [attempt.hold for attempt in attempts if attempt.is_held]
         for hold in held:
             self._history.skip_until_ms.pop((self._choice.prefix, hold.group.number), None)
@@ -321,7 +326,7 @@ def _check_name_arguments(names: tuple[str, ...]) -> list[str]:
 
 
 async def offer(transport: StepTransport, names: tuple[str, ...], request: bytes = b"") -> int:
-    """Offer the names, and return how many of them were not offered before."""
+    """Offer the names, and return how many were not offered before. In a MARK, ``lease`` is the kind of mark."""
     checked = _check_name_arguments(names)
     for name in checked:
         if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:

@@ -65,6 +65,7 @@ class Campaigning(Recipe):
     """The steps that wait for the leadership, even through an outage."""
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Acquire the election's lock, retrying through outages until ``limit`` is over."""
         transport = self._step_transport
         while True:
             try:

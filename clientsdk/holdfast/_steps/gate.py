@@ -18,6 +18,10 @@ DEFAULT_GATE_KEEP: Final = timedelta(days=7)
 
 
 async def pass_gate(transport: StepTransport, resource: str, token: int, keep: Seconds | None) -> None:
+    """Record the fencing token for a resource, or raise ``TokenTooOld`` if a higher one has been recorded.
+
+    In a MARK, ``lease`` carries the kind of mark.
+    """
     check_name(resource)
     check_token(token_of(token))
     [(status, newest, _)] = await request_each(

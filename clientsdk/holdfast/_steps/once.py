@@ -36,6 +36,7 @@ class JobStart(Recipe):
     _window_ms = 0
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Acquire the job's lock, or raise ``NotDue``. Without ``retry``, also mark the current window as used."""
         # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
         # due.
         [(_, _, view)] = await request_each(self._step_transport, Kind.GET, [self._name], wait_ms=limit.left_ms)
@@ -78,6 +79,7 @@ class JobStart(Recipe):
             self._check_due(last_ms)
 
     def _check_due(self, last_ms: int) -> None:
+        """Raise an error unless the job is due, given the mark ``last_ms`` of its last run."""
         ahead_ms = self._windows.start_at(last_ms) - self._step_transport.wall_ms()
         if ahead_ms > self._windows.tolerance_ms + CLOCK_ALLOWANCE_MS:
             raise Conflict(
@@ -89,11 +91,16 @@ class JobStart(Recipe):
 
     @property
     def _window_record(self) -> Record:
+        """The change to the name's mark that records this run."""
         ttl_ms = mark_ttl_ms(self._windows.longest_ms + CLOCK_ALLOWANCE_MS)
         return Record(MarkKind.WINDOW, self._windows.mark_for_call(self._called_ms), ttl_ms)
 
     async def _mark(self, window_ms: int, wait_ms: int = 0) -> int | None:
-        """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
+        """Increase the mark to ``window_ms``.
+
+        Return None on success, and otherwise the mark's current value. In a MARK, ``token`` carries the value and
+        ``lease`` the kind of mark.
+        """
         [(status, last_ms, _)] = await request_each(
             self._step_transport, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
             ttl_ms=self._window_record.ttl_ms, wait_ms=wait_ms,

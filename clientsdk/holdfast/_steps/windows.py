@@ -36,6 +36,7 @@ class Windows:
 
     @property
     def are_plain(self) -> bool:
+        """Whether the windows start at multiples of ``every_ms`` in Unix time, without a time zone or an offset."""
         return self.zone is None and not self.offset_ms
 
     @property

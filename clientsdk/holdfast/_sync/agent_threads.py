@@ -129,6 +129,7 @@ class BlockingAgentTransport:
 
     @staticmethod
     def start(step: Step, /) -> None:
+        """Run a coroutine of the core to its end in this thread. It blocks instead of suspending."""
         for _ in step.__await__():
             raise AssertionError("a step of the blocking transport must not suspend")
 
@@ -177,6 +178,7 @@ class BlockingAgentTransport:
         time.sleep(delay_ms / 1000)  # noqa: ASYNC251 - the steps of this transport block
 
     async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
+        """Run ``step`` while no other thread is connecting. Return None if it cannot start within ``limit_ms``."""
         try:
             return await step() if self._connect_mutex.acquire(timeout=limit_ms / 1000) else None
         finally:
@@ -187,6 +189,7 @@ class BlockingAgentTransport:
                 pass  # The mutex was not acquired.
 
     def is_there(self) -> bool:
+        """Return whether an agent listens on the socket."""
         try:
             open_socket(self.path, 0, 0.1).close()
         except OSError as error:
@@ -216,6 +219,7 @@ class BlockingAgentTransport:
         raise AssertionError("a blocking call through the agent must not suspend")
 
     def shielded(self, waiter: CompletedWaiter) -> CompletedWaiter:
+        """Return the waiter unchanged. Unlike an asyncio future, it needs no protection from cancellation."""
         return waiter
 
     def advance(self) -> None:

@@ -81,6 +81,7 @@ class Lock(BaseLock[threading.Thread]):
         return self
 
     def _release_when_orphaned(self) -> None:
+        """Release a lock whose object the program has dropped, once its thread or its wrapping block has ended."""
         has_ended = self.in_block and self._ends_when_dropped  # its wrapper was interrupted, or has been dropped
         self._process.release_when_orphaned(self._transport, self, None if has_ended else self._owner)
 
@@ -149,7 +150,7 @@ class Lock(BaseLock[threading.Thread]):
         self.cancel_or_release()
 
     def _run(self, step: Coroutine[Any, Any, T]) -> T:
-        """Run a step on the transport through which the lock is held."""
+        """Run a coroutine on the transport through which the lock is held, and block until it returns."""
         transport = self._transport if not self._transport.core.closed else self._process.transport
         return transport.run(step)
 
@@ -159,6 +160,7 @@ class Lock(BaseLock[threading.Thread]):
         return not owner.is_alive()
 
     def _may_enter(self, handle: Self, owner: threading.Thread) -> bool:
+        """Return whether a block may use the grant in ``handle``, because it continues the call that acquired it."""
         if handle._owner is not owner:
             return False
         return handle.is_preacquired or handle._call_path is None or continues_call(handle._call_path, (self, handle))
@@ -179,6 +181,7 @@ class Lock(BaseLock[threading.Thread]):
         return 0.0 if self._is_cancelled else super()._remaining_s()
 
     def _caller_handle(self) -> Self:
+        """Return the copy of this lock object that the calling thread or, in a thread pool, its current job uses."""
         # A loss is reported until the next acquire.
         if self._transport is not self._process.transport and (not self._hold.reason or self._predates_restart):
             self._follow_transport()
@@ -284,6 +287,7 @@ class Lock(BaseLock[threading.Thread]):
         return True
 
     def _acquire(self, wait_ms: int | None, path: CallPath | None) -> Self:
+        """Acquire through the calling thread's copy of this object, and return it. ``path`` identifies the caller."""
         transport = self._process.transport
         if self._transport is not transport:
             self._follow_transport()

@@ -31,6 +31,7 @@ class ReentrantLock(Nesting, Lock):
         return self
 
     def _acquire_or_nest(self, acquire: NestedAcquire, wait_ms: int | None, path: CallPath | None) -> None:
+        """Add the acquire to the calling thread's grant, or request the lock if the thread does not hold it."""
         owner, lock = self._current_owner(), None
         try:
             grant = (self._adopt(acquire, owner) if acquire.is_block else None) or self._nest(acquire, owner)
@@ -51,7 +52,7 @@ class ReentrantLock(Nesting, Lock):
             raise
 
     def _end_interrupted_acquire(self, acquire: NestedAcquire, grant: ReentrantGrant) -> None:
-        """End a level without waiting, because its call or block was interrupted."""
+        """End an acquire without waiting, because its call or block was interrupted."""
         acquire.statement = None
         self._acquires[acquire] = grant  # The interruption may have come in the middle of its removal.
         self._remove_acquire(acquire)
@@ -76,6 +77,7 @@ class ReentrantLock(Nesting, Lock):
         return self
 
     def _end_statement(self, acquire: NestedAcquire) -> None:
+        """End the acquire of a ``with`` statement whose ``__exit__`` was skipped by an interruption."""
         if acquire in self._acquires:
             self._end_interrupted_acquire(acquire, self._acquires[acquire])
 

@@ -88,6 +88,7 @@ class Session:
         return self._session
 
     def _core(self) -> SessionCore:
+        """Return the session's protocol state. Raise an error if the test kit has left it in another cluster."""
         core = self.wrapped.core
         if self._transport is not self._process.transport and not self._transport.core.closed:
             raise held_elsewhere_error()

@@ -78,6 +78,7 @@ def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
 
 
 def _start_sender(connection: BlockingConnection, data: bytes) -> None:
+    """Start a shell that writes ``data`` to the connection once this process has ended."""
     reader, writer = os.pipe()
     os.set_blocking(connection.fileno(), True)
     with open(reader, "rb") as source:

@@ -285,6 +285,8 @@ class AsyncTransport(Transport):
         attempt.cancel = self.loop.create_task(self._open(attempt), name="holdfast dial").cancel
 
     async def _open(self, attempt: Attempt) -> None:
+        """Resolve the attempt's host, connect and send HELLO, unless the test kit forbids this address."""
+
         def on_open(connection: Connection) -> None:
             if attempt in self._dial_plan.attempts:
                 self._opening_connections[connection] = attempt
@@ -314,6 +316,7 @@ class AsyncTransport(Transport):
             self._install(self._opening_connections.pop(connection), connection)
 
     def _install(self, attempt: Attempt, connection: Connection) -> None:
+        """Replace the current connection, and handle the messages that the new one received while it was probed."""
         previous, self._connection = self._connection, connection
         if previous is not None:
             previous.abort()
@@ -335,6 +338,7 @@ class AsyncTransport(Transport):
 
 
 def _keep_until_exit(transport: AsyncTransport) -> None:
+    """Keep the transport alive so that it can release its locks at exit, and drop old or finished transports."""
     earlier = [*_unclosed]
     for index, other in enumerate(earlier):
         if index <= len(earlier) - UNCLOSED_MAX or (other.loop.is_closed() and not other.core.needs_exit_cleanup):

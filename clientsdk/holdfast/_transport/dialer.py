@@ -113,6 +113,7 @@ class Dialer:
         self._launch_attempt(attempt)
 
     def _next_attempt_s(self) -> float:
+        """Return when to dial next, either to reconnect or to find a router that reaches an unresponsive group."""
         core = self.core
         if not core.connected:
             return max(self._dial_plan.dial_due_s(), self._reconnect_at_s)
@@ -192,6 +193,7 @@ class Dialer:
     # The handshake and the probe.
 
     def _hello_for(self, attempt: Attempt) -> bytes:
+        """Encode the HELLO. Its ``turn`` numbers the attempt, so that an agent tries a different router first."""
         hello = Hello(PROTOCOL_VERSION, Role.CLIENT, attempt.key, agent="holdfast-python", turn=attempt.turn)
         hello.process = self.core.process
         return encode(hello)
@@ -224,6 +226,11 @@ class Dialer:
         return False
 
     def _on_handshake_message(self, attempt: Attempt, send: Send, kind: int, group: int, body: bytes) -> bool:
+        """Handle a response to HELLO, and return whether to use the connection now.
+
+        A client that is still connected probes the new router first. In an agent's FALLBACK, ``group`` is the position
+        of the router in the agent's URL.
+        """
         if kind == Msg.FALLBACK:
             attempt.agent_rank = group
         if kind != Msg.WELCOME:
@@ -239,6 +246,10 @@ class Dialer:
         return False
 
     def _has_passed_probe(self, attempt: Attempt, probe: Probe) -> bool:
+        """Return whether to move to the probed router.
+
+        A preferred router must serve all groups in use, and any other must serve a group that the current one does not.
+        """
         if attempt.is_failback:
             return probe.serves_all_groups and (attempt.host, attempt.agent_rank) in self._dial_plan.preferred_routers()
         return not probe.served.isdisjoint(self._stalls.stalled_groups(self.core.clock()))

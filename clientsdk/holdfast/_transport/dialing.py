@@ -126,7 +126,7 @@ class DialPlan:
     # Attempts.
 
     def start_attempt(self, now_s: float) -> Attempt:
-        """Add an attempt at the next host."""
+        """Add an attempt at the next host. Its number (``turn``) selects the router that an agent tries first."""
         host = self._free_host() or self.hosts[0]
         self._move_last(host)
         turn = self._attempt_count + (self._current is not None)
@@ -135,7 +135,7 @@ class DialPlan:
         return self._add(Attempt(host, turn, now_s, self._limit_s, is_failback=False))
 
     def start_failback(self, now_s: float) -> Attempt:
-        """Add an attempt at the next of the :meth:`preferred_routers` routers."""
+        """Add an attempt to return to a preferred router. ``turn`` is the router's position in an agent's URL."""
         preferred = self.preferred_routers()
         host, turn = preferred[self._failback_count % len(preferred)]
         self._failback_count += 1
@@ -198,7 +198,10 @@ class DialPlan:
             self.hosts = list(self._fixed_host_order or self.hosts)
 
     def preferred_routers(self) -> list[tuple[Host, int]]:
-        """Return the host and the turn of each router that comes before the connected one in a fixed order."""
+        """Return the routers that come before the connected one in a fixed order.
+
+        Each is a host and, if that host is an agent, the router's position in the agent's URL (its ``turn``).
+        """
         current = self._current
         if current is None:
             return []

@@ -23,6 +23,7 @@ class ThrottleLog:
         self._logged_ms: dict[str, float] = {}
 
     def note(self, refusal: Refusal) -> None:
+        """Log that a quota has throttled the client, unless that was logged recently."""
         now_ms, quota = self._clock(), refusal.quota
         if quota in _UNITS and now_ms - self._logged_ms.get(quota, -inf) >= LOG_INTERVAL_MS:
             self._logged_ms[quota] = now_ms

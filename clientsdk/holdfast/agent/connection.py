@@ -79,7 +79,7 @@ class ProcessConnection:
             self.process.message(self, kind, request_id, body)
 
     async def send_attend(self, callback: Callable[[], None]) -> None:
-        """Write ATTEND, handle the messages that have arrived, and call ``callback``."""
+        """Send ATTEND, which ends the process's quiet grants, handle what has arrived, and call ``callback``."""
         try:
             self.stream.send_now(AgentMsg.ATTEND, 0, 0, b"")
             # uvloop writes later in the turn. If the socket is full, its contents warn the process as ATTEND would.

@@ -133,6 +133,7 @@ class _ReclaimWaiter(_CountdownWaiter):
             super().set_exception(exception)
 
     def limit_wait(self) -> None:
+        """Respond after ``CLAIM_WAIT_MS`` at the latest, if the process accepts a response with unconfirmed locks."""
         if self._is_partial and self.remaining:
             self._reply.upstream.core.after(CLAIM_WAIT_MS, self._succeed)
 
@@ -144,6 +145,7 @@ class _ReclaimWaiter(_CountdownWaiter):
         self._reply.outlet.send(AgentMsg.CLAIMED, 0, self._reply.request_id, encode(results))
 
     def _report_lock(self, lock: HeldLock | None) -> Claimed:
+        """Return a lock's entry in the response: its remaining time, why it has ended, or neither if unconfirmed."""
         if lock is None:
             return Claimed(0, Reason.EXPIRED, "the agent has no record of this lock")
         if lock.is_released:
@@ -197,6 +199,7 @@ class Process(Holder):
     # Connections.
 
     def connected(self, outlet: Outlet) -> None:
+        """Add a connection of the process, and renew its locks without a time limit again."""
         self.outlets[outlet] = None
         self.has_called_exec = False  # A program may pass its identity on to the program that it executes.
         self._renew_for(inf)
@@ -331,7 +334,11 @@ class Process(Holder):
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
-        """Restore the saved state. ``outlets`` are the connections of the process, in their saved order."""
+        """Restore the state from before a reload.
+
+        ``outlets`` are the connections of the process, in their saved order. ``saved.own`` has the locks that were
+        requested from this agent, and ``saved.adopted`` those that were reclaimed from a previous one.
+        """
         self.outlets = dict.fromkeys(outlets)
         self.loss_listeners = {outlets[index]: request_id for index, request_id in saved.listeners}
         self._early_cancel_ids = dict.fromkeys(saved.cancelled)
@@ -478,6 +485,7 @@ class Process(Holder):
         self._agent.on_new_key(self, decode_key(body), reply)
 
     def _hand_over(self, reply: Reply, body: bytes) -> None:
+        """Stop managing the listed locks without releasing them, and leave them to callers that know their LockIDs."""
         releases = decode_hand_over(body)
         if len(releases) > CLAIMS_MAX:
             raise TooLarge(f"HAND_OVER must name at most {CLAIMS_MAX} locks, got {len(releases)}")
@@ -488,6 +496,7 @@ class Process(Holder):
         waiter.set_result(None)
 
     def _listen(self, reply: Reply, body: bytes) -> None:
+        """Record the features that the process supports, and report its past and future losses on this connection."""
         if body:
             request = decode_listen(body)
             self.hands_over_at_exit, self._reconnects = request.hands_over, request.reconnects
@@ -519,6 +528,10 @@ class Process(Holder):
             waiting[-1].send(AgentMsg.THROTTLED, 0, 0, encode(refusal))
 
     def _reclaim(self, reply: Reply, body: bytes) -> None:
+        """Handle CLAIM: report the deadlines of the listed locks, and take over those from a previous agent.
+
+        A ``passive`` request is no sign of life, and a ``partial`` one accepts a response with unconfirmed locks.
+        """
         claim = decode_claim(body)
         if len(claim.holds) > CLAIMS_MAX:
             raise TooLarge(f"CLAIM must name at most {CLAIMS_MAX} locks, got {len(claim.holds)}")
@@ -542,6 +555,7 @@ class Process(Holder):
         waiter.limit_wait()
 
     def _reclaimed_lock(self, claim: Claim, claimed: ClaimedHold) -> HeldLock | None:
+        """Return the lock that a CLAIM names, or None. If a previous agent granted it, start managing it here."""
         key = (claimed.name, claimed.token)
         existing = self.held.get(key)
         if (

@@ -113,6 +113,7 @@ class IdleGroup:
         return now_ms - self.used_ms < max(self.count, 1) * SWEEP_MS
 
     def _check_quota(self, held: int, share: int) -> None:
+        """Release idle locks if the tenant's ``held`` locks come close to its quota ``share`` in this group."""
         excess = held - int(share * QUOTA_SHARE)
         if excess > 0:
             self._locks.release_in_group(self, excess)
@@ -164,6 +165,7 @@ class IdleLocks:
             self._pending_acquires[name] = remaining
 
     def note_recall(self, name: str) -> None:
+        """Record a recall, and stop requesting delegation of the lock for a while unless a local process awaits it."""
         self.recalls += 1
         self._token_counts.pop(name, None)
         if name in self._pending_acquires:

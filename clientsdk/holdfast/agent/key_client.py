@@ -78,7 +78,10 @@ class Upstream:
         """Whether the agent receives this client's rejections by rate limits."""
 
     def counts(self) -> dict[str, int]:
-        """Return the operation counts since the agent started."""
+        """Return the counts since the agent started.
+
+        ``merged`` counts batched operations, and ``granted_here`` the grants that needed no request to the service.
+        """
         return {
             "operations": self.operations,
             "merged": self.batched_operations,

@@ -74,6 +74,7 @@ class Holder:
         """For each group that knows the description, the agent's client number there and when to send it again."""
 
     def set_process_info(self, packed: bytes) -> None:
+        """Store the process's description, and derive the checksum by which acquires can refer to it."""
         info = unpack_process(packed)
         self.process_info = b"" if info is None else info.pack()
         self._process_number = (crc32(self.process_info) >> 1 or 1) << PROCESS_SHIFT
@@ -89,6 +90,7 @@ class Holder:
                 hold.options = process_options(self.process_info, hold.options)
 
     def note_grant(self, hold: DelegatedHold) -> None:
+        """Remember that the group knows this process's description, if the acquire sent it in ``options.change``."""
         if hold.options is not None and hold.options.change:
             self._process_info_sent[hold.group] = (hold.group.writes.client, hold.core.now_ms + PROCESS_INFO_TTL_MS)
 
@@ -195,6 +197,7 @@ class HeldLock:
         return False
 
     def query_lease(self, reply: Reply, *, renew: bool = False, ttl_ms: int = 0) -> None:
+        """Record a sign of life, renew the lease if that is requested or it is in doubt, and report its deadline."""
         if self.until_ms:
             self.last_heartbeat_ms = self.upstream.core.clock()
             self.grant_may_be_unread = False
@@ -213,6 +216,7 @@ class HeldLock:
             reply.set_exception(self.loss_error())
 
     def update_silence(self, now_ms: float) -> None:
+        """Stop renewing the lock if its process has shown no sign of life for too long, and otherwise resume."""
         max_hold_ms = min(self.max_hold_ms, DETACHED_MS) if self.grant_may_be_unread else self.max_hold_ms
         silent = now_ms - self.last_heartbeat_ms > max_hold_ms or now_ms >= self.process.renew_until_ms
         if silent is not self.is_process_silent and self.until_ms:
@@ -332,6 +336,7 @@ class OwnLock(HeldLock):
         self._send_grant()
 
     def _send_grant(self) -> None:
+        """Send the grant to the process, with the time until which it may release without waiting for a response."""
         hold, reply = self.hold, self.reply
         quiet_until_ms: float | None = None
         grants = self.process.quiet_grants.get(reply.outlet)
@@ -350,6 +355,7 @@ class OwnLock(HeldLock):
         return False
 
     def set_result(self, result: object, /) -> None:
+        """Record the service's grant and pass it on to the process, after a renewal if the lease is in doubt."""
         process, self.token = self.process, self.hold.token
         self._finish_acquire()
         process.note_grant(self.hold)
@@ -478,6 +484,7 @@ class OwnLock(HeldLock):
             self.hold.cancel_or_release()
 
     def on_process_exit(self) -> None:
+        """Release an exited process's lock after its lock delay, or leave it to expire if it has ``renew=False``."""
         options = self.hold.options
         # The process may have settled the lock through another agent, which only a renewal of this lease reveals.
         self.hold.confirmations = None
@@ -505,6 +512,7 @@ class OwnLock(HeldLock):
         return self.hold.lease is not None
 
     def save(self, outlets: list[Outlet], key: int | None) -> SavedOwnLock:
+        """Return the state for a reload. ``key`` is the index of the API key, or None for the process's current one."""
         reply = None
         if not self.token:
             reply = SavedReply(outlets.index(self.reply.outlet), self.reply.request_id, self.reply.arrived_ms)
@@ -521,6 +529,7 @@ class OwnLock(HeldLock):
 
     @staticmethod
     def resume(process: Holder, upstream: Upstream, saved: SavedOwnLock, outlets: list[Outlet]) -> OwnLock:
+        """Rebuild a held, lost or awaited lock from the state that was saved before a reload."""
         hold, saved_reply = saved.hold, saved.reply
         request = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, saved.max_hold_ms, hold.options, saved.renews)
         reply = Reply(_NULL_OUTLET, 0, upstream)
@@ -608,6 +617,7 @@ class AdoptedLock(HeldLock):
         self._send_renewal(trace)
 
     def _send_renewal(self, trace: TraceContext | None = None) -> None:
+        """Renew the lock by its token. Until it is confirmed, also send a SETTLE, whose ``lease`` carries a flag."""
         core = self.upstream.core
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING_LEVEL:
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
@@ -631,6 +641,7 @@ class AdoptedLock(HeldLock):
         self._renew_after(0.0)
 
     def on_renewal_response(self, answer: LeaseAnswer, sent_ms: float) -> None:
+        """Extend or lose the lock, and complete the waiters. ``CHANGED`` means that the hold has been revoked."""
         if not self._has_ended:
             if answer.status == Status.OK:
                 self._until_ms = max(self._until_ms if self.is_confirmed else 0.0, answer.until_ms)
@@ -672,6 +683,7 @@ class AdoptedLock(HeldLock):
     # Releasing.
 
     def disown_for_reclaim(self) -> None:
+        """Notify the group that the process will reclaim the lock from the next agent. ``lease`` carries that flag."""
         core = self.upstream.core
         if self.is_confirmed and not self._has_ended and core.group_of(self.name).level >= DELEGATING_LEVEL:
             Call(core, NullWaiter(), int(Kind.SETTLE), self.name, self.token, lease=HAND_OVER_FLAG)

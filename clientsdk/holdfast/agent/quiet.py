@@ -28,8 +28,7 @@ class QuietGrants:
         self._callbacks: list[Callable[[], None]] = []
 
     def end(self, callback: Callable[[], None]) -> None:
-        """Make the process wait for the release of these grants from now on, and call ``callback`` once that is
-        certain."""
+        """Make the process await the response when it releases these grants. Call ``callback`` once that is certain."""
         if self.is_over:
             callback()
             return

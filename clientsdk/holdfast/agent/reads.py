@@ -42,6 +42,7 @@ def get(name: str, reply: Reply) -> None:
 
 
 def _send_view(reply: Reply, view: object) -> None:
+    """Respond to a process's GET with the state of the lock, which is sent as a SEEN message."""
     reply.upstream.pending_reads.pop(reply, None)
     reply.outlet.send(AgentMsg.SEEN, 0, reply.request_id, encode(view))
 

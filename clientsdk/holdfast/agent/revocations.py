@@ -18,7 +18,7 @@ from .upstream import KeyTransport
 def apply_revocations(
     transports: Collection[KeyTransport], processes: Iterable[Process], has_key_file: Callable[[Process], bool]
 ) -> None:
-    """Give each revoked transport a successor, and bar the processes that have only revoked keys."""
+    """Choose a replacement for each revoked API key, and stop serving the processes that have only revoked keys."""
     keys = {transport.upstream: transport.keys for transport in transports}
     is_any_revoked = any(each.revocation_error is not None for each in keys.values())
     for process in processes:

@@ -153,6 +153,7 @@ class AgentServer:
     # Quiet grants.
 
     def _attend_sender(self, outlet: Outlet) -> AttendSender | None:
+        """Return the function that ends a connection's quiet grants, or None during a reload or shutdown."""
         if self.is_paused or self.is_closing:
             return None
         return lambda callback: self._spawn(cast(ProcessConnection, outlet).send_attend(callback))
@@ -264,6 +265,7 @@ class AgentServer:
     async def _resume_connection(
         self, saved: SavedConnection, caller: SavedCaller, transport: KeyTransport
     ) -> ProcessConnection:
+        """Rebuild a process's connection after a reload, from its descriptor and any partly received message."""
         connection = ProcessConnection(self, PeerCredentials(caller.pid, caller.uid), None, transport)
         self.admit_connection(connection.caller)
         self._connections.add(connection)
@@ -527,6 +529,7 @@ class AgentServer:
             timer.cancel()
 
     def _close_unused(self, key: str) -> None:
+        """Close the router connection of an API key, or check again later if a process still uses it."""
         self._cancel_idle_timer(key)
         transport = self._links.get(key)
         if transport is None or self.is_closing:
@@ -566,6 +569,7 @@ class AgentServer:
         return self._new_process(hello.identity, transport, record)
 
     def _new_process(self, identity: str, transport: KeyTransport, record: ProcessRecord) -> Process:
+        """Register a process, link it to earlier clients with its pid that still hold locks, and watch for its exit."""
         # Include the pid, because a child forked by C code has its parent's identity. For a key file use the tenant,
         # because the key may be replaced by another key of the same tenant.
         scope = transport.tenant if record.may_change_key else record.key
@@ -622,6 +626,8 @@ class AgentServer:
     # Tunnels for SDK clients.
 
     async def _open_tunnel(self, handshake: Handshake, hello: Hello, body: bytes) -> None:
+        """Connect an SDK client to a router, send its HELLO with the API key filled in, and relay all further bytes."""
+
         def on_closed() -> None:
             self._tunnels.discard(client_end)
             self.release_connection(handshake.caller)
@@ -670,6 +676,7 @@ class AgentServer:
         return self._links
 
     def connection_counts(self) -> dict[str, int]:
+        """Count the connections that the agent serves itself (``process``) and relays to a router (``tunnel``)."""
         return {"process": len(self._connections), "tunnel": len(self._tunnels)}
 
     def status(self) -> dict[str, Any]:

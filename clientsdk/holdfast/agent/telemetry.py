@@ -84,6 +84,7 @@ class AgentMetrics:
             self.instruments.counter(f"agent.{name}", partial(self._by_label, name, label, values), description)
 
     def _collect(self) -> None:
+        """Compute the current value of each metric for each API key id."""
         keys: defaultdict[str, Counter[str]] = defaultdict(Counter)
         by_upstream = {}
         for key, transport in self._server.transports.items():
@@ -118,6 +119,7 @@ class AgentMetrics:
         return (Observation(counts[name], {"key": key}) for key, counts in self._counts_by_key.items())
 
     def _by_label(self, name: str, label: str, values: tuple[str, ...]) -> Observations:
+        """Yield a counter for each API key and label value, including the ``values`` whose count is still 0."""
         for key, counts in self._counts_by_key.items():
             seen = (each.partition(".")[2] for each in counts if each.startswith(f"{name}."))
             for value in {*values, *seen}:

@@ -138,7 +138,7 @@ class Routers:
         return ""
 
     async def connect(self, end: TunnelEnd, turn: int = 0) -> None:
-        """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable.
+        """Connect ``end`` to a router, or raise :class:`Unavailable`. ``turn`` numbers the client's attempts.
 
         A client's consecutive turns begin with different routers. So do new tunnels, unless the order is fixed.
         """

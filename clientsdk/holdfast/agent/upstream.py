@@ -92,6 +92,7 @@ class KeyTransport(AsyncTransport):
         super()._on_disconnected(peer, reason)
 
     def _on_key_rejected(self, key: str, error: HoldfastError) -> None:
+        """Release the idle locks, and treat the API key as revoked if it was valid before and no longer is."""
         super()._on_key_rejected(key, error)
         self.upstream.idle_locks.close()
         # Routers throttle only the logins with an invalid key.

@@ -313,6 +313,7 @@ class AgentCore:
             self.transport.spawn(self._listen)
 
     async def _listen(self) -> None:
+        """Keep a connection to the agent open for loss notifications, and reconnect whenever it fails."""
         if self._is_listening:
             return
         self._is_listening = True
@@ -527,6 +528,7 @@ class _Reclaim:
         self._sent_ms = 0.0
 
     def encode(self, instance: str, *, passive: bool) -> bytes:
+        """Encode the CLAIM for locks granted by the agent ``instance``. A ``passive`` one is no sign of life."""
         # A hold that was released after it was selected may already be in use for another acquire.
         pairs = [(hold, hold.as_claimed()) for hold in self._holds]
         pairs = [(hold, claimed) for hold, claimed in pairs if (claimed.name, claimed.token) in hold.core.held]

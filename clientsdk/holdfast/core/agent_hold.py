@@ -270,6 +270,7 @@ class AgentHold:
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
     def _on_granted(self, request_id: int, sent_ms: float, response: bytes, grant_connection: GrantConnection) -> None:
+        """Record the agent's grant, its deadline, and how long it may be released without waiting for a response."""
         core, held = self.core, decode_granted(response)
         if self._request_id != request_id:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
             core.release_later(self.name, held.token)
@@ -304,6 +305,7 @@ class AgentHold:
         return self._request_id
 
     def limit_silence(self, max_hold_ms: int) -> None:
+        """Shorten the time for which the agent renews the lock without a sign of life from this process."""
         if max_hold_ms:
             self._max_hold_ms = self._silence_limit_ms = min(self._silence_limit_ms, max_hold_ms)
 
@@ -365,10 +367,12 @@ class AgentHold:
 
     @property
     def in_doubt(self) -> bool:
+        """Whether the machine may have been suspended since the lock's deadline was requested."""
         return self._sent_ms < self.core.clock_jumped_at_ms or self.core.has_clock_jumped
 
     @property
     def until_ms(self) -> float:
+        """The time until which the lock is certainly held, or 0. Reading it may query the agent for a new deadline."""
         core = self.core
         if self.state is not HELD:
             return 0.0
@@ -399,6 +403,7 @@ class AgentHold:
             duration.end(self)
 
     def release_overdue(self, token: int) -> None:
+        """Release a grant that has exceeded its ``max_duration``, unless its holder has already done so."""
         if self.state is LOST and self.token == token:
             self.core.release_later(self.name, token)
 
@@ -466,6 +471,7 @@ class AgentHold:
         self.core.start(self._query_lease(waiter, self.token, self.core.timeout_ms, trace))
 
     def as_claimed(self) -> ClaimedHold:
+        """Describe this hold for a CLAIM message, which refreshes its deadline or reclaims it from a new agent."""
         options = self.options or Options()
         return ClaimedHold(
             name=self.name,

@@ -29,6 +29,7 @@ class KeyFollower:
         self.changed_ms = 0.0
 
     def hellos(self, hello: bytes) -> dict[str, bytes]:
+        """Return a copy of the HELLO message for each API key to try, in order."""
         # The known key comes first, because agents before 0.6 take another key for another process.
         fields, tenant = decode_hello(hello), self._keys.tenant or 0
         keys = [key for key in (self._key, *self._keys.candidates()) if key]

@@ -335,6 +335,7 @@ class AgentPool:
             pause_ms = min(2 * pause_ms, RETRY_MS_MAX)
 
     async def _log_in(self, until_ms: float) -> Connection:
+        """Open a connection with the first candidate API key that the agent accepts."""
         *others, last = self.key_file.hellos(self._hello).items() if self.key_file else [("", self._hello)]
         for key, hello in others:
             with contextlib.suppress(Unauthenticated, Forbidden, Throttled):
@@ -342,6 +343,7 @@ class AgentPool:
         return await self._open(*last, until_ms)
 
     async def _open(self, key: str, hello: bytes, until_ms: float) -> Connection:
+        """Connect, log in and subscribe to loss notifications. If the agent has restarted, reclaim the held locks."""
         until_ms = max(until_ms, self._clock() + 1.0)
         connection = await self._dialer.dial(max(until_ms - self._clock(), 1.0), self._on_lost)
         try:

@@ -223,6 +223,7 @@ class Channel:
         return batch
 
     def _start_urgent_batch(self) -> Batch:
+        """Queue and return an empty batch for priority operations, which is sent even while the tenant is throttled."""
         now_ms = self._runtime.clock()
         batch = self._open_urgent_batch = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         self.urgent_queue.append(batch)
@@ -248,6 +249,7 @@ class Channel:
             self._unpark(self._parked_batches.pop(name))
 
     def _must_park(self, kind: int, name: str, token: int) -> bool:
+        """Return whether the operation must be held back behind a write to ``name`` whose caller stopped waiting."""
         if kind == RELEASE:
             # A release must not overtake the withdrawal that needs its token.
             return name in self._parked_batches and token in self._parked_batches[name].tokens
@@ -256,6 +258,7 @@ class Channel:
         return name in self._parked_batches or self.order.has_abandoned(name)
 
     def _park(self, name: str) -> Batch:
+        """Return the batch in which operations on ``name`` are held back until an abandoned write has finished."""
         batch = self._parked_batches.get(name)
         if batch is None or batch.full:
             if batch is not None:
@@ -266,6 +269,7 @@ class Channel:
         return batch
 
     def _unpark(self, batch: Batch) -> None:
+        """Queue a batch for sending that was held back behind an abandoned write."""
         self.stop_deferring()
         is_urgent = len(batch.priority_indexes(self._runtime.sessions_verified)) == len(batch.callers)
         (self.urgent_queue if is_urgent else self.queue).append(batch)
@@ -310,6 +314,7 @@ class Channel:
     # Keepalives that are queued behind delayed batches.
 
     def _expect_keepalive(self, ttl_ms: int) -> None:
+        """Limit how long a new keepalive may wait behind the batches in flight to a fraction of its TTL."""
         due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_DIVISOR
         if due_ms < self._keepalives_due_ms:
             self._keepalives_due_ms = due_ms
@@ -509,7 +514,7 @@ class Channel:
             self._runtime.flush_soon()
 
     def _fail_voided(self, batch: Batch, statuses: bytes) -> None:
-        """Reject the voided operations of which the group had applied no earlier copy."""
+        """Fail the operations that were replaced by no-ops in a resent batch, unless the original had been applied."""
         for index in batch.voided_indexes:
             if statuses[index] == Status.INVALID:
                 caller, batch.callers[index] = batch.callers[index], NO_CALLER
@@ -530,6 +535,10 @@ class Channel:
         """Handle a response which reports that the group does not know this client."""
 
     def on_refusal(self, request_id: int, refusal: Refusal) -> None:
+        """Fail a rejected batch or schedule its retry.
+
+        ``NO_NEW_WORK`` means that the router accepts only priority operations, because it cannot reach the meta group.
+        """
         batch = self._in_flight.pop(request_id, None)
         if batch is None:
             return

@@ -99,6 +99,7 @@ class Call:
             self._core.after(self._core.timeout_ms, self._fail_if_waiting)
 
     def _fail_if_waiting(self) -> None:
+        """Fail the call if it is still queued behind an earlier write to the same name."""
         if self._ordering_channel is not None and self._ordering_channel.order.is_waiting(self._name, self):
             is_closed = self._core.closing
             self._fail(ClientClosed("the client was closed") if is_closed else pending_write_error(self._name))
@@ -109,6 +110,7 @@ class Call:
         self._leave_order()
 
     def _leave_order(self) -> None:
+        """Remove this call from the pending writes to its name, and issue those that were waiting behind it."""
         channel, self._is_ordered = self._ordering_channel, False
         if channel is not None:
             channel.order.leave(self._name, self)
@@ -187,6 +189,7 @@ class CoordinatingCall(Call):
 
     @property
     def _is_overtaken(self) -> bool:
+        """Whether a retry would overwrite a later write to the same name."""
         return self._ordering_channel is not None and self._ordering_channel.order.is_overtaken(self._name, self)
 
 

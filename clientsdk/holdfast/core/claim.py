@@ -44,6 +44,7 @@ class ClaimHold(Hold):
         """
 
     def issue(self, lease: int, wait_ms: int) -> None:
+        """Add the CLAIM to a batch, with flags in its token column, once the group is known to support claims."""
         group = self.group = self._claim_group
         if group.level < COORDINATING_LEVEL:
             error = level_refusal(group, self._deadline_ms)
@@ -65,6 +66,7 @@ class ClaimHold(Hold):
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
+        """Handle a response. ``detail`` names the granted lock, or after ``BUSY`` lists those that may be free."""
         if kind == CLAIM and status == OK:
             self.name = detail
         elif kind == CLAIM and status == Status.BUSY and self.options is not None:

@@ -323,6 +323,7 @@ class ClientCore(Runtime):
         return [SavedGroup(writes.group, writes.client, writes.next_seq) for writes in channels if writes.client]
 
     def adopt(self, registrations: list[SavedGroup]) -> None:
+        """Continue with the client numbers and sequence numbers that an earlier client has saved."""
         for saved in registrations:
             group = self.group(saved.group)
             group.writes.set_client(saved.client)
@@ -449,6 +450,7 @@ class ClientCore(Runtime):
             self.stalls.on_leaders([role.group for role in roles if role.ready])
 
     def _apply_table(self, table: SlotTable) -> None:
+        """Switch to a new slot table, and move pending writes and watches to the groups that now own their names."""
         self.table_version = table.version
         numbers, self._owners = _unpack_slot_table(table.groups)
         self._all_groups = [self.group(number) for number in numbers]
@@ -464,6 +466,7 @@ class ClientCore(Runtime):
             complete(waiter)
 
     def _on_refusal(self, group: int, request_id: int, body: bytes) -> None:
+        """Pass a rejection to the sender of the request. Request id 0 means that the router rejects the connection."""
         refusal = decode_refusal(body)
         if refusal.code == Code.THROTTLED:
             for callback in self.on_throttled:
@@ -566,6 +569,7 @@ class ClientCore(Runtime):
             self.driver.send(Msg.PING, 0, 0, b"")
 
     def _next_due_ms(self, now_ms: float) -> float:
+        """Return when the next timer is due. An active client wakes at least every ``LOOK_MS`` to detect a suspend."""
         leases_due_ms = self.lease_timers.next_due_ms()
         due_ms = min(leases_due_ms, self.wait_timers.next_due_ms())
         if self._timers:

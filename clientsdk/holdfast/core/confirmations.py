@@ -61,6 +61,7 @@ class Confirmations:
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
+        """Recall the delegated holds that the group lists, and count all others as confirmed."""
         self._is_pending = False
         if status != Status.OK:
             return
@@ -72,6 +73,7 @@ class Confirmations:
         self._on_usage(held, share)
 
     def _continue_series(self, sent_ms: float, now_ms: float) -> None:
+        """Record a confirmation. If the previous one has expired, start a new series of overlapping confirmations."""
         if now_ms >= self.sent_ms + CONFIRMATION_TTL_MS:
             self._series_start_ms = now_ms
         self.sent_ms = sent_ms

@@ -104,6 +104,7 @@ class DelegatedHold(Hold):
 
     @property
     def _holder_flags(self) -> int:
+        """The ACQUIRE's token column, which packs ``SDK_HELD``, the number of tokens wanted and the process number."""
         if self.group.level < DELEGATING_LEVEL:
             return SDK_HELD
         return SDK_HELD + self.token_count + self.process_number
@@ -111,6 +112,7 @@ class DelegatedHold(Hold):
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
+        """Handle a response. If the group has delegated the lock, ``detail`` is the last token of the range."""
         if kind == ACQUIRE and status == OK and isinstance(detail, int):
             self.last_token, self._granted_ms = detail, self.core.now_ms
         elif status == MOVED and kind == ACQUIRE and self.process_number:
@@ -275,6 +277,7 @@ class _SettleRequest:
         self._issue()
 
     def _issue(self) -> None:
+        """Send the SETTLE. Its lease column carries the holder flags, and its TTL column the age of the grant."""
         if not self._core.closed:
             group = self._core.group_of(self._name)
             group.writes.call(

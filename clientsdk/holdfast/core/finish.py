@@ -97,6 +97,10 @@ class Finish:
         self._send()
 
     def _send(self) -> None:
+        """Send the next operation: the change of the mark that records the work as done, the release, or both.
+
+        For FINISH and MARK, the lease column carries the kind of the mark.
+        """
         group, record = self._core.group_of(self._name), self._record
         if self._has_record_response:
             batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
@@ -122,6 +126,7 @@ class Finish:
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
+        """Note whether the work was recorded as done, release the lock if necessary, and then complete the waiter."""
         if status == Status.MOVED:
             self._core.retry_after(MOVED_RETRY_MS, self._send_again)
         elif kind == Kind.RELEASE:
@@ -150,6 +155,7 @@ class Finish:
         return refusal(status, detail, self._name, None)
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
+        """Report or wait out a failure to record the work as done and release its lock. Retry after a rejection."""
         if self._has_record_response:
             self._complete_waiter()
         elif not self._waits_for_lease:

@@ -217,6 +217,7 @@ class Grant(AbstractHold):
             duration.end(hold)
 
     def release_overdue(self, token: int) -> None:
+        """Release a grant that has exceeded its ``max_duration``, unless its holder has already done so."""
         if self.state is LOST and self.token == token and not self._is_released:
             self._is_released = True
             self.release_grant()

@@ -361,6 +361,7 @@ class Lease(Timed):
             self._settle_waiters()
 
     def _settle_waiters(self) -> None:
+        """Wake the callers that are waiting for a renewal."""
         waiters, self._waiters = self._waiters, ()
         for waiter in waiters:
             complete(waiter)
@@ -396,6 +397,7 @@ class Lease(Timed):
             self.end(*reason_of(detail))
 
     def _extend(self, until_ms: float) -> None:
+        """Apply a confirmed deadline, wake the callers that wait for a renewal, and schedule the next one."""
         if until_ms:
             self.in_doubt = False
         self.until_ms = max(self.until_ms, until_ms)
@@ -441,6 +443,7 @@ class Lease(Timed):
         """Prepare for a fetch of the holds. Subclasses may override this hook."""
 
     def _on_holds_fetched(self, status: int, detail: Any) -> None:
+        """Catch up with the group's list of this lease's holds, and then apply the extension that waited for it."""
         if status == _MOVED:
             # Another name in the same batch was routed with an outdated slot table.
             self.group.runtime.after(MOVED_RETRY_MS, self._fetch_again)
@@ -541,6 +544,7 @@ class GroupClient:
     # Registration.
 
     def _register(self, now_ms: float) -> None:
+        """Obtain a client number: choose one if the group allows that, and otherwise request one."""
         ahead_ms = self.runtime.router_clock_offset_ms
         if self.level >= DISTRIBUTED_LEVEL and ahead_ms is not None and self._may_choose_number:
             self._choose_number(int(now_ms + ahead_ms))
@@ -548,8 +552,11 @@ class GroupClient:
             self._request_number(now_ms)
 
     def _choose_number(self, unix_ms: int) -> None:
-        """Register with the first batch. The time is the router's, because a client's clock that is far ahead would
-        later cost all of the tenant's new clients this shortcut."""
+        """Pick a random client number, which the first batch registers.
+
+        The ``limit`` option carries the time. It is the router's time, because a client's clock that is far ahead would
+        later cost all of the tenant's new clients this shortcut.
+        """
         rng = self.runtime.rng
         number = self.reads.client = rng.randint(CHOSEN_CLIENT_MIN, TOKEN_MAX)
         registration = process_options(self.runtime.process, Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms))
@@ -557,6 +564,7 @@ class GroupClient:
         self._has_sent_process_info = True
 
     def _request_number(self, now_ms: float) -> None:
+        """Send a REGISTER, to which the group responds with a client number, unless the next attempt is not yet due."""
         if now_ms < self._register_ms:
             self.runtime.wake(self._register_ms)
             return
@@ -670,6 +678,10 @@ class GroupClient:
             self.on_event(event)
 
     def _buffer_early_event(self, event: Event, seq: int) -> bool:
+        """Keep an event that has overtaken the response to the acquire ``seq``, and return whether it was kept.
+
+        Events for an acquire that is being cancelled (a pinned one) are not kept.
+        """
         if not self.writes.is_awaited(seq) or self.writes.is_pinned(seq):
             return False
         self.early_events.setdefault(seq, []).append(event)
@@ -773,6 +785,10 @@ class _BackgroundOperation:
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
+        """Let the acknowledged watermark pass a cancelled acquire, or release a lock that could not be handed over.
+
+        For a CANCEL, ``_token`` is the sequence number of the acquire.
+        """
         if kind == CANCEL and self._group.writes.client == self._client:
             self._group.writes.unpin(self._token)
         elif kind == SETTLE and status == Status.CHANGED:

@@ -185,6 +185,7 @@ class Hold(Grant):
             self.start_outage_timer()
 
     def start_outage_timer(self) -> None:
+        """Time the caller's wait locally, because the service cannot end it while the connection is down."""
         if self.wait_ms and self._wait_until_ms != inf and self.state is not HELD:
             self.core.wait_timers.add(self, self._wait_until_ms)
 
@@ -340,6 +341,7 @@ class Hold(Grant):
         return self._batch is not None and self._batch.sent_ms > 0.0
 
     def key_failure(self, error: HoldfastError) -> HoldfastError:
+        """Return a copy of the API key's error, which is definite only if the acquire was never sent."""
         failure = copy(error)
         # Without a valid key, no CANCEL can undo an acquire that has reached the group.
         failure.definite = not (self.state is WAITING or self._may_be_applied)
@@ -415,6 +417,7 @@ class Hold(Grant):
             self.refuse(refusal(status, detail, self.name, self.wait_s))
 
     def _held(self, token: int) -> None:
+        """Complete the acquire with this token, or release the grant if it is already lost or no longer wanted."""
         lease = self.lease
         assert lease is not None
         self.token = token
@@ -476,6 +479,7 @@ class Hold(Grant):
         self._held(token)
 
     def on_ticket_ended(self, reason: Reason, text: str = "") -> None:
+        """Fail or retry an acquire that has left the queue without a grant. ``text`` names the holder or the limit."""
         self._drop_ticket()
         if reason == Reason.TIMED_OUT:
             self._fail(lock_timeout_error(self.name, self.wait_s, text))
@@ -511,6 +515,7 @@ class Hold(Grant):
             self.query_ticket()
 
     def _on_ticket_response(self, status: int, detail: Any) -> None:
+        """Catch up with a grant, loss, recall or end of the wait that :meth:`query_ticket` has revealed."""
         if status == MOVED:
             self.core.after(MOVED_RETRY_MS, partial(self._query_ticket_again, self.seq))
         if status != OK:
@@ -588,7 +593,7 @@ class Hold(Grant):
             self.on_lease_ended(Reason.SESSION_ENDED, "")
 
     def release_at_exit(self, *, is_wanted: bool) -> None:
-        """Release the lock at program exit, or hand it over if it is not renewed.
+        """Release the lock at program exit if it is being renewed (``is_wanted``), and otherwise hand it over.
 
         Both count as a release by the owner, not as a loss. The listener's ``hold_released`` is called if it has one.
         """
@@ -698,6 +703,7 @@ class PlainLease(LockLease):
             self._hold.on_lease_ended(reason, text)
 
     def reconcile(self, view: HoldsView) -> None:
+        """Update the hold to match the group's state. A row's ``leaving`` is the reason why it was revoked, or 0."""
         hold = self._hold
         row: HeldRow | None = view.held[0] if view.held else None
         if hold.state is WAITING:

@@ -127,6 +127,7 @@ class SessionCore:
         self._settle_end_waiters()
 
     def _settle_end_waiters(self) -> None:
+        """Complete the pending calls of :meth:`end` once the session has no lease left in any group."""
         if self.closed and not self._parts:
             waiters, self._end_waiters = self._end_waiters, []
             for waiter in waiters:
@@ -290,6 +291,7 @@ class SessionPart(LockLease):
             self._open()
 
     def _refuse_deferred(self, error: HoldfastError) -> None:
+        """Fail the acquires that were waiting for the group to open this lease."""
         deferred, self._deferred_acquires = self._deferred_acquires, {}
         if not self._opening and not self._ending:
             self.session.drop(self)
@@ -384,6 +386,7 @@ class SessionPart(LockLease):
             hold.lose(reason, text)
 
     def _note_loss(self, token: int, reason: Reason, text: str) -> None:
+        """Remember a lost token for as long as a delayed response to an acquire could still grant it."""
         losses, writes = self._losses, self.group.writes
         losses.setdefault(token, (writes.next_seq, reason, text))
         # The watermark has already passed the responses that are being delivered now, so leave a margin for them.
@@ -392,13 +395,16 @@ class SessionPart(LockLease):
             losses.popitem(last=False)
 
     def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
+        """Return why ``token`` was lost, if the loss was reported after the acquire ``seq`` had been sent."""
         seq_at_loss, reason, text = self._losses.get(token, (0, Reason.NONE, ""))
         return (reason, text) if seq < seq_at_loss else None
 
     def before_fetch(self) -> None:
+        """Remember the tokens held now, so that those missing from the group's list can be treated as lost."""
         self._fetched_tokens = set(self._holds)
 
     def reconcile(self, view: HoldsView) -> None:
+        """Update the holds to match the group's state. A row's ``leaving`` is the reason why it was revoked, or 0."""
         group = self.group
         seen: set[int] = set()
         for row in view.held:
@@ -461,6 +467,7 @@ class SessionPart(LockLease):
         self.group.writes.call(self, END, "", self.number)
 
     def _finish_ending(self) -> None:
+        """Remove this ended lease from the session, and open a new one if acquires have arrived meanwhile."""
         deferred, self._deferred_acquires = self._deferred_acquires, {}
         if deferred:
             self.session.reopen(self, deferred)

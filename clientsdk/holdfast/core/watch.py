@@ -100,6 +100,7 @@ class Watch:
 
     @property
     def lives(self) -> bool:
+        """Whether the watch has not ended yet."""
         return self in self.core.watches
 
     @property
@@ -150,6 +151,7 @@ class Watch:
         self._wake()
 
     def add_change(self, view: LockView) -> None:
+        """Queue a lock's new state for the watcher. A router's watches, which do not retry, share a memory limit."""
         self.changed[view.name] = view
         if not self.retries_overload:
             self.core.unread_bytes += _size_of(view)
@@ -280,12 +282,14 @@ class _Part:
             Call(self._core, scan, int(Kind.LIST), target, 0, options, self._core.group(self.group))
 
     def on_view(self, scan: _Scan, view: LockView) -> None:
+        """Finish the read of a single watched lock by reporting its state, unless a newer read has started."""
         if scan is self._scan:
             self._report_views(scan, [view])
             self.has_initial_state = True
             self._scan = None
 
     def on_page(self, scan: _Scan, page: LockPage) -> None:
+        """Report one page of the locks under the watched prefix, and request the next page if there is one."""
         if scan is not self._scan:
             return
         scan.seen.update(view.name for view in page.locks)
@@ -319,6 +323,7 @@ class _Part:
             Call(self._core, _Lookup(self, scan, name), int(Kind.GET), name)
 
     def on_lookup(self, scan: _Scan, view: LockView) -> None:
+        """Report a lock that was missing from the listing and has now been read by its name."""
         if scan is self._scan:
             self._report_views(scan, [view])
             scan.unlisted_names.discard(view.name)
@@ -326,6 +331,7 @@ class _Part:
                 self._scan = None
 
     def _report_views(self, scan: _Scan, views: list[LockView]) -> None:
+        """Report the lock states that were pushed during the read, and then those read that no push has superseded."""
         deferred_views, scan.deferred_views = scan.deferred_views, {}
         for view in deferred_views.values():
             self._report_if_changed(view)

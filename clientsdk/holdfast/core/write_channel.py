@@ -125,21 +125,26 @@ class WriteChannel(Channel):
 
     @property
     def watermark(self) -> int:
+        """The lowest sequence number that is still waiting for a response, or for the response to its CANCEL."""
         watermark = next(iter(self._unanswered)) if self._unanswered else self.next_seq
         if self._split_batches:
             watermark = min(watermark, *(part.seqs[0] for part in self._split_batches))
         return min(watermark, *self._pinned_seqs) if self._pinned_seqs else watermark
 
     def _is_low_on_seqs(self) -> bool:
+        """Return whether another full batch could exceed the number of responses that a group stores per client."""
         return self.next_seq + OPERATIONS_PER_BATCH_MAX > self.watermark + ANSWERS_PER_CLIENT_MAX
 
     def pin(self, seq: int) -> None:
+        """Keep the acknowledged watermark from passing the acquire ``seq`` until its CANCEL has a response."""
         self._pinned_seqs[seq] = None
 
     def unpin(self, seq: int) -> None:
+        """Let the acknowledged watermark pass the acquire ``seq``, because its CANCEL has a response."""
         self._pinned_seqs.pop(seq, None)
 
     def is_pinned(self, seq: int) -> bool:
+        """Return whether the acquire ``seq`` holds back the acknowledged watermark because it is being cancelled."""
         return seq in self._pinned_seqs
 
     def is_awaited(self, seq: int) -> bool:
@@ -151,6 +156,7 @@ class WriteChannel(Channel):
         return seq >= self.watermark
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
+        """Number and encode the batch. Return False if the client is unregistered or has too many writes pending."""
         watermark, first_seq = self.watermark, self.next_seq
         end_seq = first_seq + len(batch.callers)
         if self.client == 0 or end_seq > watermark + ANSWERS_PER_CLIENT_MAX:
@@ -161,6 +167,7 @@ class WriteChannel(Channel):
         return True
 
     def _reseal(self, batch: Batch, seqs: list[int], sent_ms: float) -> None:
+        """Encode and track a batch whose operations keep the sequence numbers that they had in a larger batch."""
         self._encode(batch, sent_ms, min(self.watermark, seqs[0]), seqs)
         self._split_batches[batch] = None
 

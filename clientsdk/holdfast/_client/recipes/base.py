@@ -73,6 +73,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
         return candidates[0] if len(candidates) == 1 else self
 
     def _handle_for(self, owner: Any) -> Self:
+        """Return the lock object that the task or thread is using, or a new one that replaces its ended grants."""
         handles, replaced = self._handles, []
         for handle in handles:
             is_own = handle._is_owned_by(owner)
@@ -115,6 +116,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
 
     @property
     def _is_ambiguous(self) -> bool:
+        """Whether this object has no grant of its own, and several of its copies have one."""
         return not self._has_grant and sum(handle._has_grant for handle in self._handles) > 1
 
     def _check_unambiguous(self) -> None:
@@ -182,7 +184,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
     def _start_finish(
         self, record: Record, waiter: Waiter, trace: TraceContext | None, *, waits_for_lease: bool
     ) -> None:
-        """Record the work and release the held lock. See :class:`holdfast.core.finish.Finish`."""
+        """Start recording the work as done and releasing the lock. ``record`` is the change to the name's mark."""
         hold = self._hold
         work = WorkGrant(hold.name, hold.token, hold.until_ms, hold.lease)
         hold.disown()
@@ -190,7 +192,11 @@ class RecipeSteps(BaseLock[Any], Recipe):
         self._note_release()
 
     async def _finish(self, record: Record, *, waits_for_lease: bool) -> None:
-        """Record the work and release the lock. Return only if the group has recorded it."""
+        """Record the work as done and release the lock.
+
+        Return only if the group has recorded it. ``record`` is the change to the name's mark. With ``waits_for_lease``,
+        wait for a response until the lease ends.
+        """
         await self._check_may_finish()
         waiter, reporter = self._transport.waiter(), self._transport.reporter
         start = partial(self._start_finish, record, waiter, waits_for_lease=waits_for_lease)

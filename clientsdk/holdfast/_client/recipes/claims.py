@@ -78,6 +78,7 @@ class ClaimSteps(Claiming, RecipeSteps):
         return hold.name
 
     async def _done(self, *, wait: bool = True) -> None:
+        """Withdraw the offer of the claimed name and release its lock. Without ``wait``, only log a failure."""
         await self._check_may_finish()
         hold = self._hold
         self._history.backoffs_ms.pop(hold.name, None)

@@ -46,6 +46,7 @@ class LeadershipSteps(Campaigning, RecipeSteps):
         self._transport.start()
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Campaign until elected, and register the hold so that a shutdown waits for the leader's threads."""
         await super()._run_steps(limit)
         note_leader(self._hold)
 
@@ -74,6 +75,7 @@ class LeadershipSteps(Campaigning, RecipeSteps):
         return True
 
     async def _proclaim(self, value: bytes | str) -> None:
+        """Change the value that observers see for this leader. Raise ``LockLost`` if it no longer leads."""
         self._check_held()
         hold, token = self._hold, self._hold.token
         if not await proclaim(self._transport, self._name, token, value):
@@ -122,6 +124,7 @@ class Leadership(LeadershipSteps, RecipeLock):
         return term
 
     def _on_block_end(self, error: type[BaseException] | None) -> None:
+        """Signal to a closing client that this leader has left its ``async with`` block."""
         if end := self._terms.pop(self, None):
             end.set(True)
 

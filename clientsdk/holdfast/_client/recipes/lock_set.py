@@ -103,6 +103,7 @@ class LockSetSteps(RecipeSteps):
     # Acquiring.
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Acquire every lock of the set within ``limit``. After a failure, release those that were acquired."""
         if not self._transport.core.ready:
             await self._prepare_transport(limit.left_ms)
         for name in self._names:
@@ -177,6 +178,7 @@ class LockSetSteps(RecipeSteps):
         return granted_count
 
     def _remember_contention(self) -> None:
+        """Make this client queue for the set's first lock for a while, instead of trying all locks at once."""
         if len(self._contended_until_ms) >= CONTENDED_MAX:
             self._contended_until_ms.clear()
         self._contended_until_ms[self._names[0]] = self._transport.core.clock() + CONTENDED_MS

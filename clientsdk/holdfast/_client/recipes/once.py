@@ -73,10 +73,12 @@ class OnceSteps(JobStart, RecipeSteps):
         return handle._window_ms / 1000
 
     async def _run_steps(self, limit: WaitLimit) -> None:
+        """Start a run if the job is due. With ``retry``, the window is marked as used only when the run succeeds."""
         self._succeeded, self._must_record = False, self._retry
         await super()._run_steps(limit)
 
     async def _record_success(self) -> None:
+        """Mark the run's time window as used, retrying for up to one TTL. Release the lock if that fails."""
         until_ms = self._transport.core.clock() + self._ttl_ms
         try:
             while self._must_record:
@@ -94,6 +96,7 @@ class OnceSteps(JobStart, RecipeSteps):
             raise
 
     async def _done(self) -> None:
+        """Release the lock after a successful run, and mark its time window as used if that is still necessary."""
         if self._must_record:
             await self._finish(self._window_record, waits_for_lease=True)
             self._must_record = False

@@ -155,6 +155,7 @@ def _postpone_releases() -> bool:
 
 
 def _leader_holds(transport: Transport | None = None) -> dict[Hold, int | None]:
+    """Return the held election locks, each with the id of the thread that has left its block, or None."""
     holds = _leader_state().holds.copy()
     return {
         hold: holds[hold] for hold in holds if hold.state is HELD and (transport is None or hold.core is transport.core)

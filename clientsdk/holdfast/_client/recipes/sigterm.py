@@ -110,6 +110,7 @@ class _Handler:
             raise SystemExit(EXIT_CODE) from None
 
     def _start_killer(self) -> None:
+        """Start a shell that sends SIGKILL if this process outlives the grace period after SIGTERM."""
         if self._pid == 1:
             return  # the first process of a container cannot be killed from within
         seconds = ceil(exit_handlers.SIGTERM_GRACE_S) + 1

@@ -244,6 +244,7 @@ class AsyncAgentTransport:
         await suspension
 
     async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
+        """Run ``step`` while no other caller is connecting. Return None if it cannot start within ``limit_ms``."""
         until_ms = boottime_ms() + limit_ms
         while self._is_connecting:
             if (left_ms := until_ms - boottime_ms()) <= 0:
@@ -269,6 +270,7 @@ class AsyncAgentTransport:
                 suspension.resume()
 
     def is_there(self) -> bool:
+        """Return whether the client is open and an agent listens on the socket."""
         if self.core.closed:
             return False
         if self._stream is None or not self._stream.is_open:
@@ -293,6 +295,7 @@ class TransportWithAgent(AsyncTransport):
         super().__init__(address, api_key, timeout_s, tls)
 
     def describe(self, process: bytes) -> None:
+        """Set the packed description of this process for both the router and the agent."""
         super().describe(process)
         self.agent.core.pool.set_process_info(process)
 

@@ -97,6 +97,7 @@ class AgentConnection:
         return bool(self._readable.poll(max(limit_ms, 0.0)))
 
     def post(self, kind: int, body: bytes) -> bool:
+        """Send a message without awaiting a response, and return whether the connection has nothing to read."""
         self._send(_HEADER.pack(len(body), kind, 0, 0) + body, 0.0)
         return not self._readable.poll(0)
 
@@ -117,6 +118,10 @@ class AgentConnection:
         return self._handle_data(request_id, self._stream.recv(_RECEIVED_BYTES, _DONTWAIT))
 
     def _handle_data(self, request_id: int, data: bytes) -> tuple[int, bytes] | None:
+        """Handle the received messages, and return the kind and body of the response if it is among them.
+
+        ``calm`` counts everything but a successful response, because any such message rules out a quiet release.
+        """
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
         response = None

@@ -71,7 +71,7 @@ class AgentStream:
         self._pinged_ms = inf
         self.is_open = True
         self.handshake_responses: dict[int, bytes] = {}
-        """The responses to HELLO and LISTEN, which are sent once for all lanes."""
+        """The responses to HELLO and LISTEN, which are sent once for all multiplexed connections."""
         self.end = Suspension()
         """The suspension of the step that waits for the connection to end."""
         loop.add_reader(self._socket.fileno(), self._read)
@@ -227,7 +227,7 @@ class AgentStream:
 
 
 class MultiplexedConnection:
-    """A :class:`holdfast.core.agent_pool.Connection` that shares its socket with all other lanes of the client."""
+    """A :class:`holdfast.core.agent_pool.Connection` that shares its socket with the other multiplexed connections."""
 
     __slots__ = ("_stream", "has_sent", "used_ms")
 
@@ -253,13 +253,14 @@ class MultiplexedConnection:
             if is_handshake:
                 stream.handshake_responses[kind] = response
             return response
-        if is_handshake:  # The next lane needs a new socket, because the agent accepts only one HELLO.
+        if is_handshake:  # The next multiplexed connection needs a new socket: the agent accepts only one HELLO.
             stream.fail(ConnectionAbortedError(errno.ECONNABORTED, "the handshake failed"))
         if isinstance(response, HoldfastError):
             return response
         raise type(response)(*response.args)  # Several steps get the same error, and each needs its own traceback.
 
     def post(self, kind: int, body: bytes) -> bool:
+        """Return False, because a shared socket does not support messages that get no response."""
         return False
 
     def read_losses(self) -> None:
@@ -270,7 +271,7 @@ class MultiplexedConnection:
             await self._stream.end
 
     def interrupt(self) -> None:
-        """Do nothing, because the transport closes the socket when the other lanes have finished."""
+        """Do nothing. The transport closes the socket when the other multiplexed connections have finished."""
 
     def close(self) -> None:
-        """Leave the socket open for the other lanes. A late response is ignored."""
+        """Leave the socket open for the other multiplexed connections. A late response is ignored."""

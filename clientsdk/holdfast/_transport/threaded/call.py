@@ -135,5 +135,5 @@ def _is_call_error(error: BaseException) -> bool:
 
 
 def send_wakeup(wakeup: threading.Lock) -> None:
-    with contextlib.suppress(RuntimeError):  # The bell has already been rung.
+    with contextlib.suppress(RuntimeError):  # A wake-up is already pending.
         wakeup.release()

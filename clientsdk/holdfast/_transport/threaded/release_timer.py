@@ -227,6 +227,7 @@ def rescue_releases(core: ClientCore, new_transport: Callable[[], SpareTransport
 
 @at_exit
 def _wait_for_rescuers() -> None:
+    """Wait for the threads that send the unfinished lazy releases of interrupted clients."""
     for thread in list(_rescuers):
         thread.join(CLOSE_TIMEOUT_S)
 

@@ -179,6 +179,7 @@ class BlockingTransport(Transport):
         return call.result()
 
     def _run_to_end(self, call: BlockingCall[Any], thread_id: int) -> None:
+        """Drive the call until it is done, by reading the socket or by sleeping while another thread does so."""
         has_started = False
         while not call.is_done:
             if has_started and self._listener_thread != thread_id:
@@ -208,6 +209,7 @@ class BlockingTransport(Transport):
             call.sleep()
 
     def _end_call(self, call: BlockingCall[Any], thread_id: int, *, nested: bool) -> None:
+        """Let another thread read the socket, unless the call was ``nested`` in the reading thread's signal handler."""
         self._sleeping_calls.pop(call, None)
         if nested:
             self._alarm.trigger()  # The interrupted call's response may have been read already.
@@ -243,7 +245,10 @@ class BlockingTransport(Transport):
     # Turns.
 
     def _run_turn(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
-        """Run ``work`` in a turn. ``call`` is the call for which this thread will listen until it has finished."""
+        """Run ``work`` with exclusive use of the core (a turn), with signals blocked in the main thread.
+
+        ``call`` is the call for which this thread will read the socket until it has finished.
+        """
         if get_ident() != self._main_thread:
             self._use_core(work, call)
             return
@@ -255,6 +260,7 @@ class BlockingTransport(Transport):
             unblock_signals(blocked)
 
     def _use_core(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
+        """Run the queued callbacks and ``work`` under the core's mutex. Shut down if that is interrupted."""
         with self._core_mutex:
             if self.is_broken:
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
@@ -445,6 +451,7 @@ class BlockingTransport(Transport):
         self._needs_dialer = False
 
     def _run_dialer(self) -> None:
+        """Start and time out connection attempts in a background thread, until none is needed."""
         seconds = 0.0
 
         def dial() -> None:
@@ -472,6 +479,7 @@ class BlockingTransport(Transport):
                     self._run_turn(partial(self._fail_attempt, attempt, error))
 
     def _open(self, attempt: Attempt) -> BlockingConnection:
+        """Resolve the attempt's host and connect, unless the test kit forbids this address."""
         self._check_confinement()
         host, port = attempt.host
         address, resolved = "", addresses_within(host, port, DIAL_S_MAX)
@@ -513,6 +521,7 @@ class BlockingTransport(Transport):
                 connection.abandon()
 
     def _install(self, attempt: Attempt, connection: BlockingConnection) -> None:
+        """Replace the current connection, and make the threads that read the socket poll the new one."""
         if self._connection is not None:
             self._abandon(self._connection)
         connection.set_nonblocking()
@@ -524,6 +533,7 @@ class BlockingTransport(Transport):
         self._alarm.trigger()  # The listener is not polling the new connection yet.
 
     def _abandon(self, connection: BlockingConnection) -> None:
+        """Stop polling the connection, and close it without sending anything."""
         self._connection = None
         if self._standby is not None:
             self._standby.detach()
@@ -603,6 +613,7 @@ class BlockingTransport(Transport):
             self._drop_connection(self._connection, reason)
 
     def shielded(self, waiter: Waiter) -> Waiter:
+        """Return the waiter unchanged. Unlike an asyncio future, it needs no protection from cancellation."""
         return waiter
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
@@ -645,12 +656,14 @@ class BlockingTransport(Transport):
         return self._keeper is not None
 
     def _wake_keeper(self) -> None:
+        """Wake the background thread that renews leases, which sleeps in epoll (``_standby``) or on a mutex."""
         if self._standby is None:
             send_wakeup(self._keeper_wakeup)
         else:
             self._standby.alarm.trigger()
 
     def _run_keeper(self) -> None:
+        """Renew leases and read the socket between the program's calls, until the client is closed."""
         if not self._keeper_mutex.acquire(blocking=False):
             return  # Several threads have started a keeper at the same time.
         try:
