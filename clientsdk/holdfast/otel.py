@@ -327,6 +327,7 @@ class Reporter:
     def _start_trace(
         self, operation: str, name: str, trace_mode: int
     ) -> tuple[Span | _DeferredSpan | None, TraceContext | None]:
+        """Start a span and return it with the context to send, or only note the start if it may not need a span."""
         if trace_mode == IF_SLOW_OR_FAILED:
             return _DeferredSpan(operation, name, _current_context(), time_ns()), None
         try:
@@ -354,6 +355,7 @@ class Reporter:
         return result
 
     def _finish_span(self, span: Span | _DeferredSpan | None, error: BaseException | None, token: int = 0) -> None:
+        """End a call's span. A call that has none yet gets one only if it was slow or failed, within a rate limit."""
         if span is None:
             return
         end_ns = time_ns()

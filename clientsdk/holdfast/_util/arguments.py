@@ -55,6 +55,7 @@ def warn(text: str) -> None:
 
 
 def is_lazy(release: Release) -> bool:
+    """Validate a release mode, and return whether a release returns without waiting for the service."""
     if release not in ("eager", "lazy"):
         raise InvalidArgument(f"release must be 'eager' or 'lazy', got {release!r}")
     return release == "lazy"
@@ -77,6 +78,7 @@ def ttl_ms_of(ttl: Seconds) -> int:
 
 
 def max_hold_ms_of(max_hold: Seconds) -> int:
+    """Validate how long an agent may renew the locks of a silent process, and convert it to milliseconds."""
     return round(_seconds_of(max_hold, "max_hold", 1, MAX_HOLD_MS_MAX / 1000) * 1000)
 
 
@@ -85,6 +87,7 @@ def max_duration_ms_of(max_duration: Seconds) -> int:
 
 
 def every_ms_of(every: Seconds) -> int:
+    """Validate the period in which a ``once`` job runs at most once, and convert it to milliseconds."""
     return round(_seconds_of(every, "every", EVERY_S_MIN, EVERY_S_MAX) * 1000)
 
 

@@ -51,6 +51,7 @@ class _WatchedExit:
         self._exit = exit_
 
     def __get__(self, manager: object, owner: type | None = None) -> Callable[..., object]:
+        """Bind ``__exit__``, with a weak reference that fires when the ``with`` statement drops it, even uncalled."""
         if manager is None:
             return self._exit
         # Do not use a bound method, which Python drops before the call. No frame or traceback refers to this partial.
@@ -84,6 +85,7 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
 
 
 def _on_statement_end(block: WithBlock) -> None:
+    """Run the cleanup of a ``with`` statement that has ended without calling ``__exit__``."""
     # The garbage collector clears weak references before it closes a generator, whose block has not ended yet.
     if hasattr(block, "clean_up") and id(get_frame().f_back) == block.frame_id:
         block.clean_up()

@@ -36,6 +36,7 @@ def is_extension(module: str) -> bool:
 
 
 def _is_pure() -> bool:
+    """Return whether the environment asks for the Python sources instead of the compiled modules."""
     try:
         return parse_bool(read_env(PURE_VARIABLE) or "no")
     except ValueError:

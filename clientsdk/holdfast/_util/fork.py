@@ -61,6 +61,7 @@ def delaying_forks(subject: str) -> Iterator[None]:
 
 
 def _wait_for_sections() -> None:
+    """Delay a fork until other threads have left their :func:`delaying_forks` blocks, or those have timed out."""
     thread_id, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
     _forking_threads.add(thread_id)
     while sections := [

@@ -27,6 +27,7 @@ class _Pid:
 
 
 def _make_page() -> mmap.mmap | None:
+    """Map a page of memory that the kernel zeroes in a forked child, or return None if that is not supported."""
     try:
         page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         page.madvise(_WIPE_ON_FORK)

@@ -50,6 +50,7 @@ class Sample:
         """The sampling stride: only one in this many events is considered, and that event stands for all of them."""
 
     def should_sample(self) -> bool:
+        """Count an event, and select it with a probability that yields about ``rate`` selections per second."""
         self._skipped += 1
         if self._skipped < self._stride:
             return False
@@ -130,6 +131,10 @@ class Sampler:
         return waiter
 
     def release(self, hold: Any, waiter: Any, granted_ms: float | None) -> Any:
+        """Start and count a release, and return what to await.
+
+        ``granted_ms`` is set only if the hold is being timed.
+        """
         trace_mode = self.choose_trace_mode()
         if trace_mode or granted_ms is not None:
             waiter = self._reporter.release(hold, waiter, trace_mode, granted_ms)

@@ -31,6 +31,7 @@ def queued_jobs() -> int:
 
 
 def _scan_threads() -> set[int]:
+    """Return the ids of all threads except the main thread, the SDK's own threads and idle pool workers."""
     # Use both sources: the frames include threads that ``threading`` did not start, and ``threading`` includes gevent's
     # threads, which have no frames.
     threads, frames = threading.enumerate(), thread_frames()

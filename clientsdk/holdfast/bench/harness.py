@@ -137,6 +137,7 @@ def _measure_cpu(seconds: float, pids: _ComponentPids) -> tuple[Window, list[flo
 
 
 def _collect_measurements(processes: Sequence[subprocess.Popen[bytes]], window: Window) -> Measurements:
+    """Send the measured time interval to the load processes, which ends them, and merge their results."""
     for process in processes:
         _require_pipe(process.stdin).write(msgspec.json.encode(window) + b"\n")
         _require_pipe(process.stdin).flush()

@@ -46,6 +46,7 @@ class Load:
         self._errors: Counter[str] = Counter()
 
     async def run(self, window_future: asyncio.Future[Window]) -> Measurements:
+        """Generate load until the parent sends the measured time interval, and return the latencies within it."""
         share = self._load_share
         workload = self._cycle_own_locks if share.mode == Mode.CYCLE else self._cycle_shared_lock
         worker_ids = range(share.first_worker, share.first_worker + share.workers)
@@ -125,6 +126,7 @@ async def _run(share: LoadShare, last_release: mmap.mmap) -> Measurements:
 
 
 def _read_window() -> Window:
+    """Wait for the parent to send the start and end of the measured time interval on standard input."""
     line = sys.stdin.buffer.readline()
     if not line:
         # The parent process has exited.
@@ -133,6 +135,10 @@ def _read_window() -> Window:
 
 
 def main() -> None:
+    """Run the workload given on standard input, and write the measurements to standard output.
+
+    ``share.stamp`` is the file in which all load processes keep the time of the last release.
+    """
     share = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoadShare)
     with Path(share.stamp).open("r+b") as file, mmap.mmap(file.fileno(), _TIMESTAMP.size) as last_release:
         measurements = _run_on_best_loop(_run(share, last_release))

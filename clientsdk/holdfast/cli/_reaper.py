@@ -56,6 +56,8 @@ def _relay_signals(signums: list[int], report: Callable[[bytes, int], None]) -> 
 
 
 def main(channel: int) -> None:
+    """Run the command received on the socket ``channel``, report its pid and exit status, and reap all descendants."""
+
     def report(word: bytes, value: int) -> None:
         with contextlib.suppress(OSError):
             os.write(channel, b"%s %d\n" % (word, value))

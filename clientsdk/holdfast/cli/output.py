@@ -49,6 +49,7 @@ def prepare_output() -> None:
 
 
 def note(text: str) -> None:
+    """Print a diagnostic on standard error, with secrets redacted."""
     # The terminal may be gone. A failure to print must not abort the command.
     with contextlib.suppress(OSError):
         print(f"holdfast: {without_secrets(text)}", file=sys.stderr, flush=True)

@@ -127,6 +127,7 @@ def _kill_groups(groups: set[int]) -> None:
 
 
 def _apply_command(line: bytes, groups: set[int], deadline: float) -> float:
+    """Apply a line from the parent to the watched process groups, and return the time at which to kill them."""
     command, _, value = line.partition(b" ")
     if command == b"add":
         groups.add(int(value))
@@ -138,6 +139,7 @@ def _apply_command(line: bytes, groups: set[int], deadline: float) -> float:
 
 
 def guard(input_fd: int) -> None:
+    """Read commands from the parent, and kill the registered process groups when the pipe closes or time is up."""
     groups: set[int] = set()
     deadline = float("inf")
     pending = b""

@@ -236,6 +236,7 @@ class LocalCluster:
             raise
 
     def _await_nodes(self, deadline: float) -> None:
+        """Wait until every node listens, and forget those that exit because they were removed from the cluster."""
         for number, process in list(self._nodes.items()):
             try:
                 process.await_listening(deadline)
@@ -404,10 +405,12 @@ class LocalCluster:
         return []
 
     def _require_record(self) -> LocalRecord:
+        """Return the cluster's keys, size and added nodes, as saved in ``local.json``."""
         assert self._record is not None, "the cluster was never started"
         return self._record
 
     def _form(self) -> LocalRecord:
+        """Create the data directories and keys of a new cluster, and return its saved description."""
         shape = self._shape or Shape()
         return form_cluster(self.directory, shape, self.node_addresses(shape.nodes))
 
@@ -427,6 +430,7 @@ class LocalCluster:
         return ServerProcess(f"node {number}", arguments, self._log_path(name), self.guardian, self.node_prefix(number))
 
     def _router_command(self) -> list[str]:
+        """Build the router's command line, with ``--join`` if nodes were added after the cluster was formed."""
         arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_options("router")]
         arguments += [
             *(self._join_option() if self._require_record().joined else ()),

@@ -171,6 +171,7 @@ class ASGIExchange:
         return None
 
     async def _receive(self) -> Message:
+        """Give the application the buffered body, and a disconnect once the response ends or a newer token ends it."""
         if not self._body.is_replayed:
             return await self._body.replay()
         if self._failure is None and not self._has_last_message:
@@ -179,6 +180,7 @@ class ASGIExchange:
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
+        """Pass a response message on to the server, or buffer it while the guard may still have to commit."""
         if self._failure is not None:
             raise self._failure
         self._track_response(message)
@@ -196,6 +198,7 @@ class ASGIExchange:
                 await self._flush()
 
     def _track_response(self, message: Message) -> None:
+        """Note the response's status and progress, and whether it is a 500 page that may still be replaced."""
         kind, size = message["type"], len(message.get("body", b""))
         self._bytes_to_buffer -= size + _MESSAGE_OVERHEAD_BYTES
         if kind == "http.response.start":

@@ -169,6 +169,7 @@ class Admission:
             return True
 
     def leave(self) -> None:
+        """Drop one reference to the file locks, and release them with the last. Do nothing in a forked child."""
         if self.is_inherited:
             return
         with self._mutex:
@@ -236,6 +237,10 @@ class Admission:
             raise
 
     def _lock_first_free_file(self, token: int) -> None:
+        """Lock the guard file exclusively, moving on to the next numbered file while one has shared locks.
+
+        Raises :class:`Busy` if another caller holds one of the files exclusively.
+        """
         while True:
             lock_file = self._open(f".{len(self._lock_files)}" if self._lock_files else "")
             self._lock_files.append(lock_file)
@@ -269,6 +274,7 @@ class Admission:
             self._is_first_token = self._is_first_token or not newest_token
 
     def _check_sharers(self, token: int) -> None:
+        """Raise :class:`Busy` if callers with a different token still hold shared locks on the ``.use`` file."""
         sharers_file = self._open(".use")
         try:
             if not sharers_file.lock(fcntl.LOCK_EX) and int(_read_token(sharers_file.descriptor) or b"0") != token:

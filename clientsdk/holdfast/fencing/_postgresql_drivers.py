@@ -55,6 +55,7 @@ class Driver:
 
 class _Psycopg(Driver):
     def execute_all(self, *statements: Statement) -> Steps:
+        """Send the statements together, and yield the driver's result so that an asyncio caller can await it."""
         # Tasks may share the connection, so the statements go in one request. That needs client-side binding.
         import psycopg  # noqa: PLC0415 - an optional dependency
 
@@ -173,6 +174,7 @@ def run(connection: Any, operation: Callable[[Driver], Steps]) -> Coroutine[Any,
 
 
 async def _await_steps(steps: Steps) -> None:
+    """Run a generator of database calls: await what it yields, and throw any error back into it."""
     try:
         step = next(steps)
         while True:

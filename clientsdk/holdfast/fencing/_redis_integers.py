@@ -41,6 +41,7 @@ def exact_reply(command: Command, reply: Any) -> Any:
 
 
 def _is_rounded(reply: Any) -> bool:
+    """Return whether a reply contains an integer so large that Lua may have rounded it."""
     if isinstance(reply, list):
         return any(map(_is_rounded, reply))
     return isinstance(reply, int) and abs(reply) >= 1 << _EXACT_BITS
@@ -66,6 +67,7 @@ def _bitfield_operations(command: Command) -> Iterator[tuple[Command, Command]]:
 
 
 def _bitfield_values(command: Command, replies: Iterator[Any]) -> Iterator[int | None]:
+    """Yield the exact results of BITFIELD, rebuilding each wide value from separate reads of its two halves."""
     for operation, half_reads in _bitfield_operations(command):
         name = keyword(operation[0])
         if half_reads:

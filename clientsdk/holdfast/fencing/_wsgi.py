@@ -171,6 +171,7 @@ class WSGIExchange:
         environ["wsgi.input"] = self._request_body
 
     def _enter_guard(self) -> None:
+        """Check the token by entering a new guard, and note whether requests with the same token can share it."""
         guard = self._create_guard()
         self._sharable_guard = guard if isinstance(guard, SharableGuard) else None
         with refusing_if_busy():
@@ -189,7 +190,7 @@ class WSGIExchange:
                 self._guard_stack.__exit__(type(error), error, error.__traceback__)
 
     def _yield_to_server(self) -> None:
-        """Prepare to give control to the server."""
+        """Admit other requests with the same token, and start a thread that exits the guard if the server stalls."""
         with self._mutex:
             if self._sharable_guard is not None and self._is_guarded:
                 self._sharable_guard.share()
@@ -201,6 +202,7 @@ class WSGIExchange:
                     ).start()
 
     def _run_watchdog(self, stop: threading.Event) -> None:
+        """Exit the guard if the WSGI server stops consuming the response, so that it cannot block newer tokens."""
         while not stop.wait(_IDLE_S / 2):
             with self._mutex:
                 idle_s = 0 if self._idle_since is None else time.monotonic() - self._idle_since
@@ -285,6 +287,7 @@ class WSGIExchange:
     def _start_response(
         self, status: str, headers: list[tuple[str, str]], exc_info: Any = None
     ) -> Callable[[bytes], object]:
+        """Save the status and headers for later, and buffer the body if the guard may still have to commit."""
         self._start_response_args = (status, headers) if exc_info is None else (status, headers, exc_info)
         if self.has_responded:
             self._server_write = self._server_start_response(*self._start_response_args)  # raises if it is too late
@@ -304,6 +307,7 @@ class WSGIExchange:
             self._server_write = self._server_start_response(*self._start_response_args)
 
     def _write(self, chunk: bytes) -> None:
+        """Implement WSGI's ``write`` callable, holding back chunks that must wait until the application finishes."""
         self._queue_chunk(chunk)
         if self._may_send:
             self._yield_to_server()

@@ -147,16 +147,19 @@ class Guard:
                 sleep(pause_s)
 
     def _join_enclosing(self) -> Admission | None:
+        """Reuse the file lock of an enclosing ``with`` block on the same resource, or return None."""
         return next(
             (each for each in _enclosing_admissions.get() if each.file == self._file and each.join(self._token)), None
         )
 
     def _acquire(self) -> Admission:
+        """Lock the guard file and record the token in it, without waiting. Return the held file lock."""
         admission = Admission(self._file, self._target, self._resource)
         admission.acquire(self._token)
         return admission
 
     def _acquire_and_sync(self) -> Admission:
+        """Lock the guard file or reuse an enclosing block's lock, and make sure that the token is on disk."""
         admission = self._join_enclosing() or self._acquire()
         try:
             if not self._is_synced:
@@ -173,10 +176,12 @@ class Guard:
         self._pop_admission().leave()
 
     def _push_admission(self, admission: Admission) -> None:
+        """Remember a held file lock, also in a context variable through which nested blocks can reuse it."""
         self._admissions.append(admission)
         _enclosing_admissions.set((*(each for each in _enclosing_admissions.get() if each.is_held), admission))
 
     def _pop_admission(self) -> Admission:
+        """Forget the innermost block's file lock, and return it for the caller to release."""
         admission, enclosing = self._admissions.pop(), list(_enclosing_admissions.get())
         with suppress(ValueError):  # the block may end in another context than it began in
             enclosing.remove(admission)
@@ -258,6 +263,7 @@ class _GuardBackoff:
 
 
 def _release_abandoned_attempt(attempt: Future[Admission]) -> None:
+    """Release a file lock that a worker thread acquired for a task that has been cancelled."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().leave()
 

@@ -201,7 +201,10 @@ class _ScriptCall:
 
     @contextmanager
     def arguments(self) -> Iterator[list[Any]]:
-        """Yield the arguments of EVAL after the script. The block must not end while the client may resend them."""
+        """Yield the arguments of EVAL after the script.
+
+        The block must not end while the client may resend them. Writes get a receipt key, which deduplicates resends.
+        """
         token_key = _token_key(self._resource)
         if not self._has_writes:
             yield [1 + len(self._keys), token_key, *self._keys, self._token, 0, *self._words]
@@ -210,6 +213,10 @@ class _ScriptCall:
             yield [2 + len(self._keys), token_key, receipt, *self._keys, self._token, call_number, *self._words]
 
     def parse_replies(self, result: list[Any]) -> list[Any]:
+        """Return the commands' replies from the script's result, or raise if the token was old or they were lost.
+
+        A receipt is the stored result by which Redis recognizes a resent call.
+        """
         status, *replies = result
         if status == _REFUSED:
             refusal = TokenTooOld(self._resource, self._token, int(replies[0]))
@@ -262,7 +269,7 @@ class _ReceiptKeys:
 
 @lru_cache(maxsize=1)
 def _receipts_of(pid: int) -> _ReceiptKeys:
-    """Return the receipts of the process ``pid``, so that a forked child does not use its parent's."""
+    """Return the deduplication keys of the process ``pid``, so that a forked child does not use its parent's."""
     return _ReceiptKeys()
 
 

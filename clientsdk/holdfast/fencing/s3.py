@@ -160,6 +160,7 @@ def _error_code(error: Any) -> str:
 
 
 def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
+    """Read the small JSON object at ``key``, which stores the newest token and the S3 key of the actual content."""
     try:
         response = store.get_object(Bucket=bucket, Key=key)
     except store.exceptions.ClientError as error:
@@ -180,6 +181,7 @@ def _read_pointer(store: Any, bucket: str, key: str) -> _Pointer:
 
 
 def _parse_pointer(body: bytes, etag: str) -> _Pointer | None:
+    """Parse the JSON with the newest token, the content's S3 key and recent version ids. Return None if invalid."""
     try:
         fields = json.loads(body)
         token, content_key = fields["token"], fields["content"]
@@ -191,6 +193,7 @@ def _parse_pointer(body: bytes, etag: str) -> _Pointer | None:
 
 
 def _read_pointer_to_replace(store: Any, bucket: str, key: str, token: int) -> _Pointer:
+    """Read the object with the newest token and the content's S3 key before a write, and reject an older token."""
     try:
         pointer = _read_pointer(store, bucket, key)
     except store.exceptions.ClientError as error:

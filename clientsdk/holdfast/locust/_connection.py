@@ -84,6 +84,7 @@ class HostConnection:
             response.set_exception(HostEnded(f"the process that runs the clients exited with {self._process.wait()}"))
 
     def _receive(self) -> None:
+        """Read length-prefixed results until the socket closes, and pass each to the request with the same id."""
         received = b""
         while data := self._socket.recv(RECV_BYTES):
             received += data

@@ -56,6 +56,7 @@ class ClientHost:
         self._close_tasks: dict[int, asyncio.Task[None]] = {}
 
     async def serve(self) -> None:
+        """Run the Locust users' requests until Locust disconnects, and then close every user's client."""
         decode = msgspec.msgpack.Decoder(Request).decode
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
@@ -88,6 +89,7 @@ class ClientHost:
             self._close_tasks[caller_id].add_done_callback(lambda _: self._close_tasks.pop(caller_id))
 
     async def _close(self, caller_id: int) -> None:
+        """Release the locks and sessions of one Locust user, and close its client."""
         requests, client = self._tasks.pop(caller_id, set()), self._clients.pop(caller_id, None)
         if leases := self._leases.pop(caller_id, None):
             # Let the requests finish, because cancelling one would drop a grant that is already on its way.
@@ -116,6 +118,7 @@ class ClientHost:
             self._writer.write(encode_frame(Result(request.number, took_ms, value, *error_fields, throttled)))
 
     async def _execute(self, request: Request) -> Any:
+        """Run an operation on a Locust user's client. ``through`` names the interface: SDK, HTTP or gRPC."""
         if request.verb == OPEN:
             self._clients[request.caller] = await _connect(**request.arguments)
             if request.arguments["through"] != "sdk":

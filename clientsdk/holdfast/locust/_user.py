@@ -99,6 +99,7 @@ class HoldfastUser(Operations, User):
         return (error.retry_after_ms / 1000 or FAILURE_BACKOFF_S) * (1 + random.random() * JITTER)  # noqa: S311 - jitter
 
     def _request(self, verb: str, **arguments: Any) -> Any:
+        """Run the operation ``verb`` in the client subprocess after any backoff, and report its outcome to Locust."""
         if isinstance(sys.exception(), gevent.GreenletExit | StopUser):
             # The task is cleaning up. An error would replace the exception that stops the user, and the run would hang.
             self._state = LOCUST_STATE_STOPPING  # type: ignore[assignment, unused-ignore]  # Locust is optional
@@ -108,6 +109,7 @@ class HoldfastUser(Operations, User):
         return self._report_and_unwrap(verb, self._send_to_host(verb, arguments))
 
     def _connect(self) -> None:
+        """Open this user's client for its interface (``through``), and have it closed when the user's greenlet ends."""
         if not self._backoff_until_s:  # This is the first attempt.
             (self.greenlet or gevent.getcurrent()).link(lambda _: host_connection().notify(self._caller_id, CLOSE))
         try:
@@ -124,6 +126,7 @@ class HoldfastUser(Operations, User):
         self._reached_interfaces.add(self.through)
 
     def _send_to_host(self, verb: str, arguments: dict[str, Any]) -> Result:
+        """Send an operation to the subprocess that runs the clients, and wait for its result."""
         started_at = time.perf_counter()
         try:
             return host_connection().request(self._caller_id, verb, arguments)
@@ -135,6 +138,7 @@ class HoldfastUser(Operations, User):
             raise
 
     def _is_reachable(self) -> bool:
+        """Return whether this user is connected or, before its first connection, any user of its interface has been."""
         if not self._is_open:
             return self.through in self._reached_interfaces
         try:

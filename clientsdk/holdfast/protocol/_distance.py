@@ -50,6 +50,7 @@ class RoundTripEstimator:
             )
 
     def _start_window(self, now: float, round_trip_s: float) -> None:
+        """Publish a round-trip estimate, and start a new period of collecting response times."""
         self.round_trip_s = round_trip_s
         self._window_ends_at = now + WINDOW_S
         if self._times_s:

@@ -26,6 +26,7 @@ class KeyExpiry(Struct, array_like=True, frozen=True):
 
     @property
     def is_replaced(self) -> bool:
+        """Whether the key has been rotated, and stays valid only until its overlap with the new key ends."""
         return self.overlap_end_ms is not None
 
     @property

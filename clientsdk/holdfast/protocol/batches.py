@@ -49,6 +49,7 @@ def internal_request(kind: Kind, options: list[Options]) -> bytes:
 
 
 def _request_without_slots(batch: OperationBatch) -> bytes:
+    """Encode a server's own batch as a group request, with a placeholder in place of each operation's slot."""
     return encode([Stamped(tenant=0, slots=b"\xff\xff" * len(batch.kinds), batch=batch)])
 
 

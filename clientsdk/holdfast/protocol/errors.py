@@ -47,6 +47,7 @@ class HoldfastError(Exception):
 
 
 def _restored(error_type: type[HoldfastError], args: tuple[object, ...]) -> HoldfastError:
+    """Rebuild a pickled or copied error without calling its ``__init__``."""
     error = error_type.__new__(error_type)
     # Assign the arguments, because subclasses of ``OSError`` ignore them in ``__new__``.
     error.args = args

@@ -71,7 +71,7 @@ class GroupLayout(Struct, frozen=True):
         return {*self.voters, *self.newcomers}.difference(self.outgoing)
 
     def includes(self, node: int) -> bool:
-        """Return whether the node should have a replica of this group."""
+        """Return whether the node should have a replica: it votes, is being added, or its addition is being undone."""
         return node in self.voters or node in self.newcomers or node in self.withdrawing
 
 

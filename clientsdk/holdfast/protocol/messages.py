@@ -309,6 +309,7 @@ class MetaHeartbeat(Struct, array_like=True, frozen=True):
 
 
 def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
+    """Return the changes to tenants, nodes, groups and the slot table between two states of the meta group."""
     before = {tenant.number: tenant.version for tenant in old.tenants}
     after = {tenant.number for tenant in new.tenants}
     changed = tuple(tenant for tenant in new.tenants if before.get(tenant.number) != tenant.version)
@@ -375,6 +376,7 @@ def hello_with_process(hello: bytes, process: bytes) -> bytes:
 
 
 def refusal_of(error: HoldfastError, leader: int = 0) -> Refusal:
+    """Convert an exception to the body of a REFUSED message, with secrets redacted and an optional leader hint."""
     code = error.code if error.code is not None else Code.REJECTED
     message = without_secrets(str(error))
     if isinstance(error, Throttled):

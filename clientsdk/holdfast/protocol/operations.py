@@ -130,7 +130,10 @@ def is_priority(kind: int, options: Options | None, *, token: int | None = None,
 
 
 def all_priority(kinds: bytes, options: Mapping[int, Options], *, vouched: bool = False) -> bool:
-    """Return whether a batch contains only priority operations. The positions in ``options`` may be out of range."""
+    """Return whether a batch contains only priority operations.
+
+    The positions in ``options`` may be out of range. With ``vouched``, an END by session id has priority too.
+    """
     if kinds.translate(None, PRIORITY):
         return False
     return (

@@ -53,6 +53,8 @@ def key_digest(key_type: int, value: bytes) -> bytes:
 def key_view(lock: LockView, *, show_revoked: bool = False) -> KeyView:
     """Convert the result of GET, or a row of LIST, to the state that a Redis client sees.
 
+    ``closed_ms`` is the remaining lock delay, and ``leaving`` is set for a revoked hold.
+
     A revoked key is foreign, unless ``show_revoked`` is set.
     """
     if not lock.holders:

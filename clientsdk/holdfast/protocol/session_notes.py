@@ -49,12 +49,15 @@ class PartView(Struct, array_like=True, frozen=True):
 
 
 def pack_notes(notes: Mapping[int, Note]) -> bytes:
-    """Encode notes by group number."""
+    """Encode the last known state of a session's part in each group, by group number."""
     return _MAGIC + b"".join(_NOTE.pack(group, *notes[group]) for group in sorted(notes))
 
 
 def unpack_notes(packed: bytes) -> dict[int, Note]:
-    """Decode the result of :func:`pack_notes`. Any other value contains no notes."""
+    """Decode the last known state of a session's part in each group, or return nothing for other data.
+
+    A part is excused if the session survives without it.
+    """
     if not packed.startswith(_MAGIC) or (len(packed) - len(_MAGIC)) % _NOTE.size:
         return {}
     rows = _NOTE.iter_unpack(packed[len(_MAGIC) :])
@@ -62,5 +65,5 @@ def unpack_notes(packed: bytes) -> dict[int, Note]:
 
 
 def later_note(first: Note, second: Note, *, is_excused: bool) -> Note:
-    """Return the note that describes the later state of a part, with this value of ``is_excused``."""
+    """Return the later of two known states of a session's part. ``is_excused`` lets the session survive without it."""
     return Note(*max(first[:2], second[:2]), is_excused)

@@ -438,6 +438,7 @@ class Connection(asyncio.Protocol):
         )
 
     def _check_message_finished(self, previous_count: int) -> None:
+        """Abort the connection if the peer has completed no message since the timer for a partial one started."""
         self._partial_message_timer = None
         if not self._splitter.has_partial:
             return

@@ -103,6 +103,7 @@ class Tunnel(asyncio.Transport):
                 self._protocol.data_received(segment.data)
 
     def _flush(self) -> None:
+        """Send as much as the flow-control window allows, and pause the writer while data remains."""
         if self._is_closed:
             return
         while (size := min(len(self._unsent), self._send_limit - self._sent_bytes, SEGMENT_BYTES_MAX)) > 0:
@@ -114,6 +115,7 @@ class Tunnel(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _send(self, data: bytes, *, is_last: bool = False) -> None:
+        """Send one segment through the relaying node, and acknowledge all bytes received so far."""
         segment = Segment(self._address, self._sent_bytes, self._received_bytes, data, is_last)
         self._sent_bytes += len(data)
         self._acknowledged_bytes = self._received_bytes
@@ -150,10 +152,15 @@ class Tunnels:
             tunnel.close()
 
     def _add(self, address: int, tunnel_id: int, protocol: Connection) -> None:
+        """Register a connection that another node relays.
+
+        ``address`` is the number of the node or router at its end.
+        """
         tunnel = self.open_tunnels[address, tunnel_id] = Tunnel(self, address, tunnel_id, protocol)
         protocol.connection_made(tunnel)
 
     def _receive(self, group: int, tunnel_id: int, body: bytes) -> None:
+        """Pass a segment to its relayed connection, accepting a new connection on its first data."""
         segment = decode_segment(body)
         key = segment.address, tunnel_id
         if key not in self.open_tunnels and self._accept is not None and segment.data and not segment.offset:

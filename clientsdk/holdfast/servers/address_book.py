@@ -84,7 +84,7 @@ class AddressBook:
         self.merge(Addresses({}, dict(addresses), version))
 
     def merge(self, update: Addresses) -> None:
-        """Adopt every part of ``update`` that is newer than what is known."""
+        """Adopt what is newer in ``update``: the layout, the meta group's (``logged``) and self-reported addresses."""
         is_changed = False
         if update.layout is not None and update.layout.version > (self.layout.version if self.layout else 0):
             self.layout, is_changed = update.layout, True
@@ -129,6 +129,7 @@ class AddressBook:
         self.merge(msgspec.structs.replace(update, reported=reported))
 
     def _is_newer(self, node: int, report: ReportedAddress) -> bool:
+        """Return whether an address that a node has reported replaces the known one. Version 0 is always replaced."""
         known = self._self_reported.get(node)
         return known is None or report.version > known.version or known.version == 0
 
@@ -140,6 +141,7 @@ class AddressBook:
                 self._update_current_addresses()
 
     def _update_current_addresses(self) -> None:
+        """Choose each node's likeliest address, and report the changes. Legacy nodes are too old to announce theirs."""
         moved = []
         for node, meta_address in self._meta_addresses.items():
             report = self._self_reported.get(node)

@@ -76,6 +76,7 @@ class AddressLimit:
         return True
 
     def leave(self, address: str) -> None:
+        """Stop counting one connection or call against its source address or IPv6 network."""
         origin = origin_of(address)
         self._total -= 1
         self._by_origin[origin] -= 1
@@ -124,6 +125,7 @@ class ConnectionLimit(AddressLimit):
         self._adjust_count(tenant, 1)
 
     def leave(self, address: str, tenant: int | None = None) -> None:
+        """Stop counting a connection against its tenant, or against its address if it has not authenticated."""
         if tenant is None:
             super().leave(address)
         else:
@@ -277,10 +279,12 @@ class Acceptor:
         self._on_failed(address, "too many TLS handshakes are in progress")
 
     def _expire(self, client_socket: socket.socket, address: str) -> None:
+        """Close a connection that has waited too long for its TLS handshake to start."""
         self._dequeue(client_socket, origin_of(address))
         self._reject_handshake(client_socket, address)
 
     def _dequeue(self, client_socket: socket.socket, origin: str) -> None:
+        """Remove a socket from the TLS handshake queue of its source address or IPv6 network (``origin``)."""
         self._queue_space_left += 1
         queue = self._handshake_queues.pop(origin)
         queue.pop(client_socket)[1].cancel()
@@ -410,6 +414,7 @@ class NewConnections:
         self._tenants[connection] = tenant
 
     def leave(self, connection: Connection) -> None:
+        """Forget a closed connection, and free its place in the connection limits."""
         self._awaiting_hello.discard(connection)
         self.limit.leave(host_of(connection), self._tenants.pop(connection, None))
 

@@ -33,6 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
+    """Yield the faults that need action: servers down, leaderless groups, differing replicas and lost log entries."""
     for node in cluster.nodes:
         if not node.up:
             location = f" at {node.address}" if node.address else ""
@@ -74,6 +75,7 @@ def find_lagging(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Findi
 
 
 def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
+    """Yield lesser problems, such as slow or unreachable nodes, wrong clocks and restored groups that grant nothing."""
     up = {node.node for node in cluster.nodes if node.up}
     for node in cluster.nodes:
         name, nodes = f"node {node.node}", (node.node,)

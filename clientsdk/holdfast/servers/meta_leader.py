@@ -79,6 +79,7 @@ class MetaLeader:
             await asyncio.sleep(PAUSE_S)
 
     async def _find_leader(self, *, wants_record: bool = False) -> BriefConnection:
+        """Try all known nodes until one leads the meta group. ``wants_record`` also requests the cluster's metadata."""
         while True:
             resolved = await asyncio.gather(*map(self._resolve, list(self._addresses)))
             addresses = dict.fromkeys(chain.from_iterable(resolved))
@@ -117,6 +118,7 @@ class MetaLeader:
         return link
 
     async def _connect(self, address: str, wants_record: bool) -> BriefConnection:
+        """Connect to a node, asking for the cluster's metadata if ``wants_record``. Refuse unintended plaintext."""
         if self._tls is None and not self._plaintext and not is_loopback(split_address(address)[0]):
             raise Forbidden("an address of another machine needs TLS or --plaintext")
         return await connect_to_node(self._formation, address, self._tls, wants_record=wants_record)

@@ -129,6 +129,7 @@ class Isolation:
                 self._set_rule()
 
     def _set_rule(self) -> None:
+        """Compute which clusters and API keys clients may use now, and export that to the child processes of a test."""
         scope = self._current_scope()
         if scope is None:
             self._confinement_rule = None
@@ -154,7 +155,7 @@ class Isolation:
         return os.environ.get(name) == self._real_interfaces[name]
 
     def _current_scope(self) -> Scope | None:
-        """Return the latest simulation, else the latest tenant, else the seal."""
+        """Return the latest simulation, else the latest test tenant, else the scope that blocks clusters, if active."""
         scopes = list(self._scopes)
         candidates = [scope for scope in scopes if scope.simulated_transports is not None] or scopes
         if candidates:
@@ -162,6 +163,7 @@ class Isolation:
         return _NO_CLUSTER_SCOPE if self._is_sealed else None
 
     def _install_hooks(self) -> None:
+        """Register the test kit with the SDK, and patch ``Thread.start`` to track threads that tests start."""
         if Origin.kit is self:
             return
         Origin.kit, confinement.source = self, self._rule_of_thread
@@ -181,6 +183,7 @@ class Isolation:
         self._mutex = threading.RLock()  # a thread that the child does not have may hold the old one
 
     def _rule_of_thread(self) -> Confinement | None:
+        """Return the limits on where this thread may connect. Threads left over from a test reach no real cluster."""
         rule = self._confinement_rule
         if rule is None and threading.current_thread() in self._test_threads:
             return _NO_CLUSTER_SCOPE.rule
@@ -201,7 +204,7 @@ class Isolation:
         return confine(resolve(), confinement.current())
 
     def adopt(self, origin: Origin) -> None:
-        """Redirect a new client to its destination."""
+        """Start tracking a new client, and point it at the simulation or test tenant that it should use."""
         with self._mutex:
             own_scopes = [scope for scope in self._scopes if scope.rule.api_key == origin.settings[1]]
             origin.placement = _Placement(
@@ -212,11 +215,16 @@ class Isolation:
     # Destinations.
 
     def _redirect_clients(self) -> None:
+        """Point every client of this process at the simulation, test tenant or cluster that it should use now."""
         for origin in all_origins():
             with self._mutex:
                 self._redirect_client(origin)
 
     def _redirect_client(self, origin: Origin) -> None:
+        """Restart or close a client if the simulation, test tenant or cluster that it should use has changed.
+
+        Connections that hold locks in its own cluster are set aside (parked) and keep renewing them.
+        """
         placement: _Placement = origin.placement or _Placement(Restarter(origin))
         origin.placement, restarter = placement, placement.restarter
         if placement.redirect_scope is None:
@@ -243,6 +251,7 @@ class Isolation:
             )
 
     def _choose_scope(self, origin: Origin, placement: _Placement) -> Scope | None:
+        """Return the simulation, test tenant or blocking scope for a client, or None if it keeps its own address."""
         scope, own_scope = self._current_scope(), placement.own_scope
         if own_scope is not None and own_scope in self._scopes:
             return own_scope if own_scope.simulated_transports is not None else None

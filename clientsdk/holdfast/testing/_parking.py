@@ -91,15 +91,18 @@ class ParkedTaskClient:
 
 
 def _cores(transport: Any) -> list[Any]:
+    """Return the transport's protocol state machines: one for the router, and one for the agent if it has one."""
     return [transport.core, transport.agent.core] if isinstance(transport, TransportWithAgent) else [transport.core]
 
 
 def _allow_reconnecting(transport: Any) -> None:
+    """Exempt a transport from the test kit's ban on connections to real clusters."""
     if isinstance(transport, Transport):
         vars(transport)["_check_confinement"] = lambda *_: None
 
 
 async def _raise_held_elsewhere(limit_s: float = inf) -> None:
+    """Replace ``ready`` on a transport that only keeps its locks in the original cluster, so that new calls fail."""
     raise held_elsewhere_error()
 
 

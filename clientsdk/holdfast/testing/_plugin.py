@@ -38,6 +38,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _start_isolation(config: pytest.Config) -> None:
+    """Read the isolation mode once and, unless it is off, block real clusters (seal the process)."""
     if _mode_key in config.stash:
         return
     mode = config.getini(OPTION)
@@ -51,6 +52,7 @@ def _start_isolation(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Block real clusters (seal the process) for a test that uses the kit's fixtures, or for any in mode ``all``."""
     mode = item.config.stash[_mode_key]
     if mode == "off":
         return (yield)

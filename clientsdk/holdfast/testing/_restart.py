@@ -60,9 +60,11 @@ class Restarter:
         """The class that ``connect`` chose for the client's own address. It depends on ``held_by``."""
 
     def _parts_of_type(self, kind: type[T]) -> list[T]:
+        """Return the live objects of class ``kind`` among those that make up the client."""
         return list(dict.fromkeys(part for ref in self._origin.parts if isinstance(part := ref(), kind)))
 
     def _transports(self) -> list[Any]:
+        """Return the client's transports, except those set aside to renew its locks in its original cluster."""
         processes = self._parts_of_type(ProcessClient)
         candidates = [self._transport, *(process._transport for process in processes)]
         candidates += [getattr(process, "_agent", None) for process in processes]
@@ -134,6 +136,7 @@ class Restarter:
             self._unpark()
 
     def _unpark(self) -> None:
+        """Give the client back the transports that kept renewing its locks during a test, or close them if unusable."""
         parked, transports = self._parked_client, self._parked_transports
         if parked is None:
             return
@@ -171,6 +174,7 @@ class Restarter:
                 transport.start()
 
     def _new_sync_transport(self, process: ProcessClient) -> ThreadTransport:
+        """Create a restarted synchronous client's transport, with its earlier telemetry settings and callbacks."""
         origin, factory = self._origin, self._factory
         router_client, lock_client = (part() for part in origin.parts)
         transport: ThreadTransport
@@ -198,6 +202,7 @@ class Restarter:
     # asyncio.
 
     def _replace_async_transport(self, client: Client) -> None:
+        """Reinitialize an asyncio client with a new transport, to which its lock objects switch on next use."""
         origin, old = self._origin, self._current_transport()
         transport: AsyncTransport = (
             self._transport_class(*origin.settings) if self._factory is None else self._factory(AsyncTransport, origin)

@@ -22,6 +22,7 @@ class _Tokens:
         self._highest_token = 0
 
     def begin(self, world: World) -> None:
+        """Start a simulation's fencing tokens above those that earlier tests may have written to a fenced store."""
         if usage.has_new_tokens and "holdfast.fencing" in sys.modules:
             usage.has_new_tokens, unix_s = False, time.time()
             clock_token = int((unix_s - EPOCH_S) * (1 << TOKENS_PER_SECOND_BITS)) if stamp_of(unix_s) else 0

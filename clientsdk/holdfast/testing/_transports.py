@@ -84,6 +84,7 @@ class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
         return bool(self._loop_turns_left) and self.loop.is_running()
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work``, and cancel it without an error after ``seconds`` of simulated time."""
         done = self.waiter()
         task = self.loop.create_task(work)
         task.add_done_callback(lambda _: complete(done))
@@ -97,6 +98,7 @@ class SimulatedAsyncTransport(SimulatedTransport, AsyncTransport):
             task.result()
 
     def _create_stall_checked_waiter(self) -> asyncio.Future[Any]:
+        """Return a future that fails if the simulation makes no progress for too long in real time."""
         waiter = self.loop.create_future()
         self._waiters.add(waiter)
         self.world.note_activity()
@@ -138,6 +140,7 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
         await super().open(lazy=lazy)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine to its end, fast-forwarding the clock if this thread is inside ``skipping()``."""
         world, thread, done = self.world, threading.current_thread(), threading.Event()
         call = BlockingCall(work, done.set)
         with world:
@@ -162,6 +165,7 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
         return super().has_work or (bool(self._queued_callbacks) and not self._core_thread)
 
     def schedule(self) -> None:
+        """Run pending deliveries and timers now, unless a thread is already using the client's state."""
         if not self._core_thread and not self.is_broken:
             self._use_core(self.run_pending)
 
@@ -173,6 +177,7 @@ class SimulatedBlockingTransport(SimulatedTransport, BlockingTransport):
                 self.world.mutex.release()
 
     def _start_keeper(self) -> bool:
+        """Start no background thread, because the simulation runs the client's timers."""
         return False
 
     def notify(self, callback: Callable[[T], object], value: T) -> None:

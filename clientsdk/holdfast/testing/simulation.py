@@ -112,6 +112,7 @@ class _BaseSimulation:
                 self._is_open = False
 
     def _new_transport(self, kind: type[AsyncTransport | BlockingTransport], origin: Origin) -> SimulatedTransport:
+        """Create a simulated transport with a repeatable random seed for the client that ``origin`` describes."""
         world, transport_class = (
             self._world,
             SimulatedAsyncTransport if kind is AsyncTransport else SimulatedBlockingTransport,
@@ -142,6 +143,7 @@ class _BaseSimulation:
         return [transport]
 
     def _select_affected(self, target: Target) -> list[SimulatedTransport]:
+        """Return the transports that a fault hits. For a lock name, remember them so that the fault can be undone."""
         transports = self._transports_of(target)
         if isinstance(target, str):
             self._faulted_transports.setdefault(target, []).extend(transports)

@@ -127,6 +127,7 @@ class World:
         return holders
 
     def expire(self, name: str) -> None:
+        """Expire the lease of every holder of a lock in the simulated service, and notify their clients."""
         with self:
             for holder in self.holders(name):
                 transport = transport_of(holder.caller)
@@ -138,6 +139,7 @@ class SimulatedTransport(Transport):
     """A transport that replaces a client's socket and timer with simulated ones. The rest is the real SDK code."""
 
     def join(self, world: World) -> None:
+        """Attach this transport to a simulation, and turn off the SDK features that depend on real time or exit."""
         self.world = world
         self.pending_deliveries: deque[Callable[[], object]] = deque()
         """The pending deliveries to the client, in order."""
@@ -189,6 +191,7 @@ class SimulatedTransport(Transport):
                 self.pending_deliveries.popleft()()
 
     def wake(self, due_ms: float) -> None:
+        """Set the simulated time at which the client's timers run next."""
         self.due_ms = due_ms
 
     def advance(self) -> None:
@@ -238,6 +241,7 @@ class SimulatedTransport(Transport):
         self.world.service.disconnect(self)
 
     def drop(self, reason: str) -> None:
+        """Close the simulated connection, and queue the client's notification and its attempt to reconnect."""
         with self.world:
             self._hang_up()
             self.pending_deliveries += [partial(self._on_disconnected, PEER, reason), self._connect_to_service]

@@ -59,6 +59,8 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
 
 
 def fetch_all(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None) -> list[T]:
+    """Connect an admin client, and collect up to ``limit`` of the items that ``operation`` yields."""
+
     async def read_items(admin: holdfast.admin.Admin) -> list[T]:
         items: list[T] = []
         async for item in operation(admin):

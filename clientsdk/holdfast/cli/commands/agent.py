@@ -114,6 +114,7 @@ def run(
 
 
 def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) -> None:
+    """Run the agent with these settings, taking over the sockets and state of the previous run after a reload."""
     from holdfast.agent.key_client import Settings  # noqa: PLC0415 - as above
     from holdfast.agent.listening import ListeningSockets  # noqa: PLC0415 - not available on every platform
     from holdfast.agent.reload import load_inherited_state  # noqa: PLC0415 - as above
@@ -177,6 +178,7 @@ async def _serve(
     values: Mapping[str, Any],
     load_config: Callable[[], Configuration],
 ) -> None:
+    """Serve local processes until a stop signal arrives, and reload the agent on SIGHUP."""
     from holdfast.agent.reload import SIGNALS, reload  # noqa: PLC0415 - as above
     from holdfast.servers.process import tune_collector  # noqa: PLC0415 - as above
 
@@ -299,6 +301,7 @@ def _parse_address(url: str) -> Address:
 
 
 def _parse_key_file(text: str) -> tuple[int, str]:
+    """Split ``UID:FILE`` into a user id and a path, and check that the file contains an API key."""
     uid, _, file = text.partition(":")
     key_of_file(file, "--key-file")
     return int(uid), file

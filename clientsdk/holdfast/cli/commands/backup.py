@@ -136,6 +136,7 @@ def _back_up_cluster(file: Path, *, yes: bool) -> Summary:
 
 
 def _back_up_directories(file: Path, data_dirs: list[Path], earlier_backup_path: Path | None, *, yes: bool) -> Summary:
+    """Write a backup from the data directories of stopped nodes, taking missing groups from an earlier backup."""
     from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415 - needs the server extra
 

@@ -223,6 +223,7 @@ class _ProgressPrinter:
         """The last line about each subject, with the time at which it was printed."""
 
     def show(self, state: ClusterInfo) -> None:
+        """Print changed voters, the number of slots still to move, and what the controller is waiting for."""
         for group in state.groups:
             if group.voters != self._voters.get(group.group, group.voters):
                 note(f"{_group_name(group.group)} now has the voters {_format_nodes(group.voters)}")
@@ -271,6 +272,7 @@ def _summary(state: ClusterInfo) -> str:
 
 
 def _node_row(node: NodeInfo) -> tuple[object, ...]:
+    """Return a node's table row, which ends with the numbers of replicas it hosts and of groups it leads."""
     health = "down" if not node.up else "slow" if node.slow else "up"
     return node.node, node.address, node.zone or "-", node.state, health, node.replicas, node.leads
 
@@ -282,6 +284,7 @@ def _group_row(group: GroupInfo) -> tuple[object, ...]:
 
 
 def _format_obstacle(obstacle: Waiting) -> str:
+    """Return the text of one reason why the cluster has not settled yet."""
     return printable(obstacle.detail)
 
 

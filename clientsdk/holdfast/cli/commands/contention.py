@@ -106,6 +106,7 @@ def _print_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[o
 
 
 def _format_mode(detail: HolderDetail | WaiterDetail | PastHoldDetail) -> str:
+    """Return the lock mode, followed by the flags that apply: tree lock, delegated hold and revoked (``leaving``)."""
     return ", ".join(
         [detail.mode, *(word for word in ("tree", "delegated", "leaving") if getattr(detail, word, False))]
     )
@@ -177,6 +178,7 @@ def _screen(sample: ContendedList, sampled_s: float, warning: str) -> Group:
 
 
 def _top_row(contended: ContendedLock) -> tuple[object, ...]:
+    """Return a lock's row for ``holdfast top``. ``busy`` counts the acquires that failed without waiting."""
     lock = contended.lock
     held_for = holder = "-"
     if lock.holders:

@@ -122,6 +122,7 @@ async def _with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> 
 
 
 def _fetch_lock(name: str, tenant: str) -> LockDetail:
+    """Read the state of a tenant's lock through the admin API, without acquiring it."""
     return ask(lambda admin: admin.lock(name, tenant))
 
 
@@ -130,6 +131,7 @@ def _fetch_locks(prefix: str, tenant: str) -> list[LockDetail]:
 
 
 def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) -> int:
+    """Break a tenant's lock through the admin API: at once if ``now`` is set, otherwise by revoking the hold."""
     ask(lambda admin: admin.break_lock(name, tenant, token=token, reason=reason, now=now))
     if not now:
         note("the hold is revoked: the lock is free once it is released or its lease expires")
@@ -137,6 +139,7 @@ def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) 
 
 
 def _to_lock_info(detail: LockDetail) -> holdfast.LockInfo:
+    """Convert a lock from the admin API's type to the SDK's. ``closed_ms`` is the remaining lock delay."""
     holders = tuple(map(_to_holder_info, detail.holders))
     marks = tuple(MarkInfo(mark.kind, mark.value, mark.remaining_ms / 1000 or None) for mark in detail.marks)
     return holdfast.LockInfo(
@@ -145,6 +148,7 @@ def _to_lock_info(detail: LockDetail) -> holdfast.LockInfo:
 
 
 def _to_holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
+    """Convert a holder from the admin API's type to the SDK's. ``leaving`` is the reason why it was revoked."""
     return holdfast.HolderInfo(
         token=detail.token,
         shared=detail.mode == "shared",
@@ -218,6 +222,7 @@ def _print_details(details: list[LockDetail], *, as_json: bool) -> None:
 
 
 def _print_locks(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = False) -> None:
+    """Print locks as JSON or with one table row per holder. A lock in its lock delay is shown as closed."""
     if as_json:
         print_json([_to_json_dict(lock) for lock in locks])
         return
@@ -238,6 +243,7 @@ def _print_locks(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: boo
 
 
 def _holder_cells(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
+    """Format a holder's token, mode, age and remaining lease. A revoked (``leaving``) hold also shows the reason."""
     mode = "shared" if holder.shared else "exclusive"
     if capacity:
         mode = f"{holder.permits} of {capacity}"
@@ -254,6 +260,7 @@ def _holder_cells(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]
 
 
 def _to_json_dict(lock: holdfast.LockInfo) -> dict[str, object]:
+    """Convert a lock to JSON values, with each holder's metadata and revocation reason (``leaving``) as text."""
     fields = dataclasses.asdict(lock)
     for holder in fields["holders"]:
         holder["metadata"], holder["metadata_base64"] = metadata_fields(holder["metadata"])

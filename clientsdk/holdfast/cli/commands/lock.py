@@ -176,6 +176,7 @@ async def run_under_lock(
 
 
 async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after_s: float) -> int:
+    """Run the command under a held lock and return its exit code. Stop it and raise if the lock is lost."""
     environment = {
         "HOLDFAST_LOCK_NAME": held.name,
         "HOLDFAST_LOCK_TOKEN": str(held.token),
@@ -249,6 +250,7 @@ async def _explain_wait(client: holdfast.Client, name: str) -> None:
 
 
 def _describe_blocker(lock: holdfast.LockInfo) -> str:
+    """Say why a lock is unavailable: who holds it, or how long its lock delay still lasts."""
     if not lock.holders:
         return f"closed for another {lock.closed_for:.0f} s, because its last holder's lease expired"
     holder = lock.holders[0]

@@ -137,6 +137,7 @@ def _parse_addresses(text: str) -> list[str]:
 
 
 def _parse_closed_ms(text: str | None) -> int:
+    """Parse ``--closed-for``, the time for which the restored cluster grants no locks, into milliseconds."""
     if text is None:
         raise typer.BadParameter(
             "--closed-for is required: give the longest TTL in use plus its lock delay. Holders of the old cluster can "
@@ -149,6 +150,7 @@ def _parse_closed_ms(text: str | None) -> int:
 
 
 def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[str]:
+    """List what a restore can lose or repeat, if the new cluster grants no locks for its first ``closed_ms``."""
     taken_at = format_time(summary.taken_ms)
     warnings = [
         f"API keys that were revoked after {taken_at} work again: revoke them, and repeat other changes of tenants",

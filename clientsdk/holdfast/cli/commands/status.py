@@ -82,6 +82,7 @@ def status(
 
 
 def _find_lagging_replicas(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[Finding]:
+    """Poll the status for up to ``CATCH_UP_S``, and return the replicas that have not caught up by then."""
     deadline = time.monotonic() + CATCH_UP_S
     lagging = list(find_lagging(cluster, cluster))
     while lagging and time.monotonic() < deadline:
@@ -91,6 +92,7 @@ def _find_lagging_replicas(cluster: ClusterStatus, fetch: Callable[[], ClusterSt
 
 
 def _print_status(cluster: ClusterStatus, *, details: bool) -> None:
+    """Print the routers and replicas. Process ids and timings need the operator's full (``whole``) status."""
     # Programs read piped output line by line, so never wrap it.
     console = Console(width=None if sys.stdout.isatty() else 200, markup=False, emoji=False)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
@@ -110,6 +112,7 @@ def _print_status(cluster: ClusterStatus, *, details: bool) -> None:
 
 
 def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
+    """Describe where the controller runs, how many groups each node leads, and what the controller is waiting for."""
     leaders = list(cluster.leaders().values())
     for node in cluster.nodes:
         if node.controls:
@@ -119,6 +122,7 @@ def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def _router_summary(router: RouterStatus) -> str:
+    """Return a router's address with its pid, or with a remark that it is down or has sent no statistics."""
     state = f"pid {router.pid}" if router.reported else "no figures" if router.up else "down"
     return f"{router.address or router.name} ({state})"
 
@@ -177,6 +181,8 @@ def _role(cluster: ClusterStatus, group: GroupStatus, node: int) -> str:
 
 
 def _replica_row(cluster: ClusterStatus, group: GroupStatus, node: NodeStatus) -> tuple[str, ...]:
+    """Return a replica's table row, with dashes for values that only the operator's (``whole``) status contains."""
+
     def cell(value: object) -> str:
         return str(value) if cluster.whole else "-"
 

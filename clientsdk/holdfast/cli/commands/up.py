@@ -139,6 +139,7 @@ def _running(cluster: LocalCluster) -> Iterator[LocalCluster]:
 
 @contextlib.contextmanager
 def _announced(cluster: LocalCluster) -> Iterator[None]:
+    """Publish the cluster's URL and keys in a file during the block, so that commands in other terminals find it."""
     path: Path | None = None
     try:
         credentials = Credentials(
@@ -158,6 +159,7 @@ def _announced(cluster: LocalCluster) -> Iterator[None]:
 
 
 async def _run(cluster: LocalCluster, command: list[str]) -> int:
+    """Run a command with the cluster's addresses and keys in its environment, and return its exit code."""
     return await Foreground(command, cluster.environment, cluster.guardian, grace_s=GRACE_S, kill_after_s=GRACE_S).run()
 
 

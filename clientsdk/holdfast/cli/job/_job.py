@@ -26,6 +26,7 @@ _POLL_S = 0.05
 
 
 def _is_reaper(process: Process) -> bool:
+    """Return whether a process is the helper that ``holdfast`` starts as the parent of a user's command."""
     try:
         argv = Path(f"/proc/{process.pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
@@ -98,6 +99,7 @@ class Job:
         self._command_pid = await self._read_report()
 
     def _start_reaper(self, own_group: bool) -> socket.socket:
+        """Start the helper that will be the command's parent, register it with the watchdog, and return its socket."""
         if own_group:
             # A process that exits at once leads the group. As the leader, the command could not call setsid(2).
             leader = subprocess.Popen(
@@ -246,11 +248,14 @@ class Job:
             self._transport.close()
 
     def _kill_members(self) -> None:
+        """Send SIGKILL to the job's processes, and then to any that they forked meanwhile."""
         table = read_processes()
         self._signal_members(signal.SIGKILL, self._find_members(table), table)
         kill_all(self._find_members)
 
     def _find_members(self, table: list[Process] | None = None) -> list[Process]:
+        """Return the command's process and its descendants, and remember them in case they lose their parent."""
+
         def is_root(process: Process) -> bool:
             if self._reaper_was_killed and process in self._orphans:
                 return True

@@ -64,6 +64,7 @@ class Orphans:
             self._reap_timer = asyncio.get_running_loop().call_later(_REAP_DELAY_S, self._reap)
 
     def _reap(self) -> None:
+        """Collect the exit status of adopted zombies, but not of the children that existed before adoption began."""
         self._reap_timer = None
         for process in read_processes():
             if process.zombie and _is_child(process) and process.identity not in self._own_children:

@@ -64,6 +64,7 @@ class GroupSignals:
             self._probe_process = None
 
     def _start_probe_process(self) -> None:
+        """Start an idle child with all signals blocked, whose pending signals show what the process group received."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             with contextlib.suppress(OSError):

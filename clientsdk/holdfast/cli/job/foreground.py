@@ -122,9 +122,11 @@ class Foreground:
         self._is_stopping = True
 
     def _on_signal(self, signum: int) -> None:
+        """Forward a signal to the job, noting whether this process's whole group has already received it."""
         self._forward(signum, to_group=self._group_signals is not None and self._group_signals.consume(signum))
 
     def _forward(self, signum: int, *, to_group: bool = False) -> None:
+        """Pass a signal on to the job. ``to_group`` means that this process's whole group has already received it."""
         self._received_signals.add(signum)
         self._interrupted |= to_group and signum == signal.SIGINT
         if signum in _TERMINATION_SIGNALS:
@@ -134,10 +136,12 @@ class Foreground:
             self._loop.call_later(self._grace_s, self.signal, signal.SIGKILL)
 
     def _on_sigcont(self, signum: int) -> None:
+        """Kill the job if it may not continue after a suspension, for example because its lease has expired."""
         if not self._may_resume():
             self.signal(signal.SIGKILL)
 
     def _was_stopped(self, status: int) -> bool:
+        """Return whether the command was told to terminate or was ended by a signal, rather than finishing."""
         # A signal such as USR1 may only request a report. If the command later succeeds, it was not stopped.
         return (
             self._is_stopping
@@ -146,6 +150,7 @@ class Foreground:
         )
 
     async def _end_descendants(self) -> None:
+        """Terminate the processes that outlived the command and wait for them, killing them after a timeout."""
         self._loop.call_later(self._kill_after_s, self._kill_descendants)
         self._job.terminate_rest(skip_signalled=True)
         has_reported_wait = False

@@ -98,6 +98,7 @@ class LeaseWatch:
             await asyncio.wait({task})
 
     async def _ended_in_time(self, task: asyncio.Future[int]) -> bool:
+        """Wait for the command's task. Return False as soon as the lock is lost or its lease is about to expire."""
         waiting_for: set[asyncio.Future[Any]] = {self._lock_lost, task}
         while not task.done():
             self._update_deadline()
@@ -108,10 +109,12 @@ class LeaseWatch:
         return True
 
     def _update_deadline(self) -> None:
+        """Record a renewal of the lease, and postpone the time at which the watchdog process kills the command."""
         valid_until = boottime_ms() / 1000 + self._lease_remaining_s()
         if valid_until > self._valid_until:
             self._valid_until = valid_until
             self._guardian.deadline(valid_until - self._margin_s * GUARDIAN_MARGIN_FRACTION)
 
     def _seconds_until_margin(self, fraction: float) -> float:
+        """Return the time until only ``fraction`` of the safety margin before the lease's expiry remains."""
         return max(0.0, self._valid_until - self._margin_s * fraction - boottime_ms() / 1000)
