@@ -32,6 +32,7 @@ class StartAddresses:
                 self._task = asyncio.create_task(self._compare_resolved(), name="check start addresses")
 
     async def _compare_resolved(self) -> None:
+        """Check periodically whether any address given at startup resolves to the address of a current node."""
         while True:
             start_addresses, _ = await resolve_all(self._addresses)
             node_addresses, _ = await resolve_all(sorted(self._nodes))

@@ -43,6 +43,7 @@ class Turns:
             await turn
 
     def _advance(self, tenant: int) -> None:
+        """Give the tenant its allowance for a new event loop iteration, and wake the requests that fit into it."""
         queue = self._queues[tenant]
         queue.started_operations = max(queue.started_operations - TURN_OPERATIONS, 0)
         while queue.waiting and queue.started_operations < TURN_OPERATIONS:

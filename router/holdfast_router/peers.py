@@ -97,6 +97,7 @@ class Peers:
         return self._cached_others
 
     def _merge_lists(self) -> list[RouterRecord]:
+        """Merge the nodes' lists of routers, without this router and failed ones whose address has been reused."""
         best: dict[str, RouterRecord] = {}
         for record in dict.fromkeys(itertools.chain.from_iterable(self._routers_by_node.values())):
             best[record.identity] = max(record, best.get(record.identity, record), key=_record_rank)
@@ -244,6 +245,7 @@ class Peers:
             connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
 
     def _receivers(self) -> list[str]:
+        """Return the identities of the other running routers whose release can receive relayed messages."""
         return [each.identity for each in self.others() if each.is_peer and each.state is RouterState.UP]
 
     def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, query_id: int, payload: bytes) -> list[str]:

@@ -338,6 +338,7 @@ class Router:
         return self._serves_holders() and not self._isolation.is_cut_off
 
     def _serves_holders(self) -> bool:
+        """Return whether renewals and releases can be served, which needs trusted metadata and at least one leader."""
         return self.directory.is_confirmed and any(self._groups.leaders.values())
 
     @property
@@ -442,6 +443,7 @@ class Router:
     # From nodes.
 
     def _on_meta(self, update: MetaRecord | MetaDelta) -> None:
+        """Apply a full or incremental update of the cluster metadata, and pass the changes to the other components."""
         directory = self.directory
         if not (directory.apply_record(update) if isinstance(update, MetaRecord) else directory.apply_delta(update)):
             return
@@ -471,6 +473,7 @@ class Router:
             self._listener.broadcast(Msg.ROLES, encode(new))
 
     def _on_beat(self, beat: MetaHeartbeat) -> None:
+        """Handle a heartbeat of the meta group's leader, and complete the client handshakes that waited for it."""
         self.directory.on_beat(beat)
         self._rate_sharing.set_routers(self.directory.routers)
         self._watchdog.on_message()
@@ -504,6 +507,7 @@ class Router:
         self._listener.disconnect_all(NO_NODES_REFUSAL)
 
     def _notify_missed_events(self, caller: ClientConnection, groups: list[int]) -> None:
+        """Announce the groups' leaders again, which makes the client query the state of its waiting acquires."""
         caller.connection.send(Msg.ROLES, 0, 0, encode(self._groups.reannounce_roles(groups)))
 
     def _on_events(self, group: int, body: bytes) -> None:

@@ -61,6 +61,7 @@ class ClusterStatus:
         self._collections: set[asyncio.Task[dict[str, Any]]] = set()
 
     def on_request(self, caller: ClientConnection, request_id: int) -> None:
+        """Count a status request as in flight, and queue it for the next collection of all servers' status."""
         caller.asked()
         self._requesters.append((caller, request_id))
         self._next_collection()
@@ -134,6 +135,7 @@ class ClusterStatus:
         return status
 
     async def _collect(self) -> dict[str, Any]:
+        """Query all nodes and routers for their status. ``whole`` marks the result as not redacted for tenants."""
         addresses = dict(self._node_connections.addresses)
         node_statuses, gathered = await asyncio.gather(
             asyncio.gather(*(self._node_connections.status(node, STATUS_TIMEOUT_S) for node in addresses)),

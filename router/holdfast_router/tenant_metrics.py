@@ -140,6 +140,7 @@ class TenantMetrics:
                 self._scraping_tenants.remove(tenant_number)
 
     async def _build_page(self, tenant: Tenant, principal: Principal) -> bytes:
+        """Collect a tenant's metrics from all groups, routers and nodes, and render them in Prometheus text format."""
         tenant_number, nodes = tenant.number, list(self._nodes.addresses)
         (router_usage, groups, all_reported), routers, statuses = await asyncio.gather(
             self._usage.read_available(tenant_number),
@@ -202,6 +203,7 @@ def _add_key_expiries(page: _Page, tenant: Tenant, expiries: ExpirySchedule) -> 
 
 
 def _add_routers(page: _Page, router_usage: ReportedUsage, is_shown: Callable[[str], bool]) -> None:
+    """Add the operation counters that routers have reported. ``is_shown`` selects the API keys to include."""
     refusals = router_refusals(router_usage)
     reads, writes, *_ = router_usage.counts
     outcomes = {ADMITTED: reads + writes} | {

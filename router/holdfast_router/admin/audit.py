@@ -139,6 +139,7 @@ class Auditor:
         self._start_task(self._handle_call(caller, request_id, body))
 
     async def _handle_call(self, caller: SdkCaller, request_id: int, body: bytes) -> None:
+        """Decode and execute an administrative request, and send its result or error to the client."""
         assert caller.principal is not None, "requests are accepted only after the handshake"
         is_change = False
         try:
@@ -210,6 +211,7 @@ class Auditor:
         operations: OperationBatch,
         wait_s: float,
     ) -> None:
+        """Write an audit record with the targets' prior state, then send the batch and audit its outcome."""
         indexes = audited_indexes(operations)
         action, target = _action_and_target(operations, indexes)
         detail = {"reason": next((text for index in indexes if (text := _reason(operations, index))), "")}
@@ -246,6 +248,7 @@ class Auditor:
         task.add_done_callback(self._tasks.discard)
 
     def _lock_groups(self) -> list[int]:
+        """Return the sorted numbers of the lock groups, or an empty list before the cluster metadata has arrived."""
         record = self._directory.record
         return sorted(group.group for group in record.groups if group.group != META_GROUP) if record is not None else []
 
@@ -269,6 +272,7 @@ def _action_and_target(operations: OperationBatch, indexes: list[int]) -> tuple[
 
 
 def _target(operations: OperationBatch, index: int) -> str:
+    """Return the lock name that an operation acts on, or else its session id in hexadecimal."""
     options = operations.options.get(index)
     return operations.names[index] or (options.session.hex() if options is not None else "")
 
@@ -283,6 +287,7 @@ def _reason(operations: OperationBatch, index: int) -> str:
 
 
 def _describe_outcome(outcome: Outcome, indexes: list[int]) -> str:
+    """Summarize the results of the operations at ``indexes``, or the batch's error, for the audit log."""
     if outcome.answers is None:
         return outcome.refusal.message if outcome.refusal is not None else ""
     statuses = decode_answers(outcome.answers).statuses

@@ -45,6 +45,7 @@ class BackupAdmin:
             return await self._snapshots().open(request)
         if isinstance(request, ReadSnapshot):
             return await self._snapshots().read(request)
+        # The start and the end of a backup each get an audit record.
         outcome = "" if isinstance(request, StartBackup) else f"{request.size} bytes"
         await self._metadata.write_audit(
             principal, address, Note(OPERATOR, AUDIT_ACTION, "cluster", {}, outcome=outcome)

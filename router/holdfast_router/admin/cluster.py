@@ -57,6 +57,7 @@ class ClusterAdmin:
         return Done(request.id) if isinstance(request, changes.RevokeJoinToken) else state
 
     async def _create_token(self, ttl_ms: int | None, apply: Callable[[Action], Awaitable[Changed]]) -> JoinTokenMade:
+        """Create a join token, and store its digest in the meta group, whose result has the token's id in ``key``."""
         if ttl_ms is not None and not JOIN_TTL_MS_MIN <= ttl_ms <= JOIN_TTL_MS_MAX:
             raise InvalidArgument(f"ttl_ms must be between {JOIN_TTL_MS_MIN} and {JOIN_TTL_MS_MAX}, got {ttl_ms}")
         token = new_join_token(self._shape().cluster)

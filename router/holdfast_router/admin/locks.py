@@ -148,6 +148,7 @@ class LockAdmin:
         return LockList(*await self._fill_page(request, read, lambda lock: max(len(lock.holders), 1)))
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
+        """Read the current holders, waiter count and marks of one lock."""
         check_name(request.name)
         answers = await read_lock(
             self._internal, self._locate, tenant.number, request.name, Kind.GET, wait_s=GROUP_TIMEOUT_S
@@ -284,6 +285,7 @@ class LockAdmin:
             "token": str(request.token) if request.token else "", "reason": request.reason,
             "now": "yes" if request.now else "",
         }  # fmt: skip
+        # This is the audit record. With ``now``, the lock is freed without waiting for its lease to end.
         note = Note(tenant.number, "lock.break", request.name, detail)
         async with self._audited(principal, address, note, request_id) as execute:
             if (
@@ -316,6 +318,7 @@ class LockAdmin:
         """
         group, _ = self._locate(note.tenant, note.target)
         new_clients = {group: await self._register(group, note.tenant)}
+        # ``under`` stores the client number for each group in the audit record, so that a retry uses the same ones.
         note = replace(note, before=await self._prior_state_reader.lock(note.tenant, note.target), under=new_clients)
         original_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
@@ -375,6 +378,7 @@ class LockAdmin:
         new_clients, register_error = await self._register_everywhere(tenant.number)
         before = await self._prior_state_reader.session(tenant.number, options.session)
         detail = {"reason": request.reason}
+        # The audit record stores the client numbers (``under``), so that a retry uses the same ones.
         note = Note(tenant.number, "session.end", request.session, detail, before=before, under=new_clients)
         original_clients, record_outcome = await self._metadata.note_once(principal, address, note, request_id)
         try:
@@ -435,6 +439,7 @@ class LockAdmin:
         name: str = "",
         token: int = 0,
     ) -> int:
+        """Send one operation to a group as the registered ``client``, and return its status or raise its error."""
         answers = await self._internal.ask(
             group, tenant, kind, wait_s=GROUP_TIMEOUT_S, slot=self._locate(tenant, name)[1] if name else NO_SLOT,
             client=client,
@@ -493,12 +498,17 @@ def _parse_session_id(text: str) -> bytes:
 
 
 def _lock_detail(view: LockView, tenant: Tenant) -> LockDetail:
+    """Convert a group's view of a lock for the admin API. ``closed_ms`` is the remaining lock delay."""
     holders = [_holder_detail(holder, tenant) for holder in view.holders]
     marks = [MarkDetail(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms) for mark in view.marks]
     return LockDetail(view.name, view.capacity, view.waiters, view.held, holders, view.closed_ms, marks)
 
 
 def _holder_detail(view: HolderView, tenant: Tenant) -> HolderDetail:
+    """Convert a group's view of a holder for the admin API.
+
+    ``leaving`` is the reason for which the hold was revoked, if it was, and ``why`` is how it was acquired.
+    """
     leaving = Reason(view.leaving).name.lower() if view.leaving else ""
     text, encoded = metadata_fields(view.metadata)
     return HolderDetail(
@@ -518,6 +528,7 @@ def _waiter_detail(view: WaiterView, tenant: Tenant) -> WaiterDetail:
 
 
 def _past_hold_detail(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
+    """Convert an ended hold for the admin API. ``reason`` and ``text`` say why it ended, and ``ago_ms`` when."""
     return PastHoldDetail(
         hold.token, Mode(hold.mode).name.lower(), hold.waited_ms, hold.held_ms, hold.ago_ms,
         Reason(hold.reason).name.lower(), hold.text, hold.delegated, hold.client, *_parse_caller(hold.caller, tenant),
@@ -526,6 +537,10 @@ def _past_hold_detail(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
 
 
 def _contended_lock(sample: Contention, tenant: Tenant) -> ContendedLock:
+    """Convert a lock's contention statistics for the admin API.
+
+    ``busy`` counts the acquires that failed without waiting.
+    """
     view = replace(sample.lock, holders=sample.lock.holders[:HOLDERS_MAX])
     return ContendedLock(_lock_detail(view, tenant), sample.waits, sample.waited_ms, sample.busy)
 
@@ -571,6 +586,7 @@ class PriorStateReader:
         self._locate = locate
 
     async def lock(self, tenant: int, name: str) -> State:
+        """Read a lock's holders, waiter count and marks as text for the audit log. ``view.held`` counts all holders."""
         try:
             answers = await read_lock(self._internal, self._locate, tenant, name, Kind.GET, wait_s=STATE_WAIT_S)
             view = detail_of(answers, LockView)
@@ -616,6 +632,7 @@ def merge_states(states: Mapping[str, State]) -> State:
 
 
 def _unreadable_state(error: HoldfastError) -> State:
+    """Return the placeholder that an audit record shows when its target's prior state could not be read."""
     return {"not seen": str(error)}
 
 

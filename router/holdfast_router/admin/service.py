@@ -196,6 +196,7 @@ class Administration:
         return self._new_key(key.id, key_string)
 
     def _new_key(self, key_id: str, text: str) -> KeyMade:
+        """Build the response for an API key that was just created. ``text`` is the full key, including its secret."""
         found = self._directory.key(key_id)
         if found is None:
             raise Conflict("another request has changed this key since it was created: list the keys to see its state")
@@ -225,6 +226,7 @@ class Administration:
     # Locks and sessions.
 
     async def _list_locks(self, request: admin.ListLocks, call: _CallContext) -> admin.LockList:
+        """Return a page of locks. The scan counts against the tenant's rate limit unless the operator requests it."""
         tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.prefix)
         return await self._lock_admin.locks(tenant, request, charged=call.principal.tenant != OPERATOR)
@@ -235,6 +237,7 @@ class Administration:
         return await self._lock_admin.lock(tenant, request)
 
     async def _show_history(self, request: admin.ShowHistory, call: _CallContext) -> admin.LockHistory:
+        """Return a lock's waiters and past holds, including those in groups from which its slot has moved."""
         tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, request.name)
         _check_limit(request.limit, HISTORY_MAX)
@@ -266,6 +269,10 @@ class Administration:
         return await self._lock_admin.break_lock(call.principal, call.address, tenant, request, call.request_id)
 
     async def _list_sessions(self, request: admin.ListSessions, call: _CallContext) -> admin.SessionList:
+        """Return a page of sessions.
+
+        The scan counts against the tenant's rate limit unless the operator requests it.
+        """
         tenant = self._non_operator_tenant(request.tenant, call)
         check_permission(call.principal, KeyRole.READ, "")
         return await self._lock_admin.sessions(tenant, request, charged=call.principal.tenant != OPERATOR)
@@ -276,6 +283,7 @@ class Administration:
         return await self._lock_admin.end_session(call.principal, call.address, tenant, request, call.request_id)
 
     async def _upgrade_cluster(self, request: admin.UpgradeCluster, call: _CallContext) -> admin.ClusterLevel:
+        """Raise the cluster to the newest level, and record the attempt and its outcome in the audit log."""
         _require_operator(call)
         check_permission(call.principal, KeyRole.ADMIN)
         note = changes.Note(OPERATOR, "cluster.upgrade", "cluster", {})
@@ -293,6 +301,7 @@ class Administration:
         return await self._cluster_admin.execute(call.principal, request, call.address, call.request_id)
 
     async def _list_audit(self, request: admin.ListAudit, call: _CallContext) -> admin.AuditList:
+        """Return one page of the audit records that match the request and that the caller may see."""
         check_permission(call.principal, KeyRole.ADMIN, "")
         if not 1 <= request.limit <= AUDIT_PAGE_MAX:
             raise InvalidArgument(f"limit must be between 1 and {AUDIT_PAGE_MAX}, got {request.limit}")
@@ -319,6 +328,7 @@ class Administration:
         return tenant_info(tenant, self._directory.expiries.of)
 
     async def _apply(self, action: Action, call: _CallContext, version: int = 0) -> Changed:
+        """Commit a change in the meta group. If ``version`` is not 0, the tenant must still have that version."""
         return await self._metadata.apply(
             call.principal, call.address, action, request_id=call.request_id, expected_version=version
         )

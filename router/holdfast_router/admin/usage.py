@@ -82,6 +82,7 @@ class UsageAdmin:
         peers.serve(_REPORT, self._report)
 
     async def _report(self, tenants: list[int]) -> bool:
+        """Send this router's usage counts for these tenants to the meta group, and return whether that succeeded."""
         try:
             await self._reporter.report(tenants, ATTEMPT_TIMEOUT_S)
         except HoldfastError:
@@ -156,6 +157,7 @@ class UsageAdmin:
         return await self._read(META_GROUP, tenants, ReportedUsage, flags), routers
 
     async def _read(self, group: int, tenants: list[int], result_type: type[T], flags: int = 0) -> list[T]:
+        """Read each tenant's usage from one group. A USAGE operation carries its flags in the ``lease`` field."""
         try:
             answers = await self._internal.request_each(
                 group, Kind.USAGE, tenants, lease=flags, wait_s=ATTEMPT_TIMEOUT_S
@@ -218,6 +220,11 @@ def group_sums(groups: list[GroupUsage]) -> GroupSums:
 def _tenant_usage(
     tenant: Tenant, reported: ReportedUsage, groups: list[GroupUsage], handovers: list[list[int]], incomplete: list[str]
 ) -> TenantUsage:
+    """Combine the usage that routers have reported with that of the lock groups.
+
+    ``handovers`` has the histograms of the time from a release to the next grant. ``incomplete`` names the fields that
+    lack some data.
+    """
     sums = group_sums(groups)
     totals = sums.totals
     held, waiters, sessions = column_sums(group.used for group in groups)

@@ -100,11 +100,13 @@ class Balance:
         return max(1.0 - self.total.tokens - (0.0 if self._is_exceeded else self._debt_tolerance), 0.0)
 
     def _subtract(self, operations: float) -> None:
+        """Take tokens from the total, and flag the quota as exceeded if late reports cannot explain the overdraft."""
         self.total.tokens -= operations
         if self.total.tokens < -self._debt_tolerance:
             self._is_exceeded = True
 
     def _resize_share(self, now: float) -> None:
+        """Recompute the part of the tenant's rate that this router may admit even when the total bucket is empty."""
         # Routers can disagree on which are active. Only equal shares are certain to leave tokens for a deep debt.
         rate = self.total.rate
         routers = (

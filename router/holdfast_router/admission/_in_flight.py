@@ -57,15 +57,18 @@ class InFlightClaims:
             self._timer.cancel()
 
     def _send(self, tenant: int) -> None:
+        """Announce to all routers that this one needs more than an equal share of the tenant's in-flight quota."""
         self._record(self._peers.own_record.identity, tenant)
         self._peers.publish(CLAIM, tenant)
 
     def _record(self, router: str, tenant: int) -> None:
+        """Remember that a router currently needs more than an equal share of the tenant's in-flight quota."""
         self._claims.setdefault(tenant, {})[router] = self._clock()
         if self._timer is None:
             self._timer = self._call_later(CLAIM_S / 2, self._sweep)
 
     def _sweep(self) -> None:
+        """Repeat this router's requests for extra in-flight quota where needed, and drop all expired requests."""
         now = self._clock()
         # Operations for a slow group stay in flight for longer than a claim is valid.
         for tenant in self._local.tenants_above_share() & self._claims.keys():

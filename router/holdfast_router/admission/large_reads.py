@@ -34,6 +34,7 @@ class LargeReads:
         """The token bucket of each tenant. One token is one byte, and a tenant without an entry has a full bucket."""
 
     def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
+        """Deduct a response of ``size`` bytes from the tenant's token bucket for reads, which may become negative."""
         rate, burst = max(quotas.rate, RATE_MIN), max(quotas.burst, BURST_MIN)
         bucket = self.buckets.get(tenant)
         if bucket is None:

@@ -129,6 +129,7 @@ class RateLimiter:
         return decision
 
     def _in_flight_max(self, tenant: int, quotas: Quotas, in_flight: int) -> int:
+        """Return this router's part of the in-flight quota, and borrow from other routers once that is used up."""
         share = max(quotas.in_flight // self._local.routers, 1)
         if in_flight < share or self._local.sharing is None:
             return share
@@ -176,6 +177,7 @@ class RateLimiter:
     def _on_decision(
         self, tenant: int, operations: int, lane: int, on_decision: DecisionCallback, decision: Decision
     ) -> None:
+        """Release the in-flight count of a batch that waited for Redis, then count and deliver the decision."""
         self.ended(tenant, operations, 0.0, lane)
         self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         on_decision(decision)
@@ -311,7 +313,7 @@ class LocalLimiter:
         return (self.partners + 1) / self.routers
 
     def set_routers(self, routers: int, partners: int = 0) -> None:
-        """Set the numbers of live routers and of partners, and resize all buckets."""
+        """Resize all buckets for this many live routers, of which ``partners`` report their usage to this one."""
         before = self.quota_fraction
         self.routers, self.partners = routers, partners
         if self.quota_fraction != before:
@@ -358,6 +360,10 @@ class LocalLimiter:
         return self._buckets[tenant] if is_known else self.bucket(tenant, quotas, now)
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision:
+        """Take rate limit tokens for a batch and return None, or return a rejection with the time to retry.
+
+        ``partners`` counts the other routers that report their usage to this one.
+        """
         now = self._clock()
         bucket = self.cached_bucket(tenant, quotas, now)
         if self.partners and self.sharing is not None:
@@ -367,6 +373,7 @@ class LocalLimiter:
         return Denied(RATE, quotas.rate, bucket.book_retry_after_s(operations, now))
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
+        """Take tokens for operations that are never rejected, and report them to the routers that share the rate."""
         now = self._clock()
         bucket = self.cached_bucket(tenant, quotas, now)
         if self.partners and self.sharing is not None:

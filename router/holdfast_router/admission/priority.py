@@ -140,6 +140,7 @@ class _Budget:
         """The number of tokens that the bucket must hold to admit the next waiting request, as of the last check."""
 
     def set_quotas(self, quotas: Quotas, groups: int, now: float) -> None:
+        """Size the token buckets for unnecessary priority operations and for refunds from the tenant's quotas."""
         self.quotas = quotas
         # Lowering a quota does not end any lease, so the tenant may still have as many as the higher quota allowed.
         self._leases_max = max(self._leases_max, quotas.held + quotas.waiters + quotas.sessions * groups, 1)
@@ -250,6 +251,7 @@ class _Budget:
             del self._senders[request.sender]
 
     def drop_expired(self, now: float) -> None:
+        """Forget the idle senders whose penalty for unnecessary operations has ended, and the expired leases."""
         self._senders = {
             key: sender for key, sender in self._senders.items() if sender.cost_in_flight or sender.excess_ends_at > now
         }
@@ -262,6 +264,7 @@ class _Budget:
 
 
 def _cost_of(excess: int) -> int:
+    """Return the token cost of a request with ``excess`` unnecessary operations: 0, or at least the minimum cost."""
     return excess and max(excess, EXCESS_PER_RATE)
 
 
@@ -371,6 +374,7 @@ class PriorityBudgets:
             self._timer.cancel()
 
     def _check_waiting(self) -> None:
+        """Admit the queued requests for which there are enough tokens now, and reject those past their deadline."""
         self._timer = None
         now = self._clock()
         for budget in list(self._backlogged):
@@ -400,6 +404,7 @@ class PriorityBudgets:
                 request.on_decision(None)
 
     def _refuse_costliest(self, budget: _Budget) -> None:
+        """Reject the queued request that needs the most tokens, or the newest of several such requests."""
         self._refuse(budget, max(reversed(budget.waiting), key=attrgetter("needed")))
 
     def _refuse(self, budget: _Budget, request: PriorityRequest) -> None:

@@ -107,6 +107,7 @@ class _Account:
         return int(min(self.demand_per_s, self.rate) * PREFETCH_S)
 
     def deny(self, operations: int, now: float) -> Denied:
+        """Reject a batch, with a retry time that follows those given to the batches rejected before it."""
         self.refused += operations
         retry_at = max(self.retries_booked_until, self.next_token_at, now)
         self.retries_booked_until = min(retry_at + operations / self.rate, max(self.next_token_at, now) + BOOKED_S_MAX)
@@ -192,6 +193,7 @@ class RateTokenCache:
         self._request_sync(tenant)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
+        """Count operations that are never rejected, so that a later Redis call deducts them from the shared bucket."""
         self._account(tenant, quotas, self._clock()).priority_operations += operations
 
     def cached(self, tenant: int) -> int:
@@ -233,6 +235,10 @@ class RateTokenCache:
         return rows
 
     def _take_row(self, tenant: int, account: _Account, now: float) -> Row | None:
+        """Return a tenant's arguments for the Redis script and reset its counters, or None if it needs no call.
+
+        ``want`` is the number of tokens to fetch. ``spent`` repays an overdraft or, if negative, returns unused tokens.
+        """
         account.update_demand(now)
         is_idle = now - account.requested_at >= IDLE_S
         want = sum(operations for operations, _ in account.waiting)
@@ -255,6 +261,10 @@ class RateTokenCache:
         return row
 
     def on_response(self, rows: list[Row], grants: list[Granted]) -> None:
+        """Cache the rate limit tokens that Redis has granted to each tenant, and decide on the waiting batches.
+
+        ``booked_s`` is how far ahead tokens are reserved for the retries of rejected operations.
+        """
         now = self._clock()
         for row, granted in zip(rows, grants, strict=True):
             account = self._accounts[row.tenant]

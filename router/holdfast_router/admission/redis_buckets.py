@@ -87,6 +87,7 @@ class RedisBuckets:
     # Admission.
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
+        """Decide whether the rate limit admits a batch, using tokens from Redis or else the local limiter."""
         return (self._cache if self._uses_redis else self._local).ask(tenant, quotas, operations)
 
     def wait(self, tenant: int, operations: int, on_decision: DecisionCallback) -> None:
@@ -173,6 +174,10 @@ class RedisBuckets:
             timer.cancel()
 
     async def _call(self, rows: list[Row]) -> list[Granted]:
+        """Run the token bucket script with one row of arguments per tenant, and return each tenant's result.
+
+        ``bucket.lua`` documents the arguments. It returns fractional values in thousandths.
+        """
         keys = [f"{self._prefix}{row.tenant}" for row in rows]
         arguments = [
             value
@@ -199,6 +204,7 @@ class RedisBuckets:
     # Switching between Redis and the local limiter.
 
     def _bypass(self, is_bypassed: bool) -> None:
+        """Stop or resume using Redis. It is bypassed while another router that shares the rates lacks it."""
         if is_bypassed != self._is_bypassed:
             self._is_bypassed = is_bypassed
             self._wake.set()
@@ -216,6 +222,7 @@ class RedisBuckets:
         log.info("rates are shared with all routers through Redis", extra={"redis": self._script.address})
 
     def _fall_back(self, error: Exception) -> None:
+        """Switch to the local limiter after a Redis failure. ``shared`` is true if Redis worked until now."""
         if self.shared or not self.fallbacks:
             self.fallbacks += 1
             self._logged_failures.clear()

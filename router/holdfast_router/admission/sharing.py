@@ -119,6 +119,7 @@ class Sharing:
         self._update_partners()
 
     def _update_partners(self) -> None:
+        """Recompute the partners, which are the routers whose usage reports arrive, and resize the limits to match."""
         now = self._clock()
         running = [each for each in self._peers.others() if each.state is RouterState.UP]
         before, self._running_routers = self._running_routers, {each.identity for each in running}
@@ -143,6 +144,7 @@ class Sharing:
     # Admission. ``local_bucket`` is the tenant's bucket in ``local``, which counts only the operations at this router.
 
     def decide(self, tenant: int, quotas: Quotas, local_bucket: TokenBucket, operations: int, now: float) -> Decision:
+        """Admit a batch if both the local and the cluster-wide bucket allow it, or reject it with a time to retry."""
         balance = self._balance(tenant, local_bucket, now)
         if local_bucket.take(0, now) and balance.take(operations, now):
             local_bucket.take(operations, now)
@@ -163,9 +165,11 @@ class Sharing:
         )
 
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int:
+        """Request more than an equal share of the tenant's in-flight quota, and return this router's limit."""
         return self._in_flight_claims.claim(tenant, quotas)
 
     def _balance(self, tenant: int, local_bucket: TokenBucket, now: float) -> Balance:
+        """Return this router's copy of the tenant's cluster-wide token bucket, after creating or refilling it."""
         balance = self._balances.get(tenant)
         if balance is None:
             balance = self._balances[tenant] = Balance(local_bucket, now)
@@ -210,6 +214,7 @@ class Sharing:
         self._peers.publish(REPORT, _Report(used, self._local.has_redis))
 
     def _on_report(self, router: str, report: _Report) -> None:
+        """Deduct the operations that another router has admitted, and note that it still shares the rate limits."""
         now = self._clock()
         has_changed = router not in self._partners or report.has_redis == (router in self._without_redis)
         self._partners[router] = now + SILENCE_S

@@ -101,6 +101,7 @@ class Activity:
         return self._histories.get(tenant) or History(self._last_dropped_sample)
 
     def used(self, tenant: int) -> Amounts | None:
+        """Return the tenant's last known numbers of holds, waiters and sessions, or None if they are unknown."""
         return self._quota_usage.get(tenant)
 
     def _on_timer(self) -> None:
@@ -108,6 +109,7 @@ class Activity:
         self.sample()
 
     def sample(self) -> None:
+        """Add a sample to the charts of active tenants, and start fetching their quota usage from the nodes."""
         self.sample_number += 1
         self.on_sample()
         for tenant in [tenant for tenant, until in self._viewed_until.items() if until <= self.sample_number]:
@@ -195,6 +197,7 @@ class Activity:
                 self._quota_usage.pop(tenant, None)
 
     def _record_failures(self, tenant: int, totals: Counter[str]) -> None:
+        """Keep the increase in the tenant's failure counts for the next sample, and poll it more often if they rose."""
         # It is unknown when the failures before the first query occurred, unless the tenant is new.
         before = Counter(self._failure_totals.get(tenant, {} if self._is_new(tenant) else totals))
         self._failure_totals[tenant] = dict(before | totals)  # A lagging replica may report lower totals.

@@ -91,6 +91,7 @@ class ClusterActivity:
         self._other_routers = running
 
     async def stats(self, tenants: list[int], range_name: RangeName | None, *, operator: bool) -> ActivityStats:
+        """Return the tenants' rates summed over all routers, an optional chart, and which routers responded."""
         await self._activity.view_usage(tenants)
         gathered = await self._routers.peers.gather(_ACTIVITY, _Request(tenants, range_name))
         responses = gathered.responses.values()
@@ -101,6 +102,7 @@ class ClusterActivity:
         return ActivityStats(recent, chart, self._routers.coverage(gathered, operator))
 
     def _on_query(self, request: _Request) -> _Response:
+        """Return this router's current rates for the tenants and, if requested, the first tenant's time series."""
         activity, series = self._activity, None
         activity.watch(request.tenants)
         if request.range is not None:
@@ -118,12 +120,16 @@ class ClusterActivity:
 
 
 def _combine_recent(routers: Sequence[_Recent]) -> dict[str, float]:
+    """Sum the routers' rates. They all record the same group failures, so only the highest record of those counts."""
     failures = max((each.failures for each in routers), key=lambda rates: sum(rates.values()))
     return _sum([failures, *(each.counts for each in routers)])
 
 
 def combine(routers: list[Series], range_name: RangeName) -> Chart:
-    """Sum the series of several routers, aligned at their latest points."""
+    """Sum the series of several routers, aligned at their latest points.
+
+    ``since`` and ``left`` are the last samples at which a router discarded data and saw another router disappear.
+    """
     step, length = RANGES[range_name]
     rates: list[dict[str, float] | None] = [None] * length
     used: list[Amounts | None] = [None] * length

@@ -58,6 +58,7 @@ class History:
         self._open_points: dict[RangeName, Point] = {}
 
     def add(self, sample: int, counts: Mapping[str, int], failures: Mapping[str, int], used: Amounts | None) -> None:
+        """Merge sample number ``sample`` into the current chart point of each time range, or start a new point."""
         self.last_sample, self.used = sample, used
         for range_name in RANGES:
             number, point = point_number(sample, range_name), self._open_points.get(range_name)

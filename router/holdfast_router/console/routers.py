@@ -50,6 +50,7 @@ class Routers:
         self._buckets: dict[int, TokenBucket] = {}
 
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
+        """Count the routers that did and did not respond to a query. Only the operator gets the missing names."""
         missing = len(gathered.missing) + self.peers.count_unlisted(self._live_count())
         return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
 

@@ -228,6 +228,7 @@ class Console:
         return json_of({"locks": top_locks, "looked_at": len(locks), "whole": not cursor})
 
     async def _get_recipes(self, request: Request) -> ASGIApp:
+        """Return the jobs, queues or elections found in the next pages of the lock list."""
         caller, query = self.caller(request), read_query(request, _RecipeQuery)
         locks, cursor = await self._scan(caller, query, query.cursor)
         return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})

@@ -178,6 +178,7 @@ def _has_failed(trace: Trace) -> bool:
 
 
 def _view(trace: Trace, prefix: str, operator: bool, now_ns: int) -> TraceView:
+    """Convert a trace for display, without what the caller may not see. ``front`` is the client's interface."""
     start_ns, (start_ms, took_ms) = min(span.start_ns for span in trace.spans), _start_and_duration(trace, now_ns)
     # Callers choose their own span ids, so accept only an earlier span as a parent. This prevents cycles.
     positions: dict[int, int] = {}

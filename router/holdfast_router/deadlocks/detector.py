@@ -145,6 +145,7 @@ class Deadlocks:
         return self._reports[tenant].current(self._clock()) if tenant in self._reports else {}
 
     async def _watch(self, tenant: int) -> None:
+        """Run deadlock detection periodically for a tenant, until none of its clients here reports a wait."""
         suspicions: _Suspicions = {}
         started_at = self._clock()
         try:

@@ -93,6 +93,7 @@ class _RelatedNames:
 
 
 def _folders(name: str) -> list[str]:
+    """Return the ancestors of a name in the hierarchy of tree locks, or nothing if the name has no ``{tag}``."""
     return folders_of(name) if "}" in name.partition("{")[2] else []
 
 
@@ -175,6 +176,10 @@ _StuckHolds = dict[str, list[tuple[HolderView, list[int]]]]
 
 
 def _stuck_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _StuckHolds:
+    """Return each lock's holders that are themselves waiting, with the ids of their waits.
+
+    Revoked (``leaving``) holds are omitted, because they end without their holder's help.
+    """
     waits_by_hold: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for wait in waits:
         for hold in wait.holds:
@@ -192,7 +197,7 @@ def _stuck_holds(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Stuc
 def _blockers(
     request: _Request, names: list[str], locks: Mapping[str, LockState], stuck_holds: _StuckHolds
 ) -> list[tuple[str, int]]:
-    """Return the lock name and the wait's id for each pinned hold that keeps ``request`` from being granted."""
+    """Return the lock name and the wait's id for each hold that blocks ``request`` while its own holder waits."""
     state, mode = locks[request.name], _TREE_MODES.get(request.mode, request.mode)
     blockers = []
     for name in names:

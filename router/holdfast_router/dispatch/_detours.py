@@ -34,6 +34,7 @@ class Liveness:
         self._silent_checks, self._received_bytes = 0, received_bytes
 
     def check(self, received_bytes: int) -> None:
+        """Count one more check interval without progress, starting over if enough bytes have arrived."""
         if received_bytes - self._received_bytes >= PROGRESS_BYTES:
             self.record_progress(received_bytes)
         self._silent_checks += 1

@@ -43,6 +43,7 @@ class Isolation:
         return [group for group, leader in self._leaders().items() if leader]
 
     async def _compare(self) -> None:
+        """Check periodically whether other routers reach group leaders that this router cannot reach."""
         while True:
             others: list[list[int]] = []
             reaches_all = all(self._leaders().values())

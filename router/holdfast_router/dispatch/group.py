@@ -162,6 +162,7 @@ class GroupDispatch:
                     batch.trace.on_times(body)
 
     def on_response(self, request_id: int, body: bytes, now: float) -> None:
+        """Complete each batch of a group request with its results, or fail it if the leader dropped it as overdue."""
         self._now = now
         in_flight = self._in_flight.pop(request_id, None)
         if in_flight is None:
@@ -188,6 +189,10 @@ class GroupDispatch:
             self._finish(batch, answer)
 
     def on_refusal(self, request_id: int, refusal: Refusal, now: float) -> None:
+        """Retry or fail the batches of a group request that the node has rejected.
+
+        ``unrefused_sends`` counts the copies of a batch that may have been executed.
+        """
         self._now = now
         in_flight = self._pop_failed(request_id)
         if in_flight is None:
@@ -260,6 +265,7 @@ class GroupDispatch:
                 self._send(kind, batches, now)
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
+        """Encode the batches as one group request for the leader, and record it as in flight."""
         request_id = self._next_request_id
         self._next_request_id = request_id % 0xFFFFFFFF + 1
         operations = 0
@@ -308,6 +314,7 @@ class GroupDispatch:
         self._first_deadline = min((batch.deadline for batch in batches if not batch.done), default=inf)
 
     def _expire(self, batch: PendingBatch, now: float) -> None:
+        """Fail a batch that is past its deadline, with an unknown outcome if a sent copy may have been executed."""
         if batch.deadline > now:
             return
         if batch.unrefused_sends:
@@ -390,6 +397,7 @@ def _array_header(count: int) -> bytes:
 def rows_scanned(kinds: bytes, answers: bytes) -> int:
     """Return the number of rows and slots that the reads of a batch scanned, or 0 if the node did not report it."""
     decoded = decode_tokens(answers)
+    # The token column of a scanning read carries its row count. AGAIN marks a read that the group postponed.
     rows = sum(token for kind, token in zip(kinds, decoded.tokens, strict=False) if kind in SCANNING_KINDS)
     return rows + decoded.statuses.count(Status.AGAIN) * POSTPONED_READ_ROWS
 

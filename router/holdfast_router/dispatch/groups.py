@@ -178,6 +178,7 @@ class Groups:
             dispatch.on_disconnect(node)
 
     def on_times(self, group: int, request_id: int, body: bytes) -> None:
+        """Pass the leader's timings of a traced group request to that group's dispatcher."""
         self._dispatches[group].on_times(request_id, body)
 
     def on_response(self, group: int, request_id: int, body: bytes) -> None:
@@ -215,6 +216,7 @@ class Groups:
         self.has_stalled = bool(self._stalled)
 
     def _wake(self, dispatch: GroupDispatch) -> None:
+        """Schedule a group for sending and delivery at the end of the current event loop iteration."""
         if not self._scheduled:
             self._turn_end.defer(self._process_scheduled)
         self._scheduled[dispatch] = None
@@ -239,6 +241,7 @@ class Groups:
                 self._deliver_all(dispatch)
 
     def _schedule_delay_end(self, dispatch: GroupDispatch, now: float) -> None:
+        """Make the shared timer fire by the time this group must send the writes that it delays for batching."""
         self._delaying_dispatches[dispatch] = None
         if dispatch.pacer.send_by < self._delay_ends_at:
             if self._delay_timer is not None:

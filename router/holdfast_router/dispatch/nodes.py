@@ -141,6 +141,7 @@ class NodeConnections:
             self._dialers[node] = asyncio.create_task(self._dial(node), name=f"dial node {node}")
 
     async def _dial(self, node: int, via: int = 0) -> None:
+        """Keep a connection to a node open, relayed through node ``via`` unless that is 0."""
         await self._new_dialer(node, via).run()
 
     def _check_links(self) -> None:
@@ -260,6 +261,7 @@ class NodeConnections:
         return dialer
 
     def _open_tunnel(self, node: int, via: int, connection: Connection) -> None:
+        """Carry ``connection`` to ``node`` inside the existing connection to node ``via``, which relays it."""
         if via not in self._links:
             raise ConnectionError(f"node {via} is not connected")
         self._links[via].tunnels.open(node, connection)
@@ -279,6 +281,7 @@ class NodeConnections:
         self._on_up()
 
     def _on_closed(self, node: int, connection: Connection) -> None:
+        """Mark a node as down if this was its current connection, and close the connections relayed through it."""
         if self.live.get(node) is connection:
             del self.live[node]
             self._links.pop(node).tunnels.close()
@@ -288,6 +291,10 @@ class NodeConnections:
     def _on_message(
         self, node: int, connection: Connection, kind: int, group: int, request_id: int, body: bytes
     ) -> None:
+        """Pass a node's message to its handler, or to the request that awaits it.
+
+        BEAT is the meta group's heartbeat. REQUIRE and RISE are the responses to the two steps of a level upgrade.
+        """
         if kind == Msg.EVENTS:
             self._on_events(group, body)
         elif kind == Msg.WATCHED:

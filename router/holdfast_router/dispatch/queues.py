@@ -180,11 +180,13 @@ class SendQueue:
         return batches
 
     def _next_queue(self) -> FairQueue | None:
+        """Choose the queue to send from. Priority batches go first unless they have exceeded their share."""
         if not self._ordinary.waiting:
             return self._priority if self._priority.waiting else None
         return self._priority if self._priority.waiting and self._priority_excess <= 0 else self._ordinary
 
     def _pop(self, queue: FairQueue) -> None:
+        """Remove a queue's first batch, and update how far priority batches are ahead of their share."""
         batch = queue.pop()
         if not self._priority.waiting or not self._ordinary.waiting:
             self._priority_excess = 0
@@ -517,6 +519,10 @@ class ConcurrencyLimit:
         self.rate = inf
 
     def _update_baseline(self, sample: Sample, took_s: float, now: float) -> None:
+        """Update the unloaded round trip time and the latency target from a response.
+
+        A probe lowers the limit briefly to measure that time. ``distance`` estimates the network's part of the latency.
+        """
         if now >= self._window_ends:
             if self._base_rtt_s < inf:
                 self._previous_base_rtt_s, self._base_rtt_s = self._base_rtt_s, inf

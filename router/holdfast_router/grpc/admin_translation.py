@@ -188,6 +188,7 @@ def key_of(info: admin.KeyInfo) -> pb.ApiKey:
 
 
 def lock_of(detail: admin.LockDetail) -> tpb.Lock:
+    """Convert a lock to its protobuf message. ``closed_ms`` is the remaining lock delay."""
     return tpb.Lock(
         name=detail.name,
         capacity=detail.capacity,
@@ -203,6 +204,7 @@ def lock_of(detail: admin.LockDetail) -> tpb.Lock:
 
 
 def _holder_of(detail: admin.HolderDetail) -> tpb.Holder:
+    """Convert a holder to protobuf. ``why`` is how it got the lock, and ``leaving`` the reason for any revocation."""
     return tpb.Holder(
         token=detail.token,
         mode=MODES_TO_PROTO[detail.mode],
@@ -265,6 +267,7 @@ def _past_hold_of(detail: admin.PastHoldDetail) -> pb.PastHold:
 
 
 def contended_of(contended: admin.ContendedLock) -> pb.ContendedLock:
+    """Convert a lock's contention statistics to protobuf. ``busy`` counts the acquires that failed without waiting."""
     return pb.ContendedLock(
         lock=lock_of(contended.lock),
         waits=contended.waits,
@@ -291,6 +294,11 @@ def deadlock_of(deadlock: DeadlockInfo) -> pb.Deadlock:
 
 
 def usage_of(usage: admin.TenantUsage) -> pb.TenantUsage:
+    """Convert a tenant's usage to its protobuf message.
+
+    ``ended`` counts holds by why they ended, ``handover`` is the time from a release to the next grant, and ``partial``
+    names the fields that lack some data.
+    """
     return pb.TenantUsage(
         tenant=usage.tenant,
         number=usage.number,

@@ -133,6 +133,10 @@ class CallRunner:
         return grpc.stream_unary_rpc_method_handler(self._wrap_unary(method, run), read, write)
 
     def _wrap_unary(self, method: MethodDescriptor, run: Unary) -> Callable[[Any, Context], Awaitable[Message]]:
+        """Wrap a unary RPC with authentication, call limits, tracing and error reporting.
+
+        An error is reported as ``definite`` only if neither this call nor an earlier attempt may have had an effect.
+        """
         names_field = next((name for name in ("operations", "names") if name in method.input_type.fields_by_name), "")
 
         async def handle(requests: Any, context: Context) -> Message:
@@ -169,6 +173,8 @@ class CallRunner:
         return handle
 
     def _wrap_stream(self, method: MethodDescriptor, run: Streamed) -> Callable[[Any, Context], AsyncIterator[Message]]:
+        """Wrap a server-streaming RPC with authentication, call limits, tracing and error reporting."""
+
         async def handle(requests: Any, context: Context) -> AsyncIterator[Message]:
             caller = trace = None
             status = "OK"
@@ -207,6 +213,7 @@ class CallRunner:
 
     @contextmanager
     def _track_call(self, caller: Caller, method: MethodDescriptor) -> Iterator[tuple[asyncio.Task[Any], CallSlot]]:
+        """Count the call against the concurrency limit, and let the invalidation of its API key cancel it."""
         task = asyncio.current_task()
         assert task is not None
         key = caller.principal.key
@@ -247,6 +254,7 @@ class CallRunner:
     def _report(
         self, method: MethodDescriptor, context: Context, caller: Caller | None, trace: Trace | None, status: str
     ) -> None:
+        """End the trace of a finished call, and log the call if it is traced or debug logging is on."""
         if trace is not None:
             trace.root.attributes["rpc.response.status_code"] = status
             self._tracer.end_request(trace, status, failed=status in _SERVER_ERRORS)

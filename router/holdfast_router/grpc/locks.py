@@ -70,6 +70,7 @@ class LockService:
         return pb.ForceReleaseResponse()
 
     async def watch(self, caller: Caller, message: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
+        """Stream the states of the watched locks, and notices of which groups the watch does not cover yet."""
         async with aclosing(await self._operations.watch(caller, translation.watch(message))) as stream:
             async for item in stream:
                 if isinstance(item, Coverage):

@@ -68,6 +68,7 @@ class RecipeService:
         return pb.ClaimResponse(grant=grant_of(claimed), receipt=claimed.receipt)
 
     async def done(self, caller: Caller, message: pb.DoneRequest) -> pb.DoneResponse:
+        """Record a job or claim as done and release its lock. The signed ``receipt`` identifies the grant."""
         await self._operations.finish(
             _with_request_id(caller, message), build_request(op.Finish, receipt=message.receipt)
         )
@@ -101,6 +102,7 @@ class RecipeService:
                 yield pb.ObserveResponse(leader=_leader_of(observed))
 
     async def pass_gate(self, caller: Caller, message: pb.PassGateRequest) -> pb.PassGateResponse:
+        """Present a fencing token to a gate, which remembers it for the duration ``keep``."""
         request = build_request(op.PassGate, name=message.name, token=message.token, **_durations(message, "keep"))
         await self._operations.gate(caller, request)
         return pb.PassGateResponse()

@@ -43,6 +43,7 @@ class SessionService:
         }
 
     async def create(self, caller: Caller, message: pb.CreateRequest) -> pb.CreateResponse:
+        """Create a session. ``seen`` encodes its change numbers, which the client passes to its first keepalive."""
         caller_with_id = msgspec.structs.replace(caller, request=derive_request_id(caller, message.request_id))
         session = await self._operations.create_session(caller_with_id, translation.create_session(message))
         return pb.CreateResponse(
@@ -50,6 +51,10 @@ class SessionService:
         )
 
     async def keep_alive(self, caller: Caller, message: pb.KeepAliveRequest) -> pb.KeepAliveResponse:
+        """Renew a session, and report how its locks have changed since the change numbers in ``seen``.
+
+        ``partial`` means that a group was unavailable and its locks were not renewed.
+        """
         request = translation.keep_session(message.session, message.seen, allow_partial=message.allow_partial)
         renewal = await self._operations.keep_session(caller, request)
         expires_in = duration_of(renewal.expires_in_ms)
@@ -72,6 +77,10 @@ class SessionService:
     async def attach(
         self, caller: Caller, messages: AsyncIterator[pb.AttachRequest]
     ) -> AsyncIterator[pb.AttachResponse]:
+        """Create or resume a session, and renew it for as long as the stream is open.
+
+        Errors after the first step are marked as not definite, because that step has taken effect.
+        """
         first_message = await anext(messages, None)
         if first_message is None:
             raise InvalidArgument("the first message of Attach must name the session")
@@ -115,6 +124,10 @@ class _AttachedSession:
         """The keepalive result that the next response must report."""
 
     def _response(self) -> pb.AttachResponse:
+        """Build the next stream message, with the lease time counted from the client's latest message.
+
+        ``number`` identifies that message, and ``partial`` means that the latest renewal left out a group.
+        """
         since_ms = self._caller.arrived_ms - self._expiry_origin_ms
         expires_in = duration_of(max(int(self._expires_in_ms - since_ms), 0))
         lock_fields = (

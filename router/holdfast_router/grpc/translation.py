@@ -169,6 +169,7 @@ def create_session(message: spb.CreateRequest | spb.AttachRequest) -> op.CreateS
 
 
 def keep_session(session: str, seen: str = "", *, allow_partial: bool = False) -> op.KeepSession:
+    """Build a session keepalive request. ``seen`` encodes the change numbers from the previous response."""
     return build_request(op.KeepSession, session=session, seen=seen, allow_partial=allow_partial)
 
 
@@ -201,6 +202,7 @@ def renewed_of(renewed: op.Renewed) -> pb.RenewResponse:
 
 
 def lock_of(state: op.LockState) -> tpb.Lock:
+    """Convert a lock to its protobuf message. ``closed_ms`` is the remaining lock delay."""
     return tpb.Lock(
         name=state.name,
         capacity=state.capacity,
@@ -219,6 +221,7 @@ def process_of(info: ProcessInfo | None) -> tpb.Process | None:
 
 
 def _holder_of(holder: op.Holder) -> tpb.Holder:
+    """Convert a holder to protobuf. ``why`` is how it got the lock, and ``leaving`` the reason for any revocation."""
     return tpb.Holder(
         token=holder.token,
         mode=MODES_TO_PROTO[holder.mode],

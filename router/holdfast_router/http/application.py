@@ -181,6 +181,7 @@ class Application:
                 self._cancel_request(task, invalid_keys[key])
 
     def close(self) -> None:
+        """Cancel the requests that have an Idempotency-Key, and end the streams that renew locks for their clients."""
         self._is_closed = True
         self._idempotency_cache.close()
         for holding in list(self._holdings):
@@ -267,6 +268,7 @@ class Application:
         return events
 
     def _hold_response(self, request: Request, caller: Caller, holding: Holding) -> _EventStreamResponse:
+        """Return the event stream of a lock that the router renews for as long as the client stays connected."""
         if self._is_closed:
             holding.end(hung_up=False)
             with after_a_change():
@@ -312,6 +314,7 @@ class Application:
     # Operations.
 
     async def _serve(self, endpoint: Endpoint, authenticate: Callable[[Request], Caller], request: Request) -> ASGIApp:
+        """Authenticate a request, and run its endpoint within the limits on connections and concurrent calls."""
         task = asyncio.current_task()
         assert task is not None, "a request is served in a task"
         caller = authenticate(request)
@@ -361,6 +364,11 @@ class Application:
     async def _run_endpoint(
         self, endpoint: Endpoint, request: Request, caller: Caller, task: asyncio.Task[Any]
     ) -> HttpResponse | _EventStreamResponse:
+        """Decode and execute a request, and turn its result, error or cancellation into a response.
+
+        If ``endpoint.replays`` is true, a retry with the same Idempotency-Key gets the cached response. A ``Holding``
+        is a lock that the router renews while it streams events to the client.
+        """
         operation: Struct | None = None
         is_retry = False
         take_turn = (

@@ -308,6 +308,7 @@ class IdempotencyCache:
 
 
 def _replay_limit_error() -> Overloaded:
+    """Return the error for a retry that fetches a large cached response too often. The request has taken effect."""
     error = Overloaded("the large response to this request was just sent to other attempts", LARGE_COPY_EVERY_MS)
     error.definite = False
     return error

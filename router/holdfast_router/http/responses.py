@@ -101,7 +101,10 @@ def _policy_header(burst: int, limit: int) -> tuple[bytes, bytes]:
 
 
 def _etag(state: LockState) -> str:
-    """Return a weak ETag for a lock state. It ignores elapsed and remaining times."""
+    """Return a weak ETag for a lock state, which ignores elapsed and remaining times.
+
+    It does cover whether a lock delay is running (``closed_ms``) and whether holds are revoked (``leaving``).
+    """
     stable_fields = [
         [state.name, state.holder_count, state.waiters, state.capacity, state.closed_ms > 0],
         [[one.token, one.mode, one.permits, one.session_id, one.leaving, one.count] for one in state.holders],

@@ -29,11 +29,13 @@ class ClusterClock:
         """The two times of the last heartbeat, minus the monotonic time of its arrival."""
 
     def follow(self, beat: MetaHeartbeat) -> None:
+        """Store the leader's wall time and the nodes' median wall time from a heartbeat, as monotonic offsets."""
         if beat.wall_ms:
             arrived_ms = self._monotonic() * 1000
             self._offsets_ms = [beat.wall_ms - arrived_ms, beat.median_wall_ms - arrived_ms]
 
     def now_ms(self) -> int:
+        """Return this router's Unix time, or the median of the known clocks if it deviates too far from that."""
         own_ms, monotonic_ms = time.time() * 1000, self._monotonic() * 1000
         times_ms = sorted([own_ms, *(monotonic_ms + offset_ms for offset_ms in self._offsets_ms)])
         middle_ms = times_ms[len(times_ms) // 2]

@@ -154,7 +154,7 @@ class MetadataClient:
     async def note_once(
         self, principal: Principal, address: str, note: Note, request_id: bytes = b""
     ) -> tuple[dict[int, int], RecordOutcome]:
-        """Record an action like :meth:`write_audit`, for a request that may be retried with the same id ``request_id``.
+        """Write the audit record ``note`` like :meth:`write_audit`, but only once for all attempts of a request.
 
         Returns the client numbers, by group, that the first attempt used, and the function that records the outcome.
 
@@ -187,6 +187,7 @@ class MetadataClient:
         return result.under, record_outcome
 
     async def _write_outcome(self, principal: Principal, address: str, note: Note, request_id: bytes) -> None:
+        """Append the audit record ``note``, which says how an action ended. A failure is only logged."""
         if request_id:
             # Every attempt of a request reports an outcome. A common id ensures that only one is recorded.
             request_id = blake2b(request_id, digest_size=CHANGE_ID_BYTES, person=b"outcome").digest()
@@ -200,11 +201,15 @@ class MetadataClient:
             )
 
     def close(self) -> None:
+        """Cancel the background tasks that are writing the outcomes of actions to the audit log."""
         for task in self._ending:
             task.cancel()
 
     async def page(self, tenant: int, cursor: int, limit: int, audit_filter: AuditFilter) -> AuditPage:
-        """Return one page of the audit records that ``tenant`` is allowed to see."""
+        """Return one page of the audit records that ``tenant`` is allowed to see.
+
+        An AUDIT operation carries the tenant in its ``lease`` field and the cursor in its ``token`` field.
+        """
         options = audit_options(encode(audit_filter), limit=limit)
         answers = await self._internal_client.ask(
             META_GROUP, 0, Kind.AUDIT, wait_s=ATTEMPT_TIMEOUT_S, lease=tenant, token=cursor, options=options
@@ -310,13 +315,17 @@ class InternalClient:
             await asyncio.sleep(RESEND_DELAY_S)
 
     async def request_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
-        """Send one batch that contains an internal read of the given kind for each value in ``tokens``."""
+        """Send one batch that contains an internal read of the given kind for each value in ``tokens``.
+
+        ``tokens`` and ``lease`` fill the protocol fields of those names. For USAGE, they are tenant numbers and flags.
+        """
         batch = build_batch(kind, count=len(tokens), leases=[lease] * len(tokens), tokens=tokens)
         return await self._send_operations(group, 0, NO_SLOT, batch, wait_s, charged=False)
 
     async def _send_operations(
         self, group: int, tenant: int, slot: int, operations: OperationBatch, wait_s: float, *, charged: bool
     ) -> Answers:
+        """Send a batch and return its results. If ``charged``, the rows that it scans count against the rate limit."""
         kind = operations.kinds[0]
         body = encode(Stamped(tenant, slot.to_bytes(2, "little") * len(operations.kinds), operations))
         message = Msg.READ if kind >= FIRST_READ_KIND else Msg.OPS

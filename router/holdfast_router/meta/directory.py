@@ -125,6 +125,7 @@ class Directory:
         return True
 
     def on_beat(self, beat: MetaHeartbeat) -> None:
+        """Handle a heartbeat of the meta group's leader, which keeps this copy fresh if it has the leader's version."""
         self.cluster_clock.follow(beat)
         if self._confirm(beat.version):
             self.fresh_until = self._replica_live_until
@@ -346,6 +347,7 @@ class Directory:
         return int.from_bytes(self.record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
 
     def _require_record(self) -> None:
+        """Raise ``Unavailable`` if this router has not received the cluster metadata yet."""
         if self.record is None:
             raise Unavailable(_META_NOT_REACHED_TEXT)
 

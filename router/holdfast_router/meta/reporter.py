@@ -96,6 +96,7 @@ class KeyReporter:
         return parts
 
     async def _send_pending(self) -> None:
+        """Send the unacknowledged usage report, if any, to the meta group. It is kept until a response arrives."""
         if self._pending_report is not None:
             options = command_options(encode(self._pending_report))
             answers = await self._internal.ask(META_GROUP, 0, Kind.METER, wait_s=ATTEMPT_TIMEOUT_S, options=options)

@@ -86,6 +86,7 @@ class Shape:
         return self._directory.record
 
     async def _controller_view(self) -> ControllerView | None:
+        """Fetch the controller's view of the cluster, or None if it is missing or lacks this router's last change."""
         status = await self._node_connections.status(self._groups.leaders.get(META_GROUP, 0), RESPONSE_S)
         if status is None or status.get("view") is None:
             return None
@@ -93,6 +94,7 @@ class Shape:
         return view if view.record_version >= self._changed_version else None
 
     async def _derive_view(self) -> ControllerView:
+        """Build a view of the cluster from the nodes' status, for use while the controller provides none."""
         report, record = msgspec.convert(await self._status(), ClusterStatus), self._record
         layout = self._node_connections.layout or genesis_layout(record.nodes, record.groups)
         return view_without_controller(report, layout, record)

@@ -41,11 +41,13 @@ class Snapshots:
         return BackupStarted(self._node_connections.cluster)
 
     async def hold(self, request: HoldMoves) -> MovesHeld:
+        """Forward a backup's request to suspend slot moves to the leader of the meta group."""
         held = (await self._request(self._leader_of(META_GROUP), request)).held
         assert held is not None, "a node responds to a hold with its result or a refusal"
         return held
 
     async def open(self, request: OpenSnapshot) -> OpenedSnapshot:
+        """Have a group's leader take a snapshot, and return the handle for reading it and the time of the request."""
         node, taken_ms = self._leader_of(request.group), int(time.time() * 1000)
         response = await self._request(node, request)
         return OpenedSnapshot(node, response.handle, taken_ms, response.nodes_ms)

@@ -90,6 +90,7 @@ class Upgrade:
         return nodes
 
     async def _require_level(self, node: int) -> None:
+        """Make a node record on disk that its data needs a release that supports the newest level."""
         if refusal := await self._request(node, Msg.REQUIRE, 0):
             raise refusal.error()
 

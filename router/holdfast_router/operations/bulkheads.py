@@ -94,6 +94,7 @@ class Bulkheads:
     def _run_charged(
         self, caller: Caller, request: Struct, execute: Callable[[], Awaitable[T]], lane: int
     ) -> Awaitable[T]:
+        """Run a request under the tenant's rate limit and its budget for priority operations."""
         admit_and_run = partial(self._admission.admit_and_run, caller.tenant, request, execute, lane)
         return run_within_budget(self._budgets, caller, request, admit_and_run)
 
@@ -148,6 +149,7 @@ class Bulkheads:
         return self._lane_of_name(tenant, self._lock_name_of(tenant, operation), operation)
 
     def _lane_of_name(self, tenant: int, name: str, operation: Struct) -> int:
+        """Return the number of the name's group or, without a name or slot table, a lane for this kind of operation."""
         table = self._table()
         if not name or table is None:
             return _MULTI_GROUP_LANE + 1 + kind_of(type(operation))

@@ -130,6 +130,7 @@ class ConnectionHolding(Holding):
         return Grant(name=hold.name, token=hold.token, lock_id=self.lock_id, expires_in_ms=self._expires_in_ms())
 
     def _expires_in_ms(self) -> int:
+        """Return the remaining lease time to report, less a margin for delivering the event to the client."""
         delivery_ms = min(self.ttl_ms * DELIVERY_TTL_FRACTION, DELIVERY_MS_MAX)
         return max(int(self._reported_until_ms - self._hold.core.clock() - delivery_ms), 1)
 
@@ -148,6 +149,10 @@ class ConnectionHolding(Holding):
         await asyncio.wait((self._ended,), timeout=(self._reported_until_ms - self._hold.core.clock()) / 1000)
 
     def end(self, *, hung_up: bool) -> None:
+        """Stop renewing the lock, and release it if the client has hung up or was never sent the grant.
+
+        The stream's final reason, ``left``, means that the router stopped renewing and not that the lock was taken.
+        """
         if self._ended.done():
             return
         self._ended.set_result(None)

@@ -70,6 +70,7 @@ class Procedure(Generic[T]):
         self._run(FREE, None)
 
     def _run(self, state: KeyState, name: str | None) -> None:
+        """Run the command on a working copy of a real or guessed key state, and keep its reply or error."""
         self.key = key = Key(state, name)
         self._error: Exception | None = None
         try:
@@ -205,6 +206,11 @@ class Procedure(Generic[T]):
     async def _send(
         self, core: ClientCore, kind: Kind, name: str, options: Options, ttl_ms: int, token: int = 0, lease: int = 0
     ) -> Answer:
+        """Send a conditional write, and count it.
+
+        ``is_writing`` stays set if no response arrives. For an UPDATE, ``token`` is the key's expected deadline and
+        ``lease`` is its expected fencing token.
+        """
         self.writes += 1
         self.is_writing = True
         answer = await write(core, kind, name, options, ttl_ms, token, lease)
@@ -259,6 +265,7 @@ async def read_state(core: ClientCore, name: str) -> KeyState:
 
 
 def _state_from_view(core: ClientCore, view: KeyView) -> KeyState:
+    """Convert a group's view of a name to a Redis key's state. A foreign name gets a value that no client can match."""
     if view.type == KeyType.FREE:
         return FREE
     ttl_ms = None if view.remaining_ms == FOREVER else view.remaining_ms

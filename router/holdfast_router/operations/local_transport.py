@@ -197,6 +197,7 @@ class TenantPins:
         return tenant in self._pins
 
     def pin(self, tenant: int) -> TenantPin:
+        """Return an object that keeps the tenant's in-process clients from being discarded while it is referenced."""
         pin = self._pins.get(tenant)
         if pin is None:
             pin = self._pins[tenant] = TenantPin()
@@ -245,6 +246,7 @@ class LocalTransports:
         return transport.core
 
     def _open(self, tenant: int) -> LocalTransport:
+        """Create a tenant's in-process client, and reuse any group registrations of its previous one."""
         table = self._table()
         if table is None:
             raise Unavailable("this router has not reached the meta group yet: try another one")
@@ -280,6 +282,7 @@ class LocalTransports:
             self._timer = loop.call_later(IDLE_S, self._sweep) if self._links or self._saved_registrations else None
 
     def _drop_if_idle(self, tenant: int) -> None:
+        """Discard a tenant's in-process client if no request uses it, and save its group registrations for the next."""
         transport = self._links.get(tenant)
         if (
             transport is not None

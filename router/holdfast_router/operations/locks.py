@@ -169,6 +169,7 @@ class LockOperations:
         return holding
 
     async def _hold_resumably(self, core: ClientCore, caller: Caller, request: HoldLock) -> Holding:
+        """Acquire a lock that survives a disconnect, and return the object that renews it for the event stream."""
         hold = _new_hold(caller, core, request, request.ttl_ms, _acquire_options(request, caller.request, b""))
         until_ms = await acquire_for_caller(hold, InUseListener())
         token = hold.token
@@ -289,7 +290,7 @@ def _level_of(core: ClientCore, name: str) -> int:
 
 
 def add_attribution(options: Options, caller: Caller, group: GroupClient) -> Options:
-    """Add the caller's identity to the options of an acquire, if the group can store it."""
+    """Add the caller's identity to an acquire, in the ``change`` option, if the group can store it."""
     if group.level >= COORDINATING_LEVEL:
         options.change = attribution(caller.principal, caller.address).encode()
         if caller.process and group.level >= HARDENED_LEVEL:
@@ -339,6 +340,7 @@ async def _acquire_in_session(parts: SessionParts, new_hold: Callable[[], Hold])
 
 
 def _disown(hold: Hold) -> float:
+    """Stop managing a held lock without releasing it, and return its lease deadline."""
     check_held(hold)
     until_ms = hold.until_ms
     hold.disown()
@@ -353,7 +355,11 @@ def check_held(hold: Hold) -> None:
 
 
 async def _hand_over(parts: SessionParts, hold: Hold) -> float:
-    """Move the hold to a session, and return the session's lease deadline in the lock's shard group."""
+    """Move the hold to a session, and return the session's lease deadline in the lock's shard group.
+
+    The session's other parts must first record that this part holds locks, in case its group goes down. The move's
+    ``detail`` is True once that has been announced.
+    """
     group = hold.group.number
     move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.reference(group)))
     answer = await move()
@@ -416,6 +422,7 @@ def _acquire_options(request: Acquire, request_id: bytes, session: bytes) -> Opt
 
 
 def _answer_error(answer: Answer, name: str, token: int) -> HoldfastError:
+    """Convert a failed result to an exception. The status CHANGED means that the hold has been revoked."""
     if answer.status == Status.NOT_HELD:
         return NotHeld(f"lock {name!r} is not held{f' under token {token}' if token else ''}")
     if answer.status == Status.CHANGED:

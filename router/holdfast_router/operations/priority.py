@@ -78,6 +78,7 @@ def _lease_hash(operation: Struct) -> int:
 
 
 def _budget_result(outcome: object) -> int:
+    """Encode an outcome for the priority budget: a renewed lease's time in ms, ``FAILED``, or ``ENDED`` otherwise."""
     if isinstance(outcome, Leased):
         return max(outcome.expires_in_ms, 1)
     if isinstance(outcome, Holding):

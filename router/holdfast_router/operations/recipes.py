@@ -132,10 +132,11 @@ class _JobStart(JobStart, _Acquisition):
 
     @property
     def pending_record(self) -> Record | None:
-        """The record that a successful run still needs."""
+        """The window mark that must still be written when the run succeeds, or None if the start has written it."""
         return self._window_record if self._retry else None
 
     async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
+        """Check that the job is due, and mark its window as used unless ``window_ms`` is 0. Remember whether it was."""
         await super()._mark_if_due(window_ms, limit)
         self.has_used_window = window_ms > 0
 
@@ -277,6 +278,10 @@ class RecipeOperations:
         return op.RecipeGrant(**asdict(grant), secret=secret)
 
     def _sign_receipt(self, caller: Caller, grant: op.RecipeGrant, record: Record | None) -> str:
+        """Return the signed string with which a caller reports its work as done.
+
+        ``record`` is the change of a mark that is then applied, if any.
+        """
         kind, value, ttl_ms = record or (None, 0, 0)
         receipt = Receipt(grant.name, grant.token, grant.secret, kind, value, ttl_ms)
         return self._signer.sign(caller.tenant, RECEIPT_PREFIX, receipt)
@@ -289,4 +294,5 @@ def _check_access(caller: Caller, role: KeyRole, *names: str) -> None:
 
 
 def _new_history(tenant: int) -> claims.History:
+    """Create the record of which groups were slow or had no offers. ``tenant`` serves only as a cache key."""
     return claims.History()

@@ -474,7 +474,7 @@ MODES: Final = {name: mode for mode, name in _MODES.items()}
 
 
 def lock_state(view: LockView) -> LockState:
-    """Convert the state machine's view of a lock to the response type."""
+    """Convert the state machine's view of a lock to the response type. ``closed_ms`` is the remaining lock delay."""
 
     return LockState(
         name=view.name,
@@ -492,6 +492,10 @@ def lock_state(view: LockView) -> LockState:
 
 
 def _holder_from_view(view: HolderView) -> Holder:
+    """Convert the state machine's view of a holder to the response type.
+
+    ``why`` is how it got the lock, and ``leaving`` is the reason for which its hold was revoked, if it was.
+    """
     text, encoded = metadata_fields(view.metadata)
     key, _, address = view.caller.partition(" ")
     return Holder(

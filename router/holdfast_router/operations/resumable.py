@@ -123,6 +123,7 @@ class ResumableHolding(Holding):
         return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
 
     async def next_event(self) -> Renewed | Lost:
+        """Renew the lease when due and return the result. The reason ``left`` tells the client to resume elsewhere."""
         if not self._loss_future.done():
             await self._pause(self._renew_at_ms - self.core.clock())
         timeout_s = renewal_timeout_s(self._until_ms - self.core.clock(), self.ttl_ms)
@@ -161,6 +162,10 @@ class ResumableHolding(Holding):
         """Return immediately, because the caller releases the lock with a separate request."""
 
     def end(self, *, hung_up: bool) -> None:
+        """Stop renewing the lock, and release it only if its grant was never sent.
+
+        The stream's final reason, ``left``, tells the client that the lock may still be held and can be resumed.
+        """
         self._registry.discard(self)
         release_grant, self._release_grant = self._release_grant, None
         if release_grant is not None and not self._is_grant_sent:
@@ -223,12 +228,14 @@ class _LockWatcher:
         watch.wait(changed)
 
     def _on_change(self, changed: asyncio.Future[None]) -> None:
+        """Check the holders in the lock's new state and wait for the next change, unless the watch has ended."""
         watch = self._watch
         if changed.exception() is None and watch is not None and watch.lives:
             self._check_holders(watch.changed.pop(self._name))
             self._wait(watch)
 
     def _check_holders(self, view: LockView) -> None:
+        """Renew at once each hold that is revoked (``leaving``) or gone, so that the response reports its loss."""
         revocations = {holder.token: holder.leaving for holder in view.holders}
         is_complete = len(view.holders) >= view.held
         for token in self.holdings if is_complete else self.holdings.keys() & revocations.keys():

@@ -180,10 +180,12 @@ class Operations:
         return self._links.core(tenant)
 
     def _holding_core_of(self, tenant: int) -> ClientCore:
+        """Return the tenant's in-process client for the locks that the router renews on behalf of callers."""
         check_tenant(tenant)
         return self._holding_transports.core(tenant)
 
     def _key_core(self, tenant: int) -> ClientCore:
+        """Return the tenant's in-process client for Redis commands."""
         check_tenant(tenant)
         return self._key_transports.core(tenant)
 
@@ -192,6 +194,11 @@ class Operations:
         return self._admission.rate_limit_status(caller.tenant)
 
     async def _admit_and_run(self, caller: Caller, request: A, execute: Callable[[Caller, A], Awaitable[R]]) -> R:
+        """Run a request under the tenant's limits, and record its usage.
+
+        ``pin`` keeps the tenant's in-process clients open. A caller ``is_in_reserve`` if it was let in only for
+        priority operations.
+        """
         outcome: object = None
         pin = self._pins.pin(caller.tenant)
         try:
@@ -399,6 +406,7 @@ class Operations:
     # Batches.
 
     async def _execute(self, caller: Caller, request: Operation) -> Result:
+        """Run one operation of a batch. Errors of a steal or break that may be a retry are marked as not definite."""
         with after_a_change() if caller.request and takes_from_holder(request) else nullcontext():
             match request:
                 case Acquire():
@@ -447,6 +455,7 @@ class Operations:
         return results
 
     async def _gather(self, caller: Caller, operations: Iterable[Awaitable[R]]) -> list[R | HoldfastError]:
+        """Await the operations and return each result or error. A cancellation releases the caller's new grants."""
         try:
             outcomes = await asyncio.gather(*operations, return_exceptions=True)
         except asyncio.CancelledError:

@@ -95,6 +95,10 @@ class PartsSurvey:
     """The state of all parts of a session, as reported by the parts that could be reached."""
 
     def __init__(self, key: SessionKey, original_group_count: int, reads: Responses) -> None:
+        """Merge the notes in which each reachable part of a session records whether the other parts hold locks.
+
+        A note *excuses* a part if the session may continue without that part.
+        """
         self._key = key
         self._original_group_count = original_group_count
         self.parts = {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in reads.answers.items()}
@@ -112,12 +116,16 @@ class PartsSurvey:
                 self.unreachable.setdefault(group_id, _no_response_error(group_id))
 
     def note(self, group: int) -> Note:
-        """Return the note about a group. A group that was added after the session was created starts out excused."""
+        """Return what the session's other parts have recorded about its part in a group.
+
+        A group that was added after the session's creation starts out excused: the session may continue without it.
+        """
         if self._keeps_no_note(group):
             return Note(holds=True)
         return self._notes.get(group, Note(is_excused=group > self._original_group_count))
 
     def _keeps_no_note(self, group: int) -> bool:
+        """Return whether no part tracks this group's locks, as for the first groups of a session from below level 5."""
         return not self._key.has_notes and group <= self._original_group_count
 
     @property
@@ -268,6 +276,8 @@ class SessionParts:
         return responses
 
     async def _wait(self, tasks: Mapping[int, asyncio.Future[Answer]], *, wait_longer: bool) -> None:
+        """Wait for the first group's response, and then for the other groups as :meth:`call_groups` describes."""
+
         def pending(*, with_leader: bool = False) -> list[asyncio.Future[Answer]]:
             leaders = self._leaders() if with_leader else {}
             return [task for group_id, task in tasks.items() if not task.done() and leaders.get(group_id) != 0]
@@ -314,13 +324,17 @@ class SessionParts:
         )
 
     async def open(self, group: GroupClient, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
+        """Create the session's lease in one group. The ``change`` option carries the description of the process."""
         options = Options(
             session=self.key.session, metadata=metadata, change=process and PROCESS_SEPARATOR.encode() + process
         )
         return await ask(self.core, Kind.OPEN, options=options, group=group, ttl_ms=ttl_ms)
 
     async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
-        """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it."""
+        """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it.
+
+        The token and lease fields carry the client and the sequence number of the OPEN that created the part.
+        """
         client, lease = part.opened_by
         options = Options(session=self.reference(group.number), metadata=_pack_notes_for(group, notes))
         return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
@@ -359,6 +373,7 @@ class SessionParts:
         return survey
 
     async def write_notes(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
+        """Store notes about the session's other parts in these groups, by sending keepalives that carry them."""
         return await self.call_groups(lambda group: self.renew(group, notes=notes), groups)
 
     async def announce(self, group: GroupClient) -> dict[int, Note]:
@@ -466,6 +481,10 @@ class SessionParts:
         unsealed.raise_if_unreachable(unsealed.unreachable)
 
     async def _survey_for_opening(self, groups: Iterable[int]) -> PartsSurvey:
+        """Read all parts of the session, and raise an error unless it is safe to open new parts in ``groups``.
+
+        Every group must respond, and the parts to be replaced must not have held locks.
+        """
         survey = await self.survey()
         if survey.unreachable:  # The new part would lack the notes that only its predecessor had about that group.
             raise next(iter(survey.unreachable.values()))
@@ -516,19 +535,23 @@ def serving_groups(core: ClientCore) -> range:
 
 
 def _highest_noted_in_keepalive(answer: Answer) -> int:
+    """Return the highest group of the session that the renewed part knows about, or 0."""
     return int(answer.detail[1]) if answer.detail else 0
 
 
 def _highest_noted_in_view(answer: Answer) -> int:
+    """Return the highest group of the session that the part which was read knows about, or 0."""
     return max(unpack_notes(msgspec.convert(answer.detail, PartView).notes), default=0)
 
 
 def _pack_notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
+    """Encode the last known states of the session's other parts, for storing them in this group's part."""
     others = {group_id: note for group_id, note in (notes or {}).items() if group_id != group.number}
     return pack_notes(others) if others else b""
 
 
 def is_part_missing(answer: Answer) -> bool:
+    """Return whether the group has no part of the session, as opposed to a part that has ended for a known reason."""
     return answer.status == Status.LEASE_ENDED and not answer.detail[0]
 
 
@@ -539,6 +562,7 @@ def _no_response_error(group: int) -> HoldfastError:
 
 
 def _note_failed_error(group: int) -> HoldfastError:
+    """Return the error for an unavailable group that must record that the session holds locks in another group."""
     return Unavailable(
         f"this session needs shard group {group} for its first lock in another group: try again, or use a new session"
     )

@@ -136,6 +136,7 @@ class SessionOperations:
             await check_not_superseded(parts)
         if must_list:
             prefix = caller.principal.prefix
+            # A hold that is ``leaving`` has been revoked.
             held = [row for view in views.values() for row in view.held if not row.leaving]
             locks = [HeldLock(name=row.name, token=row.token) for row in held if row.name.startswith(prefix)]
             visible_losses = {group_id: _lost_locks(view, prefix) for group_id, view in views.items()}
@@ -508,17 +509,23 @@ async def check_not_superseded(parts: SessionParts) -> None:
 
 
 def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
+    """Raise ``SessionLost`` if these parts belong to a later session that has the same id."""
     if _compute_incarnation(views) not in (key.incarnation, b""):
         raise SessionLost(Reason.EXPIRED, (), "a retry of the request that created it has opened a new session")
 
 
 async def _list_locks(parts: SessionParts, token: int, group: GroupClient) -> Answer:
+    """Request the session's held and lost locks from one group. ``token`` carries flags, such as ``WITHOUT_ROWS``."""
     return await ask(parts.core, Kind.HOLDS, "", token, Options(session=parts.reference(group.number)), group=group)
 
 
 async def _read_holds(
     parts: SessionParts, group: GroupClient, token: int, listings: Answer | None
 ) -> tuple[int, HoldsView]:
+    """Return the group's number and the session's locks there, and read them unless ``listings`` has the response.
+
+    ``token`` carries the flags of the read. Raises ``SessionLost`` if the session has ended.
+    """
     answer = listings or await _list_locks(parts, token, group)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, "", None)
@@ -550,6 +557,7 @@ def _lists_all_lost(view: HoldsView, seen_change: int) -> bool:
 
 
 def _format_seen(changes: dict[int, int]) -> str:
+    """Encode each group's change number in the string that a client sends back with its next keepalive."""
     return ",".join(f"{group}:{change}" for group, change in sorted(changes.items()))
 
 

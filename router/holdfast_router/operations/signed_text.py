@@ -46,6 +46,7 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
 
     @property
     def has_notes(self) -> bool:
+        """Whether each part of the session records which other parts hold locks, as sessions from level 5 on do."""
         return self.last_group > 0
 
     @property

@@ -87,6 +87,7 @@ class WatchStream:
         return state
 
     async def next_view(self) -> LockView | Coverage:
+        """Wait for the next state of a watched lock, or for a change in the groups that the watch cannot read."""
         watch = self._watch
         while True:
             unread_groups = watch.unread_groups if watch.prefix else []
@@ -105,6 +106,10 @@ class WatchStream:
         return watch.pop_change()
 
     def _new_coverage(self, unread_groups: list[int]) -> Coverage | None:
+        """Return a notice if the set of groups that the watch lacks because of an outage has changed.
+
+        A recovery is reported only after the pending lock states have been delivered.
+        """
         leaders = self._leaders() if unread_groups else {}
         missing = [group for group in unread_groups if group in self._missing_groups or leaders.get(group) == 0]
         if missing == self._missing_groups or (self._watch.changed and set(missing) <= set(self._missing_groups)):

@@ -246,6 +246,7 @@ def _zrange(is_zrevrange: bool, context: Context, *arguments: bytes) -> Reply:
 
 
 def _token(context: Context, value: bytes) -> int | None:
+    """Run ``HOLDFAST.TOKEN``, which returns the key's fencing token if the key has this string value."""
     key = context.key
     return (key.token or None) if key.type == STRING and key.value == value else None
 

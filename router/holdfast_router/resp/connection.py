@@ -248,6 +248,7 @@ class RespConnection(asyncio.Protocol):
         return self._turn is None
 
     def _enqueue(self, prepared: Reply | ClusterCommand, size: int) -> None:
+        """Add a ready reply to the pipeline, or a task that runs a command after the earlier ones on its key."""
         pending = _Pending(size, self.session.protocol)
         if isinstance(prepared, ClusterCommand):
             prepared.caller = replace(prepared.caller, arrived_ms=prepared.caller.arrived_ms - self._waited_ms())

@@ -55,6 +55,7 @@ class Keyspace:
         return database_prefix(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
 
     async def _filter_keys(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
+        """Return the keys that match a glob pattern. The work is done in chunks, within the tenant's CPU budget."""
         matched: list[Reply] = []
         for start in range(0, len(names), MATCHED_AT_ONCE):
             await self._operations.turns.wait_for_turn(caller.tenant, MATCHED_AT_ONCE // ROWS_PER_OPERATION)

@@ -120,6 +120,7 @@ class Run:
         return None
 
     def _assign(self, line: int, targets: list[list[Node]], expressions: list[list[Node]]) -> None:
+        """Run a Lua assignment. Each target is a chain of operations that ends in a variable or an index."""
         self._charge_steps(len(targets))
         if len(targets) == 1 and (sole_target := targets[0][-1]).kind == "local":  # by far the most common assignment
             self._locals[sole_target.operand] = _first(self._evaluate_list(expressions))
@@ -143,6 +144,7 @@ class Run:
     def _run_loop(
         self, line: int, is_numeric: bool, expressions: list[list[Node]], slots: range, body: list[Node]
     ) -> list[Value] | None:
+        """Run a Lua ``for`` loop, and return the values of any ``return`` in it. ``slots`` numbers its variables."""
         values = [self._evaluate(each) for each in expressions] if is_numeric else self._evaluate_list(expressions)
         self._line = line
         for row in _numeric_range(values) if is_numeric else self._iterate(values, line):

@@ -115,6 +115,7 @@ def _pairs(call: Call) -> list[Value]:
 
 
 def _next_item(call: Call) -> list[Value]:
+    """Return the next index and value of an ``ipairs`` loop, or nothing at the first nil."""
     index = call.integer(1) + 1.0
     return [] if (value := call.table(0).get(index)) is None else [index, value]
 
@@ -155,6 +156,7 @@ def _redis_pcall(call: Call) -> list[Value]:
 
 
 def _reply_table(field: bytes, call: Call) -> list[Value]:
+    """Implement ``redis.error_reply`` or ``redis.status_reply``, which wrap a text in a table under ``field``."""
     if len(call.values) != 1 or not isinstance(text := call.values[0], bytes):
         return [Table(fields={b"err": b"ERR wrong number or type of arguments"})]
     if field == b"err":

@@ -78,6 +78,7 @@ class Pacer:
 
     @property
     def _is_heavy(self) -> bool:
+        """Whether this connection has used so much CPU budget that the tenant's other connections go first."""
         return self._spent_steps > HEAVY_STEPS
 
     @property

@@ -176,6 +176,7 @@ class Session:
         return ClusterCommand(name.upper().decode(), self.caller.with_arrival_now(), run, key)
 
     def _prepare_call(self, argv: list[bytes]) -> _Call:
+        """Wrap a command or script as a function of one key. Its arguments serve as guesses of the key's value."""
         assert self.caller is not None, "only an authenticated client has work"
         name = argv[0].lower()
         if name in _SCRIPTING:
@@ -287,6 +288,7 @@ class Session:
     # Transactions.
 
     async def _watch(self, keys: list[bytes], was_aborted: bool, caller: Caller) -> Reply:
+        """Run ``WATCH``, which remembers one key's state. ``EXEC`` is set to fail until this has succeeded."""
         context = Context(Key(KeyState(), self._watched[0] if self._watched else None), self._database)
         for key in keys:
             context.bind_name(name := lock_name(self._database, key))

@@ -133,6 +133,7 @@ class ClientConnection:
             (transport.pause_reading if must_pause else transport.resume_reading)()
 
     def watched(self, group: int, request_id: int, body: bytes) -> bool:
+        """Send a watch notification and return True, or return False if the client is not reading its messages."""
         if self.connection.paused:
             return False
         self.connection.send(Msg.WATCHED, group, request_id, body)
@@ -153,6 +154,7 @@ class ClientConnection:
             self.close_with_error(self.close_error)
 
     def unwatched(self, group: int, request_id: int, refusal: Refusal) -> None:
+        """Notify the client that its watch was rejected."""
         self.refuse(group, request_id, refusal)
 
     def refuse_without_penalty(self, group: int, request_id: int, refusal: Refusal, operations: int = 1) -> None:
@@ -162,6 +164,7 @@ class ClientConnection:
             self.meter.record_address(self.host, asyncio.get_running_loop().time())
 
     def refuse(self, group: int, request_id: int, refusal: Refusal, operations: int = 1) -> None:
+        """Reject a request, and briefly stop reading from a client that keeps retrying before its Retry-After."""
         self.refuse_without_penalty(group, request_id, refusal, operations)
         if refusal.retry_after_ms and not self.penalized and not self.is_router:
             loop = asyncio.get_running_loop()

@@ -168,6 +168,7 @@ class ClientListener:
             self._callers[connection] = ClientConnection(connection)
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:
+        """Forget a closed connection and any pending handshake, and free its place in the connection limit."""
         caller = self._callers.pop(connection, None)
         self._early.pop(connection, None)
         if isinstance(error, HoldfastError):
@@ -179,15 +180,18 @@ class ClientListener:
     # The router's internal connections (``operations.local_transport``).
 
     def admit(self, connection: Connection, principal: Principal) -> None:
+        """Register an in-process connection, which the router uses on behalf of HTTP, gRPC and Redis callers."""
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
         caller.attribution = CALLER_PER_OPERATION
         caller.set_principal(principal)
 
     def dismiss(self, connection: Connection) -> None:
+        """Unregister one of the router's in-process connections, and clean up as after a disconnect."""
         self._on_caller_closed(self._own.pop(connection))
 
     def receive(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes) -> None:
+        """Handle a message that arrives on one of the router's own in-process connections."""
         if kind == Msg.PING:
             connection.send(Msg.PONG, 0, request_id, b"")
         elif kind == Msg.WATCH and connection in self._own:
@@ -198,6 +202,11 @@ class ClientListener:
     # Messages.
 
     def _on_message(self, connection: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
+        """Dispatch a client's message.
+
+        ``body`` is None if it was too large. ``_early`` has the handshakes that wait for the meta group. WAITS reports
+        waits for deadlock detection, and REJECTED reports operations that the client has rejected itself.
+        """
         caller = self._callers.get(connection)
         if caller is None or caller.close_error is not None:
             return
@@ -232,6 +241,7 @@ class ClientListener:
         return self._report
 
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
+        """Accept or reject a handshake, or keep it in ``_early`` for a while until the meta group is reached."""
         connection = caller.connection
         try:
             hello = self._new.read_hello(connection, kind, body)
@@ -277,6 +287,7 @@ class ClientListener:
         self._refuse_connection(connection, _NO_META_REFUSAL)
 
     def _on_meta_timeout(self, connection: Connection) -> None:
+        """Accept or reject a handshake whose wait for the meta group has timed out."""
         hello = self._early.pop(connection, None)
         if hello is None:
             return
@@ -294,6 +305,7 @@ class ClientListener:
             self._welcome(self._callers[connection], hello)
 
     def _welcome(self, caller: ClientConnection, hello: Hello) -> None:
+        """Authenticate a client, and complete its handshake by sending the slot table and the groups' leaders."""
         connection = caller.connection
         meta = self._directory.record
         assert meta is not None, "a fresh or confirmed directory has a record"
@@ -383,6 +395,7 @@ class ClientListener:
             connection.close()
 
     def _refuse_connection(self, connection: Connection, refusal: Refusal) -> None:
+        """Drop any pending handshake of a new connection, and close it with an error."""
         self._early.pop(connection, None)
         self._new.refuse(connection, refusal)
 
@@ -435,6 +448,7 @@ class Routes:
         client = batch.client
         if client == 0:
             return
+        # A negative number marks a registration, whose response contains the client number.
         if client < 0:
             client = _registered_client(decode_answers(answers))
         elif _decode_statuses(answers).statuses[:1] == _UNREGISTERED:
@@ -448,6 +462,7 @@ class Routes:
                 self._set_route(route, caller)
 
     def _set_route(self, route: Route, caller: ClientConnection) -> None:
+        """Direct a client's events to this connection, unless they already go to a newer one (a higher ``number``)."""
         routes = self._routes
         previous = routes.get(route)
         if previous is not None and previous.number > caller.number:
@@ -500,4 +515,5 @@ class Routes:
 
 
 def _registered_client(answers: Answers) -> int:
+    """Return the client number that a REGISTER response carries in its token column, or 0 if it failed."""
     return answers.tokens[0] if answers.statuses == bytes([Status.OK]) else 0

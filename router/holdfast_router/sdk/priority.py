@@ -53,6 +53,7 @@ def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
     results, rows = [FAILED] * len(batch.kinds), 0
     for index, (kind, status) in enumerate(zip(batch.kinds, answers.statuses, strict=False)):
         if kind == _HOLDS:
+            # The token column of this read carries the number of rows that it scanned.
             rows += answers.tokens[index]
         elif kind in ENDING:
             # A release whose result has a detail only revoked the lock, so it can be repeated and does not count.

@@ -357,6 +357,7 @@ class Requests:
         if self._tracer.waiting and _CANCEL in kinds:
             self._tracer.on_cancels(batch.tenant, group, decoded)
         if kinds == _REGISTER:
+            # The response will contain the new client number.
             batch.client = -1
         elif kinds[0] < FIRST_READ_KIND or kinds[0] in PRIVATE_READS:
             batch.client = decoded.client
@@ -376,6 +377,7 @@ class Requests:
                 self._limiter.ended(caller.principal.tenant, operations, 0.0, group)
 
     def on_watch(self, caller: ClientConnection, group: int, request_id: int, body: bytes) -> None:
+        """Start a watch once the rate limiter admits it, or end the watch if the request's ``on`` is false."""
         assert self._checker is not None, "handshakes complete only after the slot table is known"
         if group not in self._groups.of_locks:
             caller.refuse(group, request_id, no_such_group(group))
@@ -458,6 +460,7 @@ class Requests:
         return None if tenant is None else self._large_reads.refusal(tenant_number, tenant.quotas, self._loop.time())
 
     def _charge_read(self, caller: ClientConnection, tenant_number: int, size: int) -> None:
+        """Count a large response against the tenant's limit on bytes read. It costs more if the router converts it."""
         if size > SMALL_BYTES and (tenant := self._directory.tenants.get(tenant_number)) is not None:
             weight = HTTP_GRPC_COST_FACTOR if caller.is_router else 1
             self._large_reads.charge(tenant_number, tenant.quotas, weight * size, self._loop.time())
@@ -596,6 +599,7 @@ def _check_no_notes(batch: OperationBatch) -> None:
 
 
 def _count_claimed_names(batch: OperationBatch) -> int:
+    """Count the candidate names of a batch's claims, which the ``cursor`` option carries one per line."""
     options = batch.options
     claims = [index for index, kind in enumerate(batch.kinds) if kind == _CLAIM and index in options]
     return sum(options[index].cursor.count("\n") + 1 for index in claims)

@@ -135,6 +135,7 @@ class Watches:
                 self._notify(watch, subscription, REREAD_NOTIFICATION)
 
     def _notify(self, watch: _Watch, subscription: Subscription, body: bytes) -> None:
+        """Send a notification to a watcher. If it is not reading, tell it later to read the locks again."""
         watcher, request_id = subscription
         if subscription in self._lagging or not watcher.watched(watch.group, request_id, body):
             self._lagging[subscription] = None
@@ -176,6 +177,7 @@ class Watches:
         if update.refusal is not None:
             self._on_refusal(watch, update.refusal)
             return
+        # A ``fresh`` update confirms the registration, and makes the watchers read the locks again.
         watch.active = watch.active or update.fresh
         if watch.active:
             for subscription in list(watch.subscriptions):

@@ -107,6 +107,7 @@ class BatchTrace:
         self.sends += 1
 
     def on_times(self, body: bytes) -> None:
+        """Store the leader's timings of the batch, and take their arrival as the time of the response."""
         self.answered_ns, self.times = time_ns(), decode_leader_times(body)
 
 
@@ -159,6 +160,7 @@ class Tracer:
         return Trace(tenant, interface, root, [root])
 
     def _end_span(self, trace: Trace, span: Span, outcome: str, error: str, now_ns: int) -> None:
+        """End and export a span. Ending the root also ends the client's spans before it, and stores the trace."""
         span.end_ns, span.error = max(now_ns, span.start_ns), error
         span.attributes["holdfast.outcome"] = outcome
         if error:
@@ -239,6 +241,10 @@ class Tracer:
         return []
 
     def _traced_operations(self, tenant: int, contexts: bytes, is_internal: bool) -> list[_Operation]:
+        """Start a span for each operation whose trace context is sampled, within the tenant's trace rate.
+
+        ``parent`` is (trace id, span id, sampled). ``hops`` are the spans that an SDK or agent reports.
+        """
         operations: list[_Operation] = []
         for traced in decode_traced(contexts)[:TRACED_PER_BATCH_MAX] if len(contexts) <= TRACED_BYTES_MAX else ():
             # Check the budget first, so that a caller above its trace rate causes no further work.
@@ -291,6 +297,10 @@ class Tracer:
     # Waiting acquires.
 
     def _track_wait(self, operation: _Operation, node: int, connection: Connection, now_ns: int) -> bool:
+        """Open a span for an acquire's wait in a lock's queue.
+
+        Return False if it is a duplicate or there is no room.
+        """
         trace = operation.trace
         trace.contended = True
         waiters = self.waiting.get(trace.tenant, {})
