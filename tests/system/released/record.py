@@ -2,7 +2,8 @@
 
 Run this once for each level, before publishing the release that introduces it. With the packages and tests of a release
 on ``PYTHONPATH``, it records the behavior of that release, so it must use the old names, which every release has.
-Every log starts at level 1.
+It therefore imports internals by their
+released names. Every log starts at level 1.
 """
 
 from __future__ import annotations
