@@ -70,6 +70,7 @@ class SnapshotIndex:
 
 
 def _highest_stamp(globals_row: GlobalsRow) -> int:
+    """Return the latest timestamp that a snapshot implies by its group clock, tokens or client numbers."""
     stamp = globals_row.head.stamp
     if stamp and globals_row.head.level >= DELEGATING_LEVEL:
         # Only a new leader writes a timestamp, so the last one may be months old.
@@ -115,6 +116,7 @@ class BackupContents:
             self._sources[slot].append(source)
 
     def _add_export(self, snapshot: SnapshotIndex) -> None:
+        """Use the rows that a group last sent away in a move as a source for the slots that have not arrived."""
         if not snapshot.moves.exported:
             return
         export = decode_import(snapshot.moves.exported)
@@ -139,10 +141,11 @@ class BackupContents:
         return [slot for slot in range(SLOTS) if not any(is_current(each, slot) for each in self._sources[slot])]
 
     def parts_with(self, slot: int) -> list[Part]:
+        """Return the descriptions of the snapshots that contain this slot."""
         return list(dict.fromkeys(source.snapshot.part for source in self._sources[slot]))
 
     def snapshot_of(self, group: int) -> SnapshotIndex | None:
-        """Return the survey of the group's own snapshot, or None if the backup lacks it."""
+        """Return the index of the group's own snapshot, or None if the backup lacks it."""
         part = self._backup.parts.get(group)
         return None if part is None else self.snapshots[part]
 
@@ -184,6 +187,7 @@ class GroupMarks:
                 yield slot, rows
 
     def _read_rows(self, source: _SlotSource, slot: int) -> Iterator[list[LockRow]]:
+        """Yield a slot's marks and Redis keys from one source, converted to this group's clock and offer order."""
         order_offsets = self._order_offsets[source]
         if source.exported is not None:
             yield from _merge_rows([self._rows_from_export(source.exported, slot, order_offsets)])
@@ -207,6 +211,7 @@ class GroupMarks:
     def _rows_from_export(
         self, moved: list[MovedMark | MovedKey], slot: int, order_offsets: Counter[int]
     ) -> list[LockRow]:
+        """Convert the marks and Redis keys that a move was carrying for this slot into snapshot rows."""
         rows = []
         for position, row in enumerate(moved, start=1):
             if row.slot != slot:

@@ -130,12 +130,14 @@ def _hold_moves(router: BackupRouter) -> list[int]:
 
 
 def has_each_slot_once(writer: BackupWriter) -> bool:
+    """Read back the file written so far, and return whether exactly one group's snapshot owns each slot."""
     with Backup(writer.seal()) as backup:
         owned = [read_globals(backup, part).head.owned for part in backup.parts.values() if part.group != META_GROUP]
     return all(sum(owners) == 1 for owners in zip(*owned, strict=True))
 
 
 def _add_group(router: BackupRouter, group: int, writer: BackupWriter) -> None:
+    """Download a new snapshot of a group, and store it with its time and how far the nodes' clocks are ahead."""
     requested_ms = int(time.time() * 1000)
     opened = router.call(OpenSnapshot(group), OpenedSnapshot)
     # The router may share the nodes' wrong time. With the earliest clock, a restore can only overestimate the age of

@@ -141,6 +141,7 @@ class Backup:
             raise self._damage_error("it does not contain the meta group")
 
     def _add_part(self, part: Part, offset: int) -> None:
+        """Register where a snapshot starts. One that lists slots only fills in for slots that the others lack."""
         if part in self._offsets or (part.group in self.parts and not part.slots):
             raise self._damage_error(f"it contains group {part.group} twice")
         self._offsets[part] = offset

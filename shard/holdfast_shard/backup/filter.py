@@ -67,6 +67,7 @@ class RestoredGroup:
         yield from (chunk for tenant, chunk in self._contents.history_of(self._group) if tenant in shares)
 
     def _tenant_row(self, share: QuotaShare, stamp: int) -> TenantRow:
+        """Build a tenant's snapshot row with new token, client and arrival counters and its old usage totals."""
         row = TenantRow(share, stamp << TOKENS_PER_SECOND_BITS, stamp << CLIENTS_PER_SECOND_BITS, 0)
         row.last_order = self._marks.last_orders[share.tenant] + self._unnumbered_row_counts[share.tenant]
         snapshot = self._contents.snapshot_of(self._group)

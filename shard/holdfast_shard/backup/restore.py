@@ -112,6 +112,7 @@ class Restore:
         return stamp + CLOCK_ALLOWANCE_S
 
     def _rebuild_meta(self, shares: list[ShareRow]) -> None:
+        """Turn the backed-up meta state into the new cluster's first state, and add the restore to its audit log."""
         meta, formation, backup = self._meta, self.formation, self._backup
         meta.apply(meta.applied_index + 1, meta.term, build_entry(meta.term, 0, [], Control(NEWEST, self._stamp)))
         # Running SDKs ignore a slot table whose version is not higher than the one that they have.
@@ -163,6 +164,7 @@ class Restore:
         return self._groups[group].chunks(head, self._shares_of(group))
 
     def _restore_guards(self, clock: int) -> Restored:
+        """Return until when a restored group grants nothing, and the floors for its gate and window marks."""
         # If the old cluster was itself restored, the windows that it counted as used remain so.
         earlier_floors = [snapshot.head.restored.window_floor for snapshot in self._contents.snapshots.values()]
         window_floor = max(0, self._windows_used_ms - 1, *earlier_floors)

@@ -82,6 +82,7 @@ def summarize(backup: Backup) -> Summary:
 
 
 def _longest_lease_ms(chunks: Iterator[bytes], clock_ms: int) -> int:
+    """Return the longest TTL of a live session or time left on a plain lease, including its lock delay."""
     longest_ms = 0
     ttls: dict[tuple[int, int, int], int] = {}
     delays: dict[tuple[int, int, int], int] = {}

@@ -259,6 +259,7 @@ class MetaMachine(BaseMachine):
         return response
 
     def _on_arrange(self, encoded: bytes) -> int:
+        """Apply the controller's updates to the layout, such as new voters, zones and groups."""
         try:
             arrangement = decode_arrangement(encoded)
         except DECODE_ERRORS:
@@ -443,6 +444,7 @@ def _decode_change_at(level: int, encoded: bytes) -> Change:
 
 
 def _is_backup_completion(change: Change) -> bool:
+    """Return whether the change is the audit record (``Note``) that reports the outcome of a backup."""
     note = change.action
     return isinstance(note, Note) and (note.tenant, note.action) == (OPERATOR, AUDIT_ACTION) and bool(note.outcome)
 

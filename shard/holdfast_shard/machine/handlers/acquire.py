@@ -349,6 +349,7 @@ class Acquire:
         grant_kind: int,
         sdk_held: bool,
     ) -> Answer:
+        """Grant a lock without queueing, unless the tenant's quota or the session's limit on locks is reached."""
         lock_table = self._lock_table
         tenant = client.tenant
         mode = EXCLUSIVE if options is DEFAULT_OPTIONS else options.mode
@@ -404,6 +405,10 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
+        """Add the request to the lock's queue, unless a limit is reached.
+
+        ``sdk_held`` means that a lock object in an SDK will rely on the resulting hold.
+        """
         lock_table = self._lock_table
         tenant = client.tenant
         if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
@@ -457,6 +462,7 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
+        """Revoke the holders and wait at the front of the queue or, with ``options.now``, replace them at once."""
         lock_table = self._lock_table
         lock_table.work_budget.charge_scan(client.tenant, len(lock.holders), 1)
         if not options.now:

@@ -93,6 +93,7 @@ class Backlog:
             self._end_legacy_claims(tenant, span)
 
     def _end_legacy_claims(self, tenant: Tenant, span: ArrivalRange) -> None:
+        """Cancel the waiting claims of clients too old to follow moved slots, up to the last arrival in ``span``."""
         lock_table = self._lock_table
         waiting = [
             waiter for pool in tenant.claim_pools.values() if pool.queue is not None for waiter in pool.queue.values()

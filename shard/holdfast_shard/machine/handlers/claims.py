@@ -208,12 +208,17 @@ def _first_waiter(pool: Lock) -> Waiter:
 
 
 def _has_quota(tenant: Tenant, lock: Lock | None) -> bool:
+    """Return whether a claim may take the lock. An offered name needs no quota beyond that of its offer."""
     if lock is not None and lock.mark(OFFER) is not None:
         return not tenant.is_deleted
     return tenant.held < tenant.held_max
 
 
 def _claim_names_error(prefix: str, names: list[str], options: Options) -> Answer | None:
+    """Return an error response if a claim's prefix or names are invalid.
+
+    ``options.cursor`` carries the same names, one per line.
+    """
     if not names:
         return name_error(prefix) if prefix.endswith(SEPARATORS) else invalid("a prefix of offers ends with '/' or ':'")
     if len(names) > CLAIM_NAMES_MAX or len(options.cursor.encode()) > CLAIM_BYTES_MAX:

@@ -114,6 +114,7 @@ class Expiry:
             lock_table.schedule_removal(tenant, tenant.last_active)
 
     def _expire_hold(self, hold: Hold) -> None:
+        """Return the quota of a revoked hold whose deadline has passed, and queue the hold for removal."""
         lease, tenant = hold.lease, hold.lock.tenant
         tenant.rows_processed += 1
         if hold.needs_quota and not lease.end_reason:
@@ -123,6 +124,7 @@ class Expiry:
         self._lock_table.schedule_free(hold)
 
     def _expire_waiter(self, waiter: Waiter) -> None:
+        """Return the quota of a waiter that has timed out, and queue the waiter for removal."""
         lease, tenant = waiter.lease, waiter.lock.tenant
         tenant.rows_processed += 1
         if not lease.end_reason and not lease.revoke_reason:

@@ -170,6 +170,7 @@ class Inspection:
             self.pending_recalls[lock.tenant.number, lock.slot, lock.name] = None
 
     def _lock_view(self, lock: Lock, budget: ReadBudget, holders_max: int = HOLDERS_SHOWN_MAX) -> LockView:
+        """Describe a lock's live holders, marks and remaining lock delay (``closed_ms``), and charge the budget."""
         clock = self._lock_table.clock
         live_holds = [hold for hold in lock.holders if hold.mode != CACHE and not self._lock_table.has_ended(hold)]
         holders = [self._holder_view(hold) for hold in live_holds[:holders_max]]
@@ -318,7 +319,7 @@ class Inspection:
                     continue
                 budget.rows_left -= not scanned
                 view = self._lock_view(names[name], budget)
-                if view.holders or view.waiters or view.closed_ms or view.marks:
+                if view.holders or view.waiters or view.closed_ms or view.marks:  # closed_ms: lock delay left
                     views.append(view)
                 else:
                     skipped += 1
@@ -364,7 +365,7 @@ class Inspection:
             assert lease is not None
             return TicketRow(seq, int(Status.QUEUED), 0, lease.deadline - item.requested_at, 0, name, lease.number)
         if isinstance(item, Hold) and not self._lock_table.has_ended(item):
-            row = _held_row(item)
+            row = _held_row(item)  # ``row.leaving`` is the reason for a revocation, or 0.
             return TicketRow(
                 seq, int(Status.OK), row.token, row.deadline_ms, row.leaving, row.name, item.lease.number, row.recalled
             )
@@ -429,6 +430,7 @@ def _estimate_size(view: HolderView | WaiterView | PastHold) -> int:
 
 
 def _with_cost(answer: Answer, rows_before: int, budget: ReadBudget) -> Answer:
+    """Return the response with the number of rows that the read has scanned in its token field."""
     status, _, deadline, detail = answer
     return (status, budget.rows_used - rows_before, deadline, detail)
 
@@ -450,6 +452,10 @@ def _revocation_and_deadline(hold: Hold) -> tuple[int, int]:
 
 
 def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
+    """Describe a session's lease in this group, with what it stores about the other groups (``notes``).
+
+    ``is_announced`` means that another group has recorded that the session holds locks here.
+    """
     if part is None or part.revoke_reason:
         return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoke_reason, part.text])
     budget.bytes_left -= len(part.metadata) + len(part.notes)
@@ -470,6 +476,7 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
 
 
 def _lease_summary(lease: Lease) -> HoldsView:
+    """Describe a lease's change number, end reason and opener, without listing its holds or waiters."""
     opened_by = (lease.client.number, lease.number)
     return HoldsView(lease.change_number, lease.end_reason or lease.revoke_reason, [], [], [], lease.text, opened_by)
 

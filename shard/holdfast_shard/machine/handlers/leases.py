@@ -235,6 +235,10 @@ class Leases:
         return (OK, token, lease.deadline - lock_table.clock, None)
 
     def _hand_over(self, client: Client, hold: Hold, session_id: bytes) -> Answer:
+        """Move a hold from its own lease into a session.
+
+        The response's detail is True if another group has already recorded that the session holds locks here.
+        """
         lock_table = self._lock_table
         session = lock_table.session(client.tenant, session_id)
         if session is None or session.revoke_reason:

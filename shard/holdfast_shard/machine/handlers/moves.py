@@ -151,6 +151,7 @@ class Moves:
     # PAUSE.
 
     def _pause(self, step: PauseSlots) -> Status:
+        """Block new acquires in the slots that may become quiet in time, and recall cached and delegated holds."""
         lock_table = self._lock_table
         if step.move <= lock_table.moves.pause.move:
             return Status.STALE
@@ -187,6 +188,7 @@ class Moves:
     # EXPORT.
 
     def _export(self, step: ExportSlots) -> Status:
+        """Give up the step's quiet slots, and store their rows for the target and the reasons why others stay."""
         state = self._lock_table.moves
         # A name that became free earlier in this entry would otherwise be granted after its slot has left.
         self._backlog.grant_freed_locks()
@@ -270,6 +272,7 @@ class Moves:
         return [self._keys.export_key(key) for key in keys if key is not None]
 
     def _export_requests(self, slot: int) -> list[MovedRequest]:
+        """Return the slot's unexpired records of request ids, so that the target recognizes retries."""
         lock_table, clock = self._lock_table, self._lock_table.clock
         return [
             MovedRequest(
@@ -356,6 +359,7 @@ class Moves:
             self._lock_table.restore_guards = replace(old, gate_floor=gate_floor, window_floor=window_floor)
 
     def _import_row(self, row: MovedRow) -> None:
+        """Add a moved token counter, request id, Redis key or mark, with its times on this group's clock."""
         lock_table, clock = self._lock_table, self._lock_table.clock
         tenant = lock_table.tenant(row.tenant)
         if tenant.is_deleted:
@@ -388,6 +392,7 @@ class Moves:
     # Old claims.
 
     def _end_old_claims(self, step: EndOldClaims) -> Status:
+        """Schedule the cancellation of waiting claims whose clients are too old to follow moved slots."""
         lock_table, state = self._lock_table, self._lock_table.moves
         if step.move != state.claims_to_end:
             return Status.STALE

@@ -121,6 +121,7 @@ class _Scan:
         return None
 
     def _add_candidate(self, rank: Any, lock: Lock) -> None:
+        """Keep a lock for the result if it has holders, waiters, a lock delay or marks, and prune the worst ranks."""
         view = self._build_view(lock, ReadBudget(), 1)
         self._scanned += SCANNED_PER_ROW * max(lock.request_count, 1)
         if view.holders or view.waiters or view.closed_ms or view.marks:

@@ -103,6 +103,7 @@ class RedisKeys:
         return self._change(key, self._deadline(ttl) if ttl else key.lease.deadline, options)
 
     def _change(self, key: Hold, deadline: int, options: Options) -> Answer:
+        """Set a Redis key's deadline and, if ``options.mode`` carries a key type, its type and value."""
         lock_table, lock, new_type = self._lock_table, key.lock, options.mode
         if new_type and (new_type != key.key_type or (new_type == _STRING and options.metadata != key.metadata)):
             # A string's value identifies its holder, so another value is another grant.
@@ -142,11 +143,13 @@ class RedisKeys:
         )
 
     def _grant(self, lock: Lock, deadline: int, options: Options) -> Answer:
+        """Create a Redis key, whose type is in ``options.mode`` and whose value is in ``options.metadata``."""
         key = self._lock_table.grant(lock, self._open_lease(lock.tenant, deadline), 0, EXCLUSIVE, 1)
         key.flags, key.metadata = options.mode << KEY_TYPE_SHIFT, options.metadata
         return (OK, key.token, 0, None)
 
     def _view(self, lock: Lock) -> KeyView:
+        """Describe a name to a Redis client: free, a key with its value, or foreign (unavailable to Redis)."""
         if lock.held is None or _is_only_cached(lock):
             closed_ms = lock.delayed_until - self._lock_table.clock
             is_closed = closed_ms > 0 or lock.queue is not None
@@ -191,6 +194,7 @@ class RedisKeys:
         lock_table.notify_changed(lock)
 
     def _adjust_usage(self, tenant: Tenant, delta: int) -> None:
+        """Count a key that moves in (1) or out (-1) in the tenant's quota and total time of holding locks."""
         tenant.held += delta
         tenant.rows_processed += 1
         tenant.stats.active_holds += delta

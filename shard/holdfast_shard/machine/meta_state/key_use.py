@@ -71,6 +71,7 @@ class KeyUse:
                 self._add(report.router, tenant_report, tenants[tenant_report.tenant], clock_ms)
 
     def _add(self, router: str, report: TenantReport, tenant: Tenant, clock_ms: int) -> None:
+        """Add a router's counts and request rate to a tenant's usage, and prune old revoked keys and expired rates."""
         row = self._rows.get(report.tenant) or _Row(report.tenant)
         counts, keys = row.counts, {each.key: each for each in row.keys}
         for new in report.keys:

@@ -172,6 +172,7 @@ class QuotaShares:
         return group in self._pending_deletions and tenant not in self._quotas and 0 < tenant < self._next_tenant_number
 
     def _record_usage(self, share: Share, group: int, usage: Usage) -> None:
+        """Store a group's usage and rejected demand. If it has the latest share, free its excess reservation."""
         share.used, share.unmet_demand = list(usage.used), list(usage.wanted)
         if usage.version < share.version:
             return

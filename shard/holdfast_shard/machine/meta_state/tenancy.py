@@ -474,6 +474,7 @@ class Tenancy:
         self._append_audit(context, tenant.number, f"key {old.id}", before, {})
 
     def _record_note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
+        """Write an action that happens outside the meta group, such as breaking a lock, to the audit log."""
         after: AuditFields = {"outcome": action.outcome} if action.outcome else {}
         before: AuditFields = {**action.before}
         self._append_audit(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)

@@ -213,6 +213,7 @@ class _SnapshotReader:
             account.add_to_history(ended)
 
     def _load_globals(self, row: GlobalsRow) -> None:
+        """Create the lock table from the snapshot's first chunk: its header, tenants and deferred tasks."""
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.last_freed_tenant, lock_table.stamped_at = row.head.served, row.head.lifted_ms
         lock_table.restore_guards, lock_table.moves = row.head.restored, self._moves
@@ -227,6 +228,7 @@ class _SnapshotReader:
             lock_table.work_budget.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
 
     def _load_client(self, row: ClientRow) -> None:
+        """Rebuild a client with its last activity time (``seen``), stored responses and reasons for ended leases."""
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
         client.watermark, client.nonce, client.registration_ms = row.watermark, row.nonce, row.chosen_ms
         client.answers = dict(row.answers)
@@ -259,6 +261,7 @@ class _SnapshotReader:
         return client
 
     def _load_lease(self, tenant: int, row: LeaseRow) -> Lease:
+        """Rebuild a plain lease, whose end reason is stored as ``dead``, or look up an already loaded session."""
         client = self._get_client(tenant, row.client)
         if row.plain is None:
             return client.leases[row.number]
@@ -270,6 +273,7 @@ class _SnapshotReader:
         return lease
 
     def _load_lock(self, slot: int, row: LockRow) -> None:
+        """Rebuild a lock or claim pool with its marks, lock delay (``closed_until``), holders and waiters."""
         lock_table = self._lock_table
         tenant = lock_table.tenant(row.tenant)
         lock = (
@@ -358,6 +362,7 @@ class _SnapshotReader:
             lease.uncounted_waiters += 1
 
     def _find_unfreed(self, row: UnfreedRow) -> Lease | Hold | Waiter:
+        """Return the lease, hold or waiter that the snapshot lists as ended but not yet removed."""
         client = self._get_client(row.tenant, row.client)
         if row.slot == CLAIM_POOL_SLOT:
             return client.leases[row.lease].waiters()[0]

@@ -137,6 +137,7 @@ class Export:
     # The SnapshotObserver methods. Each writes a row unless it has already been written.
 
     def client(self, client: Client) -> None:
+        """Write a client's row to the snapshot before it changes, unless it is already written or is new."""
         bucket = bucket_of(client.tenant.number, client.number)
         if self._unwritten_clients(bucket).pop((client.tenant.number, client.number), None) is not None:
             row = _client_row(client, list(client.answers.items()))
@@ -146,6 +147,7 @@ class Export:
                 self._leases[client] = client.leases.copy()
 
     def session(self, session: Session) -> None:
+        """Write a session's row to the snapshot before it changes, unless it is already written or is new."""
         client = session.client
         leases = self._leases.get(client)
         if leases is not None and leases.get(session.number) is session:
@@ -156,6 +158,7 @@ class Export:
                 self._present_at_start.add(session)
 
     def lock(self, tenant: int, slot: int, name: str) -> None:
+        """Write a lock's row to the snapshot before it changes, unless it is already written or is new."""
         names = self._unwritten_locks(slot).get(tenant)
         if names is not None and name in names:
             self._write_lock(slot, names.pop(name))
@@ -289,6 +292,7 @@ def _is_present(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
 
 
 def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
+    """Return the snapshot's reference to a lease, hold or waiter that has ended but is not yet removed."""
     lease = item if isinstance(item, Lease) else item.lease
     row = UnfreedRow(lease.client.tenant.number, lease.client.number, lease.number)
     if not isinstance(item, Lease):
@@ -347,6 +351,7 @@ def _lease_row(lease: Lease) -> _Fields:
 
 
 def _hold_row(hold: Hold, level: int) -> _Fields:
+    """Return the fields of a :class:`HoldRow` that the snapshot format of this level has."""
     revocation = hold.revocation
     row: _Fields = (
         _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.granted_at, hold.requested_at,

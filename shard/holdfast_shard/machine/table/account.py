@@ -127,6 +127,7 @@ class Account:
         self.add_to_history(ended)
 
     def add_to_history(self, ended: EndedHold) -> None:
+        """Store an ended hold in one of four bounded lists: released within a second, a minute, later, or lost."""
         held_ms, reason = ended[6], ended[8]
         category = 3 if reason not in (_RELEASED, _CANCELLED) else 0 if held_ms < 1000 else 1 if held_ms < 60_000 else 2
         records = self.history.get(category)

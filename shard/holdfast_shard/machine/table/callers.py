@@ -29,6 +29,7 @@ def set_process(client: Client, process: bytes) -> None:
 
 
 def note_sender(client: Client, sender: str) -> None:
+    """Store the API key id and address from which the client sends, to label its holds and waiters."""
     client.sender = sender[:CALLER_CHARS_MAX]
     client.caller = _format_caller(client.sender, client.process)
 

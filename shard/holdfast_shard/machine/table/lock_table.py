@@ -359,6 +359,7 @@ class LockTable(LeaseTable):
         account.record_ended_hold(ended)
 
     def _leave_tree(self, lock: Lock, arrival: int, mode: int) -> None:
+        """Remove a tree lock request from the index, and schedule checks of the waiters it may have blocked."""
         tenant = lock.tenant
         blocked_from = tenant.tree.remove(arrival, mode == EXCLUSIVE)
         for name in tenant.tree.awaited_ancestors(lock.name):
@@ -625,6 +626,7 @@ class LockTable(LeaseTable):
         return mode != PERMITS or lock.used + permits <= lock.capacity
 
     def grant_ticket(self, lock: Lock, waiter: Waiter) -> Hold:
+        """Turn a waiter into a hold of ``lock``, and notify its client. A claim waits at a different row."""
         lease = waiter.lease
         arrival = 0
         if waiter.arrival and waiter.lock is lock:

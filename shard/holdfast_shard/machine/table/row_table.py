@@ -61,6 +61,7 @@ class RowTable(ClientTable):
             self.observer.touched(lock)
 
     def notify_unreported(self, count: int) -> None:
+        """Tell the observer about up to ``count`` locks whose holders' sessions have been revoked."""
         while self.unreported_holds and count > 0:
             holds = self.unreported_holds[0]
             count -= 1
