@@ -119,6 +119,7 @@ class Replacement:
         return [f"{problem}: {_RESTORE_ADVICE}"]
 
     def _able_to_vote(self, group: GroupLayout) -> list[int]:
+        """Return the surviving voters of a group, without earlier replacements that have not caught up in it."""
         disks = {node: self._disks[node] for node in group.voters if node in self._disks}
         return [
             node

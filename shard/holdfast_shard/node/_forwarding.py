@@ -25,6 +25,7 @@ class Forwarder:
         self._router_addresses = itertools.count(1)
 
     def add_router(self, connection: Connection) -> None:
+        """Let a router send data through this node to the nodes that it cannot reach directly."""
         address = next(self._router_addresses)
         _register(self._routers, address, connection)
         connection.receivers[Msg.TO_NODE] = partial(_forward, connection, address, self._peers, Msg.TO_NODE)

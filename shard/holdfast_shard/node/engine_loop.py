@@ -384,6 +384,7 @@ class EngineLoop:
                     self._set_alarm(service)
 
     def _set_alarm(self, service: GroupService) -> None:
+        """Schedule a visit to an idle group at the time when it next has work, unless an earlier one is scheduled."""
         if service.due_at < self._alarm_times[service.group]:
             self._alarm_times[service.group] = service.due_at
             heapq.heappush(self._alarms, (service.due_at, service.group))

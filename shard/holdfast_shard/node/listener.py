@@ -249,6 +249,7 @@ class Listener:
             )
 
     def _on_relay(self, caller: InboundConnection, kind: int, request_id: int, body: bytes) -> None:
+        """Forward a message from one router to others, or store a router's description of itself."""
         try:
             if kind == Msg.RELAY:
                 self._relay.forward(body)
@@ -329,6 +330,7 @@ class Listener:
         caller.connection.send(Msg.WATCHED, group, request_id, encode(WatchUpdate(False, [], Refusal(code, text))))
 
     def _update_routes(self, group: int, caller: InboundConnection, senders: list[Sender]) -> None:
+        """Remember through which router each client has sent, and its previous one, so that events can reach it."""
         routes, previous_routes, machine = (
             self._routes[group],
             self._previous_routes[group],

@@ -242,6 +242,7 @@ class Node:
         self.engine.wake()
 
     def _send_report(self, report: Report) -> bool:
+        """Send a group's quota usage to the quota balancer, and return whether one was there to receive it."""
         delivered = self.listener.broadcast(Msg.USE, encode(report), CallerRole.BALANCER)
         if self._meta is not None and self._meta.balancer.is_leader:
             self._meta.balancer.report(report)

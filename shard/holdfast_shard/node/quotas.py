@@ -463,6 +463,7 @@ class _GroupUsageTracker:
         return True
 
     def take_usage_change(self, tenant: int, now: float) -> Usage | None:
+        """Return the tenant's usage and recently rejected demand (``wanted``), or None if little has changed."""
         usage = self.machine.take_usage(tenant)
         if usage.wanted != ZERO_AMOUNTS:
             self._demand[tenant] = (now + DEMAND_TTL_S, usage.wanted)

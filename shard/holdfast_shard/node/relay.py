@@ -76,6 +76,7 @@ class Relay:
             self._broadcast_routers()
 
     def _broadcast_routers(self) -> None:
+        """Send the list of connected and departed routers to those new enough to understand it (``is_peer``)."""
         body = encode([*(record for _, record in self._connected.values()), *self._departed.values()])
         for connection, record in self._connected.values():
             if record.is_peer:

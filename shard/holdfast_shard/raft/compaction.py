@@ -316,6 +316,7 @@ class SnapshotTransfer:
         return bool(self._outgoing)
 
     def prepare(self, index: int) -> bool:
+        """Return whether a snapshot includes the entry at `index`. If not, start one as soon as possible."""
         return self._compaction.prepare(index)
 
     def index_sent_to(self, peer: int) -> int:
@@ -448,6 +449,7 @@ class SnapshotTransfer:
         return not host.is_deleting(group) and host.snapshot_turn.claim(group, now)
 
     def covers_tombstone(self, message: SnapshotChunk) -> bool:
+        """Return whether the snapshot is at least as recent as the log of the replica that this node deleted."""
         return self._tombstone.is_covered_by(message.index, message.snapshot_term)
 
     def on_chunk(self, peer: int, message: SnapshotChunk, now: float) -> None:
@@ -540,6 +542,7 @@ class SnapshotTransfer:
             return None
 
     def _refuse(self, peer: int, index: int) -> None:
+        """Count a snapshot that was damaged or could not be loaded, and ask the leader to resend it from byte 0."""
         replica = self._replica
         self.refused += 1
         replica.send(peer, SnapshotProgress(replica.group, replica.term, index, 0, True))

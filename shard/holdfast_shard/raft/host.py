@@ -324,6 +324,7 @@ class MultiRaftHost(ReplicaHost):
             replica.receive(peer, message, now)
 
     def _on_beat(self, peer: int, beat: Beat, now: float) -> None:
+        """Pass a heartbeat to the replica of each group that `peer` leads, and queue the responses."""
         for group, term, commit, sent_index in beat.leads:
             replica = self.replicas.get(group)
             if replica is None:
@@ -582,9 +583,11 @@ class MultiRaftHost(ReplicaHost):
         return link is not None and link.established
 
     def connection(self, peer: int) -> int:
+        """Return the number that identifies the current connection to `peer`."""
         return self._links[peer].local_connection
 
     def bulk_window(self, peer: int) -> BulkWindow:
+        """Return the flow control window for snapshots and other bulk data to `peer`."""
         return self._bulk_windows[peer]
 
     def post(self, peer: int, message: GroupMessage) -> None:

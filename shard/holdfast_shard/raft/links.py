@@ -91,6 +91,7 @@ class PeerLink:
         return True
 
     def is_current(self, bundle: Bundle) -> bool:
+        """Return whether the bundle has both sides' current connection numbers. If not, repeat the handshake."""
         if bundle.echo == self.local_connection and bundle.connection == self._peer_connection:
             return True
         self.needs_handshake = True

@@ -269,6 +269,7 @@ class GroupLog:
         self.last_index = min(self.last_index, from_index - 1)
 
     def restart_at_snapshot(self, index: int, *, kept: bool) -> None:
+        """Start the log after a snapshot at `index`. The later entries remain only if `kept` is true."""
         if index <= self.compacted_index:
             return
         if kept:
@@ -293,6 +294,7 @@ class GroupLog:
             self._shrink_runs(index + 1, self.last_index)
 
     def _shrink_runs(self, first: int, last: int) -> None:
+        """Forget the locations of all entries outside the indices `first` to `last`."""
         for run in self.runs:
             run.shrink_to(first, last)
         self.runs = [run for run in self.runs if run.first <= run.last]

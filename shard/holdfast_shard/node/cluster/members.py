@@ -173,6 +173,7 @@ class Members:
         return encode(self.book.addresses)
 
     def _on_book_changed(self, moved: list[int]) -> None:
+        """Report the nodes whose addresses have changed, and schedule storing and broadcasting the address book."""
         if not self._is_running:
             return
         if self._timer is None:

@@ -139,9 +139,11 @@ class WriteNumbers:
         return received
 
     def is_behind(self, identity: str, number: int) -> bool:
+        """Return whether a node's journal ends before a write that this data directory is known to have synced."""
         return number < self._write_numbers.get(identity, 0)
 
     def _exchange(self) -> None:
+        """Store the known journal positions of all nodes, send them to peers if changed, and restart the timer."""
         self.start()
         self._store()
         body = self._encode(self._write_numbers)

@@ -215,6 +215,7 @@ class Peers:
             self._members.merge(update)
 
     def _on_writes(self, connection: Connection, group: int, request_id: int, body: bytes) -> None:
+        """Merge the journal positions that a peer knows, which expose nodes that run on an outdated data copy."""
         try:
             self._write_numbers.merge(body)
         except HoldfastError as error:

@@ -18,7 +18,7 @@ class FaultWatch:
         self.fault_at = -inf
 
     def observe(self, unresponsive: set[int], leaders: Mapping[int, int], now: float) -> None:
-        """Compare the result of a survey with the previous ones."""
+        """Record a fault if a node has stopped responding or a leader has changed unplanned since the last poll."""
         if unresponsive - self._unresponsive_nodes:
             self.fault_at = now
         self._unresponsive_nodes = unresponsive
@@ -28,4 +28,5 @@ class FaultWatch:
         self._leaders.update(leaders)
 
     def expect(self, transfers: Iterable[Transfer]) -> None:
+        """Remember planned leadership transfers, so that they do not count as faults."""
         self._expected_leaders.update((each.group, each.target) for each in transfers)

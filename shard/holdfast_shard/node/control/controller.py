@@ -153,6 +153,7 @@ class Controller:
             self._schedule_round(0.0)
 
     def _stop(self) -> None:
+        """Stop polling the nodes and moving slots, and forget their reports and the planned leadership transfers."""
         if self._timer is not None and self._mover is not None:
             self._timer.cancel()
             self._mover.close()
@@ -213,6 +214,7 @@ class Controller:
         )
 
     def _start_round(self, *, is_regular: bool) -> None:
+        """Ask all nodes for a status report (SURVEY). Extra rounds do not wait for nodes that were late before."""
         now = self._now()
         if self._is_connecting(now):
             self._set_timer(EXTRA_ROUND_S, partial(self._start_round, is_regular=is_regular))
@@ -247,6 +249,7 @@ class Controller:
         return max(self._round_trips_s.values(), default=0.0)
 
     def _on_report(self, node: int, connection: Connection, _group: int, request_id: int, body: bytes) -> None:
+        """Store a node's status report, and finish the polling round if it was the last one awaited."""
         if self._connections.get(node) is not connection:
             return
         self._reports[node] = self._now(), decode_node_report(body)
@@ -260,6 +263,7 @@ class Controller:
                 self._finish_round()
 
     def _finish_round(self) -> None:
+        """Plan changes of voters, leaders and slots from the nodes' reports, and send the nodes their commands."""
         meta, mover, now = self._meta, self._mover, self._now()
         assert meta is not None
         assert mover is not None
@@ -302,6 +306,7 @@ class Controller:
     def _choose_transfers(
         self, layout: Layout, reports: Mapping[int, NodeReport], changing_groups: Collection[int]
     ) -> Steps:
+        """Plan leadership transfers in a regular polling round. Extra rounds plan none."""
         if not self._is_regular_round:
             return replace(self._leader_steps, transfers=(), history=self._executor.history())
         preferred = nodes_in_zone(layout, layout.leader_zone)
@@ -325,6 +330,7 @@ class Controller:
         )  # fmt: skip
 
     def _schedule_next(self, waiting: tuple[Waiting, ...]) -> None:
+        """Schedule the next poll of the nodes: soon if the pending changes have progressed, else with backoff."""
         if waiting != self._last_waiting:
             self._last_waiting, self._extra_round_s = waiting, EXTRA_ROUND_S
         self._schedule_round(self._extra_round_s if waiting else 2 * ROUND_S)
@@ -342,6 +348,7 @@ def _encode_for(steps: Steps, node: int) -> bytes:
 
 
 def _log_groups(before: Layout, after: Layout) -> None:
+    """Log added groups, newly planned replicas, cancelled plans for replicas, and changed voters."""
     earlier = {each.group: each for each in before.groups}
     for group in after.groups:
         old = earlier.get(group.group, group)

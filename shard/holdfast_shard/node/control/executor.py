@@ -123,9 +123,11 @@ class StepExecutor:
         connection.receivers[Msg.MOVE] = partial(self._on_move, connection)
 
     def _on_survey(self, connection: Connection, _group: int, request_id: int, _body: bytes) -> None:
+        """Respond to the controller's poll with this node's status report."""
         connection.send(Msg.SURVEY, 0, request_id, encode(self.report()))
 
     def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
+        """Carry out the commands that the controller has sent after polling the nodes."""
         self.execute(decode_steps(body))
 
     def _on_move(self, connection: Connection, _group: int, request_id: int, body: bytes) -> None:
@@ -149,6 +151,7 @@ class StepExecutor:
         return machine.move_status(machine.clock_at(replica.elapsed_ms(self._now())))
 
     def report(self) -> NodeReport:
+        """Describe this node to the controller: its replicas, connections, latencies and reachability by routers."""
         now, engine, obstacles = self._now(), self._engine, self._eligibility.obstacles()
         return NodeReport(
             tuple(
@@ -172,7 +175,7 @@ class StepExecutor:
         )
 
     def history(self) -> History:
-        """Return the history as of now."""
+        """Return the seconds since each node was last slow and each group last changed its leader for balance."""
         elapsed_s = self._now() - self._steps_received_at
         return History(
             {node: age_s + elapsed_s for node, age_s in self._history.slow_s.items()},
@@ -180,6 +183,7 @@ class StepExecutor:
         )
 
     def execute(self, steps: Steps) -> None:
+        """Carry out the controller's commands: set learners and voters, cancel old claims, transfer leadership."""
         slow_reason = steps.slow.get(self._node, "")
         if slow_reason and self._node not in self._history.slow_s:
             log.warning("this node is slow", extra={"why": slow_reason})
@@ -239,6 +243,10 @@ class StepExecutor:
 def _replica_report(
     replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool
 ) -> ReplicaReport:
+    """Describe a replica to the controller.
+
+    ``obstacle`` says why it may not lead, and ``may_always_vote`` whether it could still vote after a power loss.
+    """
     return ReplicaReport(
         group=replica.group,
         term=replica.term,
@@ -257,6 +265,7 @@ def _replica_report(
 
 
 def _streaming_followers(replica: Replica) -> tuple[int, ...]:
+    """Return the connected followers whose logs match this leader's, so that they need no probe or snapshot."""
     replication = replica.replication
     return tuple(
         peer

@@ -151,6 +151,10 @@ class _LeaderPlan:
                     self._hand_over(group, source, "slow")
 
     def _hand_over(self, group: int, source: int, reason: Reason) -> None:
+        """Plan a transfer to the eligible follower that leads fewest groups, or record why there is none.
+
+        Followers in the leader zone come first.
+        """
         obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
         targets = [node for node, obstacle in obstacles.items() if not obstacle]
         if targets:

@@ -105,7 +105,7 @@ class SlotMover:
     def on_survey(
         self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus], round_trip_s: float = 0.0
     ) -> list[Waiting]:
-        """Take the result of a survey, and start moving if that is possible. Return why the slots are not as wanted."""
+        """Take the groups' polled status, and start moving if possible. Return why the slots are not as wanted."""
         self._leaders, self._statuses, self._round_trip_s = leaders, dict(statuses), round_trip_s
         if not self._meta.layout.wanted_groups:
             return []

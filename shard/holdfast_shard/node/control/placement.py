@@ -194,6 +194,7 @@ class _Placement:
             self._move(group, dropped, replacement)
 
     def _cost_of_adding(self, group: GroupLayout, node: int) -> tuple[int, ...]:
+        """Return a sort key by which the best node to get a replica of the group comes first."""
         crowding = self._colocated_pairs([*self.wanted_voters[group.group], node])
         return (
             node not in self._up_nodes,
@@ -205,6 +206,7 @@ class _Placement:
         )
 
     def _gain_of_dropping(self, group: GroupLayout, node: int) -> tuple[int, ...]:
+        """Return a sort key by which the best node to lose its replica of the group comes last."""
         is_follower = node != self._leaders.get(group.group)
         is_new = node not in group.wanted_voters
         relief = [-pairs for pairs in self._colocated_pairs(self.wanted_voters[group.group] - {node})]

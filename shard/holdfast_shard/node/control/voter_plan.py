@@ -186,6 +186,7 @@ class MembershipPlan:
         return report is not None and report.may_always_vote
 
     def _choose_learners(self, group: GroupLayout, leader: int) -> None:
+        """Make the group's planned voters learners, as far as they can receive a snapshot now."""
         current_learners = self._replicas[group.group][leader].learners
         learners = []
         for node in group.newcomers:
@@ -202,6 +203,7 @@ class MembershipPlan:
         return is_connected and node not in self._copying_group_by_node and self.has_synced_layout(group, node)
 
     def _explain_newcomer(self, group: GroupLayout, leader: int, node: int) -> Waiting:
+        """Return why a node that should become a voter cannot be promoted yet."""
         if node not in self._reports or node not in self._reports[leader].connected_s:
             return _waiting(group, "node_down", f"should add node {node}, which does not respond")
         if not self.has_synced_layout(group, node):

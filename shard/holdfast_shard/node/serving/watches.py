@@ -138,6 +138,7 @@ class Watches:
     # Changes.
 
     def touched(self, lock: Lock) -> None:
+        """Queue a changed lock for its watchers. If too many are queued, tell all watchers to read again instead."""
         key = (lock.tenant.number, lock.name)
         if key in self._changed or not any(True for _ in self._matching_watches(*key)):
             return
