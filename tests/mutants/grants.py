@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast._client.recipes.base import RecipeSteps
+from holdfast._client.recipes.base import BaseRecipe
 from holdfast._client.sharing import SharedLockObject
 from holdfast.core import finish
 from holdfast.core.finish import Finish
@@ -30,11 +30,11 @@ def _nothing(*_: Any) -> None:
 MUTANTS = (
     Mutant(
         "grant: a helper task gets any grant", Promise.WORK,
-        patch(RecipeSteps, "_find_handle", SharedLockObject._find_handle), (_GRANTS,),
+        patch(BaseRecipe, "_find_handle", SharedLockObject._find_handle), (_GRANTS,),
     ),
     Mutant(
         "grant: its object is used again", Promise.WORK,
-        patch(RecipeSteps, "_handle_for", SharedLockObject._handle_for), (_GRANTS,),
+        patch(BaseRecipe, "_handle_for", SharedLockObject._handle_for), (_GRANTS,),
     ),
     Mutant("grant: any response to done is success", Promise.WORK, patch(Finish, "_error_of", _nothing), (_DONE,)),
     Mutant("grant: the release overtakes the record", Promise.WORK, patch(Finish, "_send", _releases_first), (_DONE,)),

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from datetime import tzinfo
 from typing import Any, TypeVar
 
-from holdfast._client.recipes.claims import ClaimSteps
-from holdfast._client.recipes.lock_set import Contended, LockSetSteps, sorted_names
-from holdfast._client.recipes.once import OnceSteps
+from holdfast._client.recipes.claims import BaseClaim
+from holdfast._client.recipes.lock_set import BaseLockSet, Contended, sorted_names
+from holdfast._client.recipes.once import BaseOnce
 from holdfast._steps.claims import History, choice_of
 from holdfast._steps.windows import windows_of
 from holdfast._transport.base import Transport
@@ -34,9 +34,9 @@ from holdfast.protocol.names import check_name
 from .base_lock import BaseLock, LockTransport
 
 L = TypeVar("L", bound=BaseLock[Any])
-AnyOnce = TypeVar("AnyOnce", bound=OnceSteps)
-AnyClaim = TypeVar("AnyClaim", bound=ClaimSteps)
-AnyLockSet = TypeVar("AnyLockSet", bound=LockSetSteps)
+AnyOnce = TypeVar("AnyOnce", bound=BaseOnce)
+AnyClaim = TypeVar("AnyClaim", bound=BaseClaim)
+AnyLockSet = TypeVar("AnyLockSet", bound=BaseLockSet)
 
 
 def new_lock(

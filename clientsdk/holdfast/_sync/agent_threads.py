@@ -32,7 +32,7 @@ from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.agent_keys import KeyFollower
+from holdfast.core.agent_keys import KeyFileWatcher
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
@@ -118,7 +118,7 @@ class BlockingAgentTransport:
             self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
         )
         if keys.has_file:
-            self.core.pool.key_file = KeyFollower(keys, self.core)
+            self.core.pool.key_file = KeyFileWatcher(keys, self.core)
         self.core.on_connection = self._notify_listeners
         deadlocks.register(self)
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)

@@ -8,11 +8,11 @@ from typing import ParamSpec, TypeVar
 
 from holdfast._client.decorators import locked_function
 from holdfast._client.recipes import election
-from holdfast._client.recipes.base import RecipeSteps
-from holdfast._client.recipes.claims import ClaimSteps
-from holdfast._client.recipes.election import LeadershipSteps
-from holdfast._client.recipes.lock_set import LockSetSteps
-from holdfast._client.recipes.once import OnceSteps
+from holdfast._client.recipes.base import BaseRecipe
+from holdfast._client.recipes.claims import BaseClaim
+from holdfast._client.recipes.election import BaseLeadership
+from holdfast._client.recipes.lock_set import BaseLockSet
+from holdfast._client.recipes.once import BaseOnce
 from holdfast._client.recipes.sigterm import exit_on_sigterm
 from holdfast._steps.election import Leader
 from holdfast._sync.process import ProcessClient
@@ -25,14 +25,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Recipe(RecipeSteps, Lock):
+class _Recipe(BaseRecipe, Lock):
     """The base class of the recipes for threads. They always use a router, through the agent's tunnel if there is
     one."""
 
     _transport: BlockingTransport
 
 
-class Once(OnceSteps, _Recipe):
+class Once(BaseOnce, _Recipe):
     """A guard that starts a job at most once in each time window. Create it with :meth:`holdfast.sync.Client.once`.
 
     Acquiring or entering it raises ``NotDue`` unless the caller is the one to run the job. It has the properties and
@@ -68,7 +68,7 @@ class Once(OnceSteps, _Recipe):
         return locked_function(self, work)
 
 
-class Claim(ClaimSteps, _Recipe):
+class Claim(BaseClaim, _Recipe):
     """A lock on any one of several names. Create it with :meth:`holdfast.sync.Client.claim_any`.
 
     Each ``acquire()`` or ``with`` returns a new claim, which holds the lock on :attr:`name`. It has the properties and
@@ -93,7 +93,7 @@ class Claim(ClaimSteps, _Recipe):
         self._run_release(partial(Claim._done, wait=wait))
 
 
-class LockSet(LockSetSteps, _Recipe):
+class LockSet(BaseLockSet, _Recipe):
     """A lock on several names at once. Create it with :meth:`holdfast.sync.Client.lock_all`.
 
     The set is held while all its locks are held, and is lost as soon as one of them is lost. It has the properties and
@@ -101,7 +101,7 @@ class LockSet(LockSetSteps, _Recipe):
     """
 
 
-class Leadership(LeadershipSteps, _Recipe):
+class Leadership(BaseLeadership, _Recipe):
     """A candidacy in an election, which is the leadership while it is held.
 
     Create it with :meth:`holdfast.sync.Election.campaign`. It has the properties and methods of a :class:`Lock`, and

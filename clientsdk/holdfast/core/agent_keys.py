@@ -18,7 +18,7 @@ REJECTED_POLL_MS: Final = 2000.0
 """The pause after the agent has rejected a new key."""
 
 
-class KeyFollower:
+class KeyFileWatcher:
     """The :class:`holdfast.core.agent_pool.KeyFile` of one client."""
 
     def __init__(self, keys: KeySource, core: AgentCore) -> None:

@@ -20,7 +20,7 @@ from holdfast.errors import AlreadyHeld, LockLost, NotHeld
 from holdfast.protocol.frames import Options, Reason
 
 
-class RecipeSteps(BaseLock[Any], Recipe):
+class BaseRecipe(BaseLock[Any], Recipe):
     """The logic that all recipes share, for both asyncio and threads.
 
     Each grant of a recipe stands for different work: another claimed name, time window or leadership term. So every
@@ -239,7 +239,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
         self._hold = hold
 
 
-class RecipeLock(RecipeSteps, Lock):
+class RecipeLock(BaseRecipe, Lock):
     """The base class of the recipes for asyncio."""
 
     def _share_with_child_tasks(self, handle: Self) -> None:

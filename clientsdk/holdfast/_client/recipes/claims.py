@@ -14,7 +14,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Options, Reason
 
-from .base import RecipeLock, RecipeSteps
+from .base import BaseRecipe, RecipeLock
 
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0
@@ -49,7 +49,7 @@ class _NoListener:
         """Ignore the loss, because no work runs under this hold any more."""
 
 
-class ClaimSteps(Claiming, RecipeSteps):
+class BaseClaim(Claiming, BaseRecipe):
     """The logic of a claim, for both asyncio and threads."""
 
     def __init__(
@@ -127,7 +127,7 @@ class ClaimSteps(Claiming, RecipeSteps):
         self._note_release()
 
 
-class Claim(ClaimSteps, RecipeLock):
+class Claim(BaseClaim, RecipeLock):
     """A lock on any one of several names. Create it with :meth:`holdfast.Client.claim_any`.
 
     Each ``acquire()`` or ``async with`` returns a new claim, which holds the lock on :attr:`name`. It has the

@@ -18,7 +18,7 @@ from holdfast._util.arguments import Seconds, max_duration_ms_of, metadata_of, w
 from holdfast.errors import LockLost, NotHeld
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
 
-from .base import RecipeLock, RecipeSteps
+from .base import BaseRecipe, RecipeLock
 from .resigning import LateResignation, must_delay_resignation, note_leader, wait_for_threads
 from .sigterm import exit_on_sigterm
 
@@ -29,7 +29,7 @@ Terms = dict["Leadership", Signal[bool]]
 """The leaderships of a client that are inside an ``async with`` block, each with a signal that is set when it ends."""
 
 
-class LeadershipSteps(Campaigning, RecipeSteps):
+class BaseLeadership(Campaigning, BaseRecipe):
     """The logic of a campaign and of the term that follows it, for both asyncio and threads."""
 
     def __init__(
@@ -83,10 +83,10 @@ class LeadershipSteps(Campaigning, RecipeSteps):
             raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.reason_text)
 
 
-AnyLeadership = TypeVar("AnyLeadership", bound=LeadershipSteps)
+AnyLeadership = TypeVar("AnyLeadership", bound=BaseLeadership)
 
 
-class Leadership(LeadershipSteps, RecipeLock):
+class Leadership(BaseLeadership, RecipeLock):
     """A candidacy in an election, which is the leadership while it is held.
 
     Create it with :meth:`holdfast.Election.campaign`. It has the properties and methods of a :class:`Lock`, and its

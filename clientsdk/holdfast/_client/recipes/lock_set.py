@@ -37,7 +37,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
 
-from .base import RecipeLock, RecipeSteps
+from .base import BaseRecipe, RecipeLock
 
 LOCK_SET_NAMES_MAX: Final = 1024
 TRIES_AFTER_WAIT: Final = 8
@@ -63,7 +63,7 @@ def sorted_names(names: Iterable[str]) -> list[str]:
     return ordered
 
 
-class LockSetSteps(RecipeSteps):
+class BaseLockSet(BaseRecipe):
     """The logic of a lock set, for both asyncio and threads.
 
     The base class knows only one of the set's holds, ``_hold``. After a loss, that is the lost hold. Otherwise it is an
@@ -313,7 +313,7 @@ class LockSetSteps(RecipeSteps):
         super().cancel_or_release()
 
 
-class LockSet(LockSetSteps, RecipeLock):
+class LockSet(BaseLockSet, RecipeLock):
     """A lock on several names at once. Create it with :meth:`holdfast.Client.lock_all`.
 
     The set is held while all its locks are held, and is lost as soon as one of them is lost. It has the properties and

@@ -19,7 +19,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Options
 
-from .base import RecipeLock, RecipeSteps
+from .base import BaseRecipe, RecipeLock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -27,7 +27,7 @@ T = TypeVar("T")
 RECORD_PAUSE_S: Final = 0.2
 
 
-class OnceSteps(JobStart, RecipeSteps):
+class BaseOnce(JobStart, BaseRecipe):
     """The logic of a ``once`` job, for both asyncio and threads."""
 
     def __init__(
@@ -118,7 +118,7 @@ class OnceSteps(JobStart, RecipeSteps):
         self._succeeded = error is None
 
 
-class Once(OnceSteps, RecipeLock):
+class Once(BaseOnce, RecipeLock):
     """A guard that starts a job at most once in each time window. Create it with :meth:`holdfast.Client.once`.
 
     Acquiring or entering it raises ``NotDue`` unless the caller is the one to run the job. It has the properties and

@@ -21,7 +21,7 @@ from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import REFRESH_AFTER_FRACTION, AgentHold
-from holdfast.core.agent_keys import KeyFollower
+from holdfast.core.agent_keys import KeyFileWatcher
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.core.grant import HELD, Listener
@@ -127,7 +127,7 @@ class AsyncAgentTransport:
             self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
         )
         if keys.has_file:
-            self.core.pool.key_file = KeyFollower(keys, self.core)
+            self.core.pool.key_file = KeyFileWatcher(keys, self.core)
         self.core.is_timer_passive = False
 
     # The interface for locks and the client.
