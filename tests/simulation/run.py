@@ -257,7 +257,9 @@ class Run:
             "holdfast_router.operations.local_transport.SystemRandom",
             return_value=self.world.stream("routers' own draws"),
         )
-        metrics = mock.patch("holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent": ()})
+        metrics = mock.patch(
+            "holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent_lags_s": ()}
+        )
         patches = contextlib.ExitStack()
         patches.enter_context(mock.patch.object(Exchange, "is_peer_closed", property(is_cut)))
         patches.enter_context(mock.patch.object(Acceptor, "listen", listen))
