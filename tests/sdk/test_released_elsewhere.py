@@ -234,7 +234,8 @@ async def test_failed_end_session_or_force_release_completes_when_group_recovers
     async with holdfast.connect(service.url, KEY, timeout=0.2) as client:
         session = client.session(ttl=3600)
         locks = [await session.lock(name_in(group)).acquire() for group in (1, 2)]
-        silent = Refusal(Code.UNAVAILABLE, "no quorum")
+        # A retry that is still in flight at the timeout would make the outcome unknown.
+        silent = Refusal(Code.UNAVAILABLE, "no quorum", retry_after_ms=300)
         service.refuse = lambda group, kinds: silent if group == 1 else None
         with pytest.raises(Unavailable) as raised:
             if what == "session":
