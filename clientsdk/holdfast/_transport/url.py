@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-from holdfast._transport.api_keys import FileKey, follow_file, key_of_file  # noqa: F401 - released import path
+from holdfast._transport.api_keys import FileKey, follow_file
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument

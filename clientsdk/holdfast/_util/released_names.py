@@ -419,7 +419,7 @@ RENAMED_IN_MODULE: Final = {
         "_MainThread.counted": "thread_count",
         "as_any_thread": "signals_unblocked",
     },
-    "holdfast._transport.url": {"Address.ways": "endpoints"},
+    "holdfast._transport.url": {"Address.ways": "endpoints", "key_of_file": "holdfast._transport.api_keys.key_of_file"},
     "holdfast._util.arguments": {"whole_of": "integer_of"},
     "holdfast._util.blocks": {"watched": "detect_skipped_exit"},
     "holdfast._util.process_id": {"this_process": "current_fork_marker"},
