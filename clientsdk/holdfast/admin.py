@@ -53,7 +53,15 @@ from .protocol.admin.requests import (
     TenantUsage,
     WaiterDetail,
 )
-from .protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
+from .protocol.changes import (
+    CreatePool,
+    DeleteTenant,
+    RemoveNode,
+    ResumeTenant,
+    RevokeJoinToken,
+    RevokeKey,
+    SuspendTenant,
+)
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from .protocol.limits import JOIN_TTL_MS_DEFAULT
@@ -121,7 +129,14 @@ class Admin(AdminTransport):
     # Tenants.
 
     async def create_tenant(
-        self, tenant: str, *, display: str = "", plan: str = DEFAULT_PLAN, weight: int | None = None, **quotas: int
+        self,
+        tenant: str,
+        *,
+        display: str = "",
+        plan: str = DEFAULT_PLAN,
+        weight: int | None = None,
+        pool: str | None = None,
+        **quotas: int,
     ) -> TenantMade:
         """Create a tenant and its first API key. This requires the operator's key.
 
@@ -131,6 +146,8 @@ class Admin(AdminTransport):
             plan: The plan that provides the default weight and quotas: ``free``, ``standard`` or ``unlimited``.
             weight: The tenant's share of a busy shard group relative to other tenants, from 1 to 1,000. The default
                 comes from the plan.
+            pool: The pool whose shard groups store the tenant's locks, for life. The default is the pool for new
+                tenants.
             **quotas: The quotas that differ from the plan, such as ``rate=500``. The names are ``rate``, ``burst``,
                 ``in_flight``, ``held``, ``sessions``, ``waiters``, ``waiters_per_lock``, ``ttl_ms`` and
                 ``metadata_bytes``.
@@ -141,7 +158,7 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If a tenant with this id already exists.
         """
-        return await self._request(requests.CreateTenant(tenant, display, plan, weight, quotas), TenantMade)
+        return await self._request(requests.CreateTenant(tenant, display, plan, weight, quotas, pool), TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
         """Iterate over all tenants in the order of their ids. A tenant's key lists only its own tenant.
@@ -593,6 +610,8 @@ class Admin(AdminTransport):
         leader_zone: str | None = None,
         pause: Seconds | None = None,
         end_old_claims: bool | None = None,
+        pool: str | None = None,
+        new_tenant_pool: str | None = None,
     ) -> ClusterInfo:
         """Change the wanted shape of the cluster. This requires the operator's key.
 
@@ -607,6 +626,8 @@ class Admin(AdminTransport):
             pause: The longest time for which a move postpones the acquires in its slots, up to 4 seconds.
             end_old_claims: Whether slots move although clients of release 0.4.0 have made claims. Their waiting claims
                 then raise ``Rejected``. A call with ``groups`` turns this off unless it is passed.
+            pool: The pool to which ``groups`` and ``leader_zone`` apply, instead of the pool ``default``.
+            new_tenant_pool: The pool for new tenants that are created without one.
 
         Returns:
             The cluster right after the change was recorded.
@@ -616,8 +637,12 @@ class Admin(AdminTransport):
         """
         pause_ms = None if pause is None else pause_ms_of(pause)
         return await self._request_if_supported(
-            SetCluster(replicas, leader_zone, groups, pause_ms, end_old_claims), ClusterInfo
+            SetCluster(replicas, leader_zone, groups, pause_ms, end_old_claims, pool, new_tenant_pool), ClusterInfo
         )
+
+    async def create_pool(self, name: str, *, groups: int, zone: str = "") -> ClusterInfo:
+        """Add a pool of shard groups. This requires the operator's key."""
+        return await self._request_if_supported(CreatePool(name, groups, zone), ClusterInfo)
 
     async def remove_node(self, node: int, *, cancel: bool = False) -> ClusterInfo:
         """Move all replicas off a node, and remove it from the cluster for good. This requires the operator's key.

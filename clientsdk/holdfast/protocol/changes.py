@@ -30,6 +30,11 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
     """The tenant's first API key."""
 
 
+class CreateTenantInPool(CreateTenant, frozen=True, tag="tenant.create:pool", kw_only=True):
+    pool: str
+    """The name of the tenant's pool. :class:`CreateTenant` uses the pool for new tenants."""
+
+
 class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=True):
     """A change to a tenant. Fields that are None, and quotas that are not listed, keep their values."""
 
@@ -128,6 +133,21 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     """Whether slots move although clients of release 0.4.0 have made claims. With ``groups``, None means False."""
 
 
+class SetClusterWithPools(SetCluster, frozen=True, tag="cluster.set:pool"):
+    pool: str | None = None
+    """The name of the pool to which ``groups`` and ``leader_zone`` apply, or None for the default pool."""
+    new_tenant_pool: str | None = None
+    """The name of the pool for new tenants that name none."""
+
+
+class CreatePool(Struct, frozen=True, tag="pool.create", forbid_unknown_fields=True):
+    """A change that adds a pool. The controller then founds its groups."""
+
+    name: str
+    groups: int
+    leader_zone: str = ""
+
+
 class RemoveNode(Struct, frozen=True, tag="node.remove", forbid_unknown_fields=True):
     """Move all replicas off a node and then forget it, or with ``cancel``, keep a node that is still leaving.
 
@@ -156,9 +176,12 @@ TenancyAction = (
 )
 ClusterAction = SetCluster | RemoveNode | CreateJoinToken | RevokeJoinToken
 """The changes to the layout of the cluster and to its join tokens. They require level 5 and the operator's key."""
-Action = TenancyAction | ClusterAction
+Action = TenancyAction | ClusterAction | CreatePool
 ExpiryAction = CreateExpiringKey | RotateKeyWithExpiry
 """The variants of two actions that require level 6. The audit log shows their tags up to the colon."""
+PoolAction = CreatePool | CreateTenantInPool | SetClusterWithPools
+"""The actions that name a pool. They require level 6."""
+LayoutAction = ClusterAction | CreatePool
 
 
 class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -169,7 +192,7 @@ class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     address: str
     when_ms: int
     """The router's Unix time. It dates audit records, tenants and keys, and decides which keys have expired."""
-    action: Action | ExpiryAction
+    action: Action | ExpiryAction | PoolAction
     expected: int = 0
     """The tenant version that the caller expects, or 0 to skip the check."""
 
@@ -183,7 +206,7 @@ class _TenancyChange(Change, frozen=True):
 class _ChangeWithoutExpiry(Change, frozen=True):
     """A change at level 5."""
 
-    action: Action
+    action: TenancyAction | ClusterAction
 
 
 class Changed(Struct, array_like=True, frozen=True):

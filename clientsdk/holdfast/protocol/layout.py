@@ -1,4 +1,4 @@
-"""The layout of a cluster: its nodes, the replicas of each group, and what the operator wants (level 5 and later).
+"""The layout of a cluster: its nodes, pools and replicas, and what the operator wants (level 5 and later).
 
 The meta group stores the layout, and nodes pass it on to each other and to routers. It contains no secret.
 """
@@ -14,7 +14,8 @@ from .admin.cluster import JoinTokenInfo, Waiting
 from .errors import InvalidArgument
 from .frames import decoder
 from .limits import MOVE_PAUSE_MS_DEFAULT, SLOTS
-from .messages import GroupRecord, NodeRecord
+from .messages import META_GROUP, GroupRecord, NodeRecord
+from .tenants import DEFAULT_POOL, DEFAULT_POOL_NAME
 
 REPLICA_COUNTS: Final = (1, 3, 5)
 """The numbers of replicas that a group may have. An even number adds cost but no safety."""
@@ -34,7 +35,7 @@ class NodeLayout(Struct, frozen=True):
 
 
 class Origin(Struct, frozen=True):
-    """The genesis of a group that was added to a running cluster. It has no slots."""
+    """The genesis of a group that was added to a running cluster. ``Layout.first_slots`` has its slots."""
 
     founders: dict[Number, str]
     """The first voters, each with the identity that its disk had."""
@@ -75,6 +76,37 @@ class GroupLayout(Struct, frozen=True):
         return node in self.voters or node in self.newcomers or node in self.withdrawing
 
 
+class PoolLayout(Struct, frozen=True):
+    """A set of lock groups that share all slots for the tenants of the pool (level 6 and later)."""
+
+    number: Number
+    name: str
+    groups: tuple[Number, ...]
+    """The groups in ascending order. New groups are appended, and none is ever removed."""
+    wanted_groups: Number
+    """The number of groups that should share the slots, or 0 if the slots stay as the cluster was formed."""
+    leader_zone: str = ""
+    """The zone or region in which the pool's leaders should be, or an empty string."""
+    first_positions: bytes = b""
+    """For each slot, the position in ``groups`` of its first owner. It is set with the first group of an added pool and
+    never changes, so that a late founder writes the same first snapshot as the others."""
+
+    @property
+    def size(self) -> int:
+        """The number of groups that should have slots."""
+        return self.wanted_groups or len(self.groups)
+
+    @property
+    def drained_groups(self) -> tuple[int, ...]:
+        """The groups that should have no slots."""
+        return self.groups[self.size :]
+
+    @property
+    def is_founded(self) -> bool:
+        """Whether all first groups have been added, so that each slot has an owner."""
+        return self.number == DEFAULT_POOL or len(self.groups) > max(self.first_positions, default=SLOTS)
+
+
 class Layout(Struct, frozen=True):
     version: Number
     """The version of the meta record in which the layout last changed, or 0 for the genesis."""
@@ -86,29 +118,66 @@ class Layout(Struct, frozen=True):
     last_node: Number = 0
     """The highest number that a node has ever had. No number is given twice."""
     leader_zone: str = ""
-    """The zone or region in which leaders should be, or an empty string."""
+    """The zone or region in which the leaders of the default pool and the meta group should be, or an empty string."""
     wanted_groups: Number = 0
-    """The number of lock groups that should share the slots, or 0 if the slots stay as the cluster was formed."""
+    """The default pool's ``PoolLayout.wanted_groups``."""
     pause_ms: Number = MOVE_PAUSE_MS_DEFAULT
     """The longest time for which a move refuses acquires in its slots."""
     end_old_claims: bool = False
     """Whether slots move although clients of release 0.4.0 have made claims."""
+    added_pools: tuple[PoolLayout, ...] = ()
+    """The pools other than the default pool, in order of number."""
+    new_tenant_pool: Number = DEFAULT_POOL
+    """The number of the pool for new tenants that name none."""
+
+    @property
+    def pools(self) -> tuple[PoolLayout, ...]:
+        """All pools, each at the index of its number. Each access builds the default pool."""
+        others = {META_GROUP, *(group for pool in self.added_pools for group in pool.groups)}
+        groups = tuple(each.group for each in self.groups if each.group not in others)
+        default = PoolLayout(DEFAULT_POOL, DEFAULT_POOL_NAME, groups, self.wanted_groups, self.leader_zone)
+        return default, *self.added_pools
+
+    def pool_by_name(self, name: str) -> PoolLayout | None:
+        return next((each for each in self.pools if each.name == name), None)
+
+    def pools_by_group(self) -> dict[int, PoolLayout]:
+        """Return the pool of each lock group."""
+        return {group: pool for pool in self.pools for group in pool.groups}
+
+    def missing_groups(self) -> dict[int, PoolLayout]:
+        """Return the groups that have yet to be added, in that order, each with its pool. New pools come first."""
+        pools = sorted(self.pools, key=lambda pool: pool.is_founded)
+        return dict(enumerate((pool for pool in pools for _ in range(pool.size - len(pool.groups))), len(self.groups)))
+
+    def planned_groups(self, pool: PoolLayout) -> list[int]:
+        """Return the groups that should share a pool's slots, including those that have yet to be added."""
+        missing = self.missing_groups().items() if pool.size > len(pool.groups) else ()
+        return [*pool.groups[: pool.size], *(group for group, each in missing if each.number == pool.number)]
+
+    def first_slots(self, group: int) -> tuple[int, ...]:
+        """Return the slots with which an added group begins. Only the first groups of a pool have any."""
+        pool = self.pools_by_group()[group]
+        position = pool.groups.index(group)
+        return tuple(slot for slot, owner in enumerate(pool.first_positions) if owner == position)
 
     @property
     def lock_groups(self) -> int:
-        """The number of lock groups that should have slots. Groups with higher numbers are drained."""
-        return self.wanted_groups or len(self.groups) - 1
+        """The number of groups of the default pool that should have slots."""
+        return self.pools[DEFAULT_POOL].size
 
-    def wanted_slots(self, slots: Mapping[int, int]) -> dict[int, int]:
-        """Return how many slots each lock group should have, given how many it has.
+    def wanted_slots(self, slots: Mapping[int, int], pool: PoolLayout | None = None) -> dict[int, int]:
+        """Return how many slots each group of ``pool`` or of all pools should have, given how many it has.
 
         The remainder of the division goes to the groups that have most, so that no slot moves needlessly.
         """
-        if not self.wanted_groups:
-            return {each.group: slots.get(each.group, 0) for each in self.groups[1:]}
-        share, extra = divmod(SLOTS, self.wanted_groups)
-        ranked = sorted(range(1, self.wanted_groups + 1), key=lambda group: -min(slots.get(group, 0), share + 1))
-        drained = {each.group: 0 for each in self.groups[self.wanted_groups + 1 :]}
+        if pool is None:
+            return {group: count for each in self.pools for group, count in self.wanted_slots(slots, each).items()}
+        if not pool.wanted_groups:
+            return {group: slots.get(group, 0) for group in pool.groups}
+        share, extra = divmod(SLOTS, pool.wanted_groups)
+        ranked = sorted(self.planned_groups(pool), key=lambda group: -min(slots.get(group, 0), share + 1))
+        drained = dict.fromkeys(pool.drained_groups, 0)
         return {group: share + (rank < extra) for rank, group in enumerate(ranked)} | drained
 
     @property

@@ -273,6 +273,12 @@ TRACES_PER_SECOND: Final = 10
 TRACE_BURST_S: Final = 10.0
 """The size of a burst of traces, in seconds' worth of the trace rate."""
 
+GROUP_POOLS_MAX: Final = 64
+"""The most pools, including the default pool. Each has a slot table of 8 KiB in the meta record."""
+POOL_NAME_CHARS_MAX: Final = 63
+POOL_FIRST_GROUPS_MAX: Final = 256
+"""The most groups with which a pool is created. More can be added afterwards."""
+
 NODES_MAX: Final = 1000
 """The number of nodes up to which new ones may join. A node that replaces another may always join."""
 JOIN_TOKENS_MAX: Final = 100

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_from_code
 from holdfast.protocol.frames import LockView, decoder, encode
 from holdfast.protocol.redact import redacted_repr, without_secrets
-from holdfast.protocol.tenants import Tenant
+from holdfast.protocol.tenants import DEFAULT_POOL, DEFAULT_POOL_NAME, Tenant
 
 Struct = msgspec.Struct
 
@@ -265,6 +266,25 @@ class GroupRecord(Struct, array_like=True, frozen=True):
     members: tuple[int, ...]
 
 
+class PoolRecord(Struct, array_like=True, frozen=True):
+    """A set of lock groups with its own slot table."""
+
+    number: int
+    name: str
+    groups: tuple[int, ...]
+    """The groups in ascending order, including drained ones. New groups are appended, and none is ever removed."""
+    table: SlotTable
+    """The slot table, which is ``NO_TABLE`` until all first groups of the pool have been added."""
+
+
+NO_TABLE: Final = SlotTable(0, b"")
+
+
+def slot_counts(pools: Iterable[PoolRecord]) -> dict[int, int]:
+    """Return the number of slots of each group that has any."""
+    return {group: count for pool in pools for group, count in Counter(slot_owners(pool.table)).items()}
+
+
 class MetaRecord(Struct, array_like=True, frozen=True):
     """The cluster state that the meta group stores and routers watch. ``version`` only increases."""
 
@@ -273,9 +293,19 @@ class MetaRecord(Struct, array_like=True, frozen=True):
     nodes: tuple[NodeRecord, ...]
     groups: tuple[GroupRecord, ...]
     table: SlotTable
+    """The slot table of the default pool."""
     tenants: tuple[Tenant, ...]
     key_expiries: dict[str, KeyExpiry] = msgspec.field(default_factory=dict)
     """The expiries of the tenants' keys, by key id."""
+    added_pools: tuple[PoolRecord, ...] = ()
+    """The pools other than the default pool, in order of number."""
+
+    @property
+    def pools(self) -> tuple[PoolRecord, ...]:
+        """All pools, each at the index of its number. Each access builds the default pool's record."""
+        others = {META_GROUP, *(group for pool in self.added_pools for group in pool.groups)}
+        groups = tuple(sorted(each.group for each in self.groups if each.group not in others))
+        return PoolRecord(DEFAULT_POOL, DEFAULT_POOL_NAME, groups, self.table), *self.added_pools
 
 
 class MetaDelta(Struct, array_like=True, frozen=True):
@@ -294,6 +324,8 @@ class MetaDelta(Struct, array_like=True, frozen=True):
     changes, which routers of earlier releases ignore."""
     key_expiries: dict[str, KeyExpiry] = msgspec.field(default_factory=dict)
     """The expiries of all keys of the changed tenants, by key id."""
+    added_pools: tuple[PoolRecord, ...] = ()
+    """The new and changed items of ``MetaRecord.added_pools``."""
 
 
 class MetaHeartbeat(Struct, array_like=True, frozen=True):
@@ -309,7 +341,7 @@ class MetaHeartbeat(Struct, array_like=True, frozen=True):
 
 
 def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
-    """Return the changes to tenants, nodes, groups and the slot table between two states of the meta group."""
+    """Return the changes to tenants, nodes, groups and slot tables between two states of the meta group."""
     before = {tenant.number: tenant.version for tenant in old.tenants}
     after = {tenant.number for tenant in new.tenants}
     changed = tuple(tenant for tenant in new.tenants if before.get(tenant.number) != tenant.version)
@@ -323,6 +355,7 @@ def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
         new.groups if new.groups != old.groups else None,
         new.table if new.table != old.table else None,
         key_expiries={key.id: expiries[key.id] for tenant in changed for key in tenant.keys if key.id in expiries},
+        added_pools=tuple(pool for pool in new.added_pools if pool not in old.added_pools),
     )
 
 

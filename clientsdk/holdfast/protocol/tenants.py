@@ -10,6 +10,9 @@ from msgspec import Struct
 OPERATOR: Final = 0
 """The number of the operator's tenant. Its keys manage all tenants and can read everything, but cannot acquire
 locks."""
+DEFAULT_POOL: Final = 0
+"""The number of the pool with which a cluster is formed."""
+DEFAULT_POOL_NAME: Final = "default"
 
 
 class TenantState(enum.StrEnum):
@@ -133,6 +136,8 @@ class Tenant(Struct, array_like=True, frozen=True):
     version: int
     """The number of changes made to the tenant. At level 1, it is instead the meta record's version at the last
     change."""
+    pool: int = DEFAULT_POOL
+    """The number of the pool whose groups have the tenant's locks. It never changes."""
 
 
 class Principal(Struct, frozen=True):

@@ -50,7 +50,7 @@ class ClusterAdmin:
         if isinstance(request, CreateJoinToken):
             return await self._create_token(request.ttl_ms, apply)
         action = _validated_change(request) if isinstance(request, SetCluster) else request
-        if isinstance(request, SetCluster) and request.leader_zone:
+        if isinstance(request, SetCluster | changes.CreatePool) and request.leader_zone:
             await self._shape().await_zone(request.leader_zone)
         result = await apply(action)
         state = await self._shape().after_change(result.version)
@@ -87,4 +87,6 @@ def _validated_change(request: SetCluster) -> changes.SetCluster:
     if request.replicas is not None:
         check_replica_count(request.replicas)
     check_zone(request.leader_zone or "", "leader_zone")
-    return changes.SetCluster(**asdict(request))
+    fields = {name: value for name, value in asdict(request).items() if value is not None}
+    names_pool = request.pool is not None or request.new_tenant_pool is not None
+    return changes.SetClusterWithPools(**fields) if names_pool else changes.SetCluster(**fields)

@@ -147,6 +147,8 @@ class Administration:
         action = changes.CreateTenant(
             request.id, request.display or request.id, request.plan, weight, _plan_quotas(plan, request.quotas), key
         )
+        if request.pool is not None:
+            action = changes.CreateTenantInPool(**msgspec.structs.asdict(action), pool=request.pool)
         result = await self._apply_with_new_key(action, call, key)
         return admin.TenantMade(self._info_of(self._tenant_by_number(result.tenant)), key_string)
 

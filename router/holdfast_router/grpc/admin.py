@@ -168,7 +168,7 @@ class AdminService:
 
     async def update_cluster(self, caller: Caller, message: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
         request = SetCluster(
-            **{name: getattr(message, name) for name in SetCluster.__struct_fields__ if message.HasField(name)}
+            **{name: getattr(message, name) for name in SetCluster.__struct_fields__[:5] if message.HasField(name)}
         )
         changed = await self._apply_change(caller, message.request_id, request)
         return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))

@@ -22,6 +22,7 @@ from holdfast.protocol.changes import (
     Changed,
     ExpiryAction,
     Note,
+    PoolAction,
 )
 from holdfast.protocol.errors import (
     BadMessage,
@@ -129,11 +130,12 @@ class MetadataClient:
     def _check_level(self, action: Action) -> None:
         """Reject an action that the meta group's level lacks, or whose labels replicas might validate differently."""
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
-        if isinstance(action, ExpiryAction):
+        if isinstance(action, ExpiryAction | PoolAction):
             if level is None:
                 raise Unavailable("the meta group has no leader: try again")
             if level < DISTRIBUTED_LEVEL:
-                raise Conflict(f"keys can expire or overlap from level {DISTRIBUTED_LEVEL} on: run 'holdfast upgrade'")
+                feature = "pools can be used" if isinstance(action, PoolAction) else "keys can expire or overlap"
+                raise Conflict(f"{feature} from level {DISTRIBUTED_LEVEL} on: run 'holdfast upgrade'")
         if level is not None and level >= HARDENED_LEVEL:
             return
         try:

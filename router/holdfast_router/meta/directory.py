@@ -1,4 +1,4 @@
-"""The router's copy of the meta group's state: tenants, API keys, nodes, groups and the slot table.
+"""The router's copy of the meta group's state: tenants, API keys, nodes, groups and pools.
 
 Only messages from the meta group's leader keep the copy *fresh*. After ``silence_s`` without a message, the router may
 have missed the revocation of a key. It then accepts no new work, but still serves the operations that holders need.
@@ -30,10 +30,10 @@ from holdfast.protocol.errors import (
     Unavailable,
 )
 from holdfast.protocol.limits import FAILED_LOGINS_BURST, KEYS_MAX, META_SILENCE_S
-from holdfast.protocol.messages import NO_NEW_WORK, MetaDelta, MetaHeartbeat, MetaRecord
+from holdfast.protocol.messages import NO_NEW_WORK, MetaDelta, MetaHeartbeat, MetaRecord, PoolRecord
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
-from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
 from holdfast.servers.connections import FailedLogins
 
 from ..admission.meters import Meters
@@ -79,6 +79,8 @@ class Directory:
         """The time until which a replica of the meta group counts as connected, so that new keys would arrive."""
         self.record: MetaRecord | None = None
         """The meta group's latest state, without the tenants."""
+        self.pools: tuple[PoolRecord, ...] = ()
+        """The groups and the slot table of each pool, at the index of its number."""
         self.routers = 1
         """The number of live routers, including this one, as counted by the meta group's leader."""
         self.tenants: dict[int, Tenant] = {}
@@ -117,8 +119,10 @@ class Directory:
             self._confirm(delta.version)
         if self.record is None or not delta.base <= self.record.version < delta.version:
             return False
-        update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
+        update: dict[str, object] = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
         fields = {name: value for name, value in update.items() if value is not None}
+        pools = {pool.number: pool for pool in (*self.record.added_pools, *delta.added_pools)}
+        fields["added_pools"] = tuple(pools.values())
         self._store(
             replace(self.record, version=delta.version, **fields), delta.changed, delta.deleted, delta.key_expiries
         )
@@ -147,7 +151,7 @@ class Directory:
         expiries: Mapping[str, KeyExpiry],
     ) -> None:
         """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
-        self.record = record
+        self.record, self.pools = record, record.pools
         old_keys: list[tuple[Tenant, ApiKey]] = []
         for number in (*deleted, *(tenant.number for tenant in changed)):
             old_tenant = self.tenants.pop(number, None)
@@ -344,7 +348,13 @@ class Directory:
         if self.record is None:
             raise InvalidArgument("this router has not received the slot table yet: try again")
         slot = slot_of(tenant, name)
-        return int.from_bytes(self.record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
+        return int.from_bytes(self.pool_of(tenant).table.groups[2 * slot : 2 * slot + 2], "little"), slot
+
+    def pool_of(self, tenant: int) -> PoolRecord:
+        """Return a tenant's pool. A deleted tenant gets the default pool, whose groups refuse any other pool's
+        tenant."""
+        entry = self.tenants.get(tenant)
+        return self.pools[DEFAULT_POOL if entry is None else entry.pool]
 
     def _require_record(self) -> None:
         """Raise ``Unavailable`` if this router has not received the cluster metadata yet."""

@@ -16,7 +16,7 @@ import msgspec
 from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED_LEVEL, OLDEST
-from holdfast.protocol.messages import META_GROUP, MetaRecord, slot_owners
+from holdfast.protocol.messages import META_GROUP, MetaRecord, slot_counts
 from holdfast.protocol.status import ClusterStatus
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 
@@ -113,7 +113,7 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaR
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
     settled, warnings = level < HARDENED_LEVEL and not waiting, tuple(zone_warnings(layout))
-    slots = Counter(slot_owners(record.table))
+    slots = slot_counts(record.pools)
     return ControllerView(
         layout=layout,
         record_version=record.version,

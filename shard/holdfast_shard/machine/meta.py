@@ -1,6 +1,6 @@
 """The state machine of the meta group.
 
-It stores the cluster record that routers watch (group members, the slot table, tenants and API keys), the layout of the
+It stores the cluster record that routers watch (group members, slot tables, tenants and API keys), the layout of the
 cluster, the quota share of each group, and the usage of each key.
 """
 
@@ -49,8 +49,8 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, REVOKING_LEVEL
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
-from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, slot_owners
-from holdfast.protocol.tenants import OPERATOR, Quotas
+from holdfast.protocol.messages import MetaRecord, NodeRecord, PoolRecord, SlotTable, decode_meta, slot_owners
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
 from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
@@ -58,9 +58,9 @@ from .meta_state.audit import NO_FILTER, AuditFields
 from .meta_state.joins import Join, decode_join
 from .meta_state.key_use import KeyUse
 from .meta_state.layout import LayoutState, decode_arrangement
-from .meta_state.quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
+from .meta_state.quota_shares import PoolMembership, QuotaShares, ShareRow, decode_report, decode_share_rows
 from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_valid_move, may_begin, table_after
-from .meta_state.tenancy import Tenancy
+from .meta_state.tenancy import Tenancy, stored_tenant
 from .meta_state.text_rules import TextRules
 from .records import MetaHead
 from .snapshots.format import check_level, check_version
@@ -86,7 +86,7 @@ class MetaMachine(BaseMachine):
         self._record = replace(record, tenants=())
         """The cluster record without its tenants. The record's version also increases when a tenant changes."""
         self.tenancy = Tenancy(record.tenants, level, python)
-        self.quota_shares = QuotaShares(*_quota_share_inputs(record, self.tenancy))
+        self.quota_shares = QuotaShares(*_quota_share_inputs(record, self.tenancy), _membership(record, self.tenancy))
         self._key_usage = KeyUse()
         self._layout = LayoutState(record)
 
@@ -106,7 +106,13 @@ class MetaMachine(BaseMachine):
 
     @property
     def table(self) -> SlotTable:
+        """The slot table of the default pool."""
         return self._record.table
+
+    @property
+    def pools(self) -> tuple[PoolRecord, ...]:
+        """The groups and the slot table of each pool, at the index of its number."""
+        return self._record.pools
 
     @property
     def move(self) -> Move | None:
@@ -182,7 +188,7 @@ class MetaMachine(BaseMachine):
                 statuses.append(self._on_arrange(command))
             elif kind == Kind.JOIN and self.level >= HARDENED_LEVEL:
                 statuses.append(self._on_join(command))
-            elif kind == Kind.MOVE and self.layout.wanted_groups:
+            elif kind == Kind.MOVE and (self.layout.wanted_groups or self.layout.added_pools):
                 statuses.append(self._on_move(command))
             else:
                 statuses.append(Status.INVALID)
@@ -255,7 +261,7 @@ class MetaMachine(BaseMachine):
                 self.quota_shares.remove(response.tenant)
                 self._key_usage.remove(response.tenant)
             elif tenant.number != OPERATOR:
-                self.quota_shares.set_quotas(tenant.number, tenant.quotas)
+                self.quota_shares.set_quotas(tenant.number, tenant.quotas, tenant.pool)
         return response
 
     def _on_arrange(self, encoded: bytes) -> int:
@@ -271,6 +277,7 @@ class MetaMachine(BaseMachine):
 
     def _on_layout_changed(self) -> None:
         self._record = self._layout.applied_to(self._record)
+        self.quota_shares.add_groups(_pools_of_groups(self._record))
         self._on_slots_changed()
 
     def _on_slots_changed(self) -> None:
@@ -285,7 +292,7 @@ class MetaMachine(BaseMachine):
             return self._end_move(record)
         if not may_begin(self._layout.moves, record):
             return Status.STALE
-        if not is_valid_move(record, self.table, self.quota_shares.groups):
+        if not any(is_valid_move(record, pool.table, pool.groups) for pool in self.pools):
             return Status.INVALID
         self._layout.moves = MoveLog(record.number, record)
         self._on_slots_changed()
@@ -299,8 +306,15 @@ class MetaMachine(BaseMachine):
             return Status.INVALID
         self._layout.moves = MoveLog(move.number)
         if end.slots:
-            table = table_after(self.table, end.slots, move.target)
-            self._record = replace(self._record, version=self.version + 1, table=table)
+            pools = [
+                replace(pool, table=table_after(pool.table, end.slots, move.target))
+                if move.target in pool.groups
+                else pool
+                for pool in self.pools
+            ]
+            self._record = replace(
+                self._record, version=self.version + 1, table=pools[DEFAULT_POOL].table, added_pools=tuple(pools[1:])
+            )
             self.quota_shares.transfer_moved_quota(move.number, move.source, move.target, end.held)
         self._on_slots_changed()
         return Status.OK
@@ -395,7 +409,9 @@ class MetaMachine(BaseMachine):
             tenancy = Tenancy.from_rows(rows[shares_end:tenancy_end], head.level, self._python_version)
             layout = LayoutState.from_rows(record, rows[tenancy_end:layout_end])
             key_use = KeyUse.from_rows(rows[layout_end:]) if head.level >= COORDINATING_LEVEL else KeyUse()
-            quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, tenancy), shares)
+            quota_shares = QuotaShares.from_rows(
+                *_quota_share_inputs(record, tenancy), shares, _membership(record, tenancy)
+            )
             quota_shares.groups_awaiting_slots, quota_shares.drained_groups = _groups_without_slots(record, layout)
         except (*DECODE_ERRORS, ValueError, LookupError) as error:
             raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
@@ -416,7 +432,9 @@ class MetaMachine(BaseMachine):
         self._record = replace(record, tenants=())
         self._layout = self._layout.for_restored_cluster(record)
         self._layout.backed_up_ms = backed_up_ms
-        self.quota_shares = QuotaShares.from_rows(*_quota_share_inputs(record, self.tenancy), shares)
+        self.quota_shares = QuotaShares.from_rows(
+            *_quota_share_inputs(record, self.tenancy), shares, _membership(record, self.tenancy)
+        )
         self.quota_shares.groups_awaiting_slots, self.quota_shares.drained_groups = _groups_without_slots(
             record, self._layout
         )
@@ -434,7 +452,9 @@ class MetaMachine(BaseMachine):
 
 def _stored_fields(record: MetaRecord) -> tuple[object, ...]:
     """Return the fields of the cluster record that snapshots and digests contain. Key expiries have their own rows."""
-    return record.version, record.cluster, record.nodes, record.groups, record.table, record.tenants
+    tenants = tuple(stored_tenant(tenant) for tenant in record.tenants)
+    fields = (record.version, record.cluster, record.nodes, record.groups, record.table, tenants)
+    return (*fields, {}, record.added_pools) if record.added_pools else fields
 
 
 def _decode_change_at(level: int, encoded: bytes) -> Change:
@@ -453,14 +473,26 @@ def _quota_share_inputs(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int]
     """Return the lock groups, each tenant's quotas and the next tenant number. The operator is omitted: it takes no
     locks."""
     quotas = {number: tenant.quotas for number, tenant in tenancy.tenants.items() if number != OPERATOR}
-    return [entry.group for entry in record.groups if entry.group != META_GROUP], quotas, tenancy.next_number
+    return list(_pools_of_groups(record)), quotas, tenancy.next_number
+
+
+def _pools_of_groups(record: MetaRecord) -> dict[int, int]:
+    return {group: pool.number for pool in record.pools for group in pool.groups}
+
+
+def _membership(record: MetaRecord, tenancy: Tenancy) -> PoolMembership:
+    return PoolMembership(_pools_of_groups(record), {each.number: each.pool for each in tenancy.tenants.values()})
 
 
 def _groups_without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
     """Return the lock groups that await their first slot, and those that have been drained."""
     layout, move = state.current, state.moves.open
-    if not layout.wanted_groups:
-        return set(), set()
-    empty = {entry.group for entry in record.groups} - {META_GROUP, *slot_owners(record.table)}
-    drained = {group for group in empty if group > layout.wanted_groups and (move is None or group != move.target)}
+    empty: set[int] = set()
+    drained: set[int] = set()
+    for pool, pool_record in zip(layout.pools, record.pools, strict=True):
+        if pool.wanted_groups and pool.is_founded:
+            empty.update(set(pool.groups).difference(slot_owners(pool_record.table)))
+            drained.update(empty.intersection(pool.drained_groups))
+    if move is not None:
+        drained.discard(move.target)
     return empty - drained, drained

@@ -154,12 +154,12 @@ class EngineLoop:
         self.wake()
         return self._create_service(group)
 
-    def bootstrap_replica(self, group: int, origin: Origin) -> GroupService:
+    def bootstrap_replica(self, group: int, origin: Origin, slots: tuple[int, ...] = ()) -> GroupService:
         """Create one of the first replicas of an added group, and return its service."""
         store = SnapshotStore(self._environment.disk, group)
         if self.is_catching_up:
             self._note_caught_up(group)  # The lost disk never had this group, and this replica may be its only voter.
-        write_first_snapshot(store, self._formation.cluster, origin)
+        write_first_snapshot(store, self._formation.cluster, origin, slots)
         machine = self.machines[group] = self._new_machine(group)
         self.host.bootstrap_replica(group, machine, store, self._now())
         self.wake()

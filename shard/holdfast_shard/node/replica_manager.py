@@ -65,7 +65,10 @@ class ReplicaManager:
             log.info("deleted a replica", extra={"group": group, "layout": layout.version})
         for group in sorted(wanted.keys() - present):
             origin = self.origin_to_start_from(wanted[group])
-            self._on_added(self._engine.bootstrap_replica(group, origin) if origin else self._engine.add_replica(group))
+            if origin is None:
+                self._on_added(self._engine.add_replica(group))
+            else:
+                self._on_added(self._engine.bootstrap_replica(group, origin, layout.first_slots(group)))
             log.info("created a replica", extra={"group": group, "layout": layout.version})
 
     def origin_to_start_from(self, group: GroupLayout) -> Origin | None:

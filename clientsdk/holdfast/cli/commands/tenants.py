@@ -58,7 +58,7 @@ def create_tenant(
     quotas = _parse_quotas(quota)
     created = ask(
         lambda admin: admin.create_tenant(
-            name, display=display or "", plan=plan or DEFAULT_PLAN, weight=weight, **quotas
+            name, display=display or "", plan=plan or DEFAULT_PLAN, weight=weight, pool=None, **quotas
         )
     )
     if as_json:

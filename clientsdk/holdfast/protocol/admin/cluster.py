@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from holdfast.protocol.changes import RemoveNode, RevokeJoinToken
+from holdfast.protocol.changes import CreatePool, RemoveNode, RevokeJoinToken
 from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
 from holdfast.protocol.redact import redacted_repr
 
@@ -35,6 +35,8 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
         Annotated[bool, Meta(description="Whether to cancel the waiting claims of SDK 0.4.0 so that slots can move.")]
         | None
     ) = None
+    pool: Annotated[str, Meta(description="The pool to which groups and leader_zone apply.")] | None = None
+    new_tenant_pool: Annotated[str, Meta(description="The pool for new tenants that name none.")] | None = None
 
 
 class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):
@@ -46,7 +48,7 @@ class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fiel
     ttl_ms: Annotated[int, Meta(description="How long the token is valid; null for ever.")] | None = JOIN_TTL_MS_DEFAULT
 
 
-ClusterRequest = ShowCluster | SetCluster | RemoveNode | CreateJoinToken | RevokeJoinToken
+ClusterRequest = ShowCluster | SetCluster | CreatePool | RemoveNode | CreateJoinToken | RevokeJoinToken
 
 
 class WantedInfo(Struct, frozen=True):

@@ -28,7 +28,7 @@ NonNegativeInt = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 """A non-negative integer that the wire format can carry. Each handler checks its own, narrower range."""
 
 
-class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fields=True):
+class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fields=True, omit_defaults=True):
     """Create a tenant. Quotas that are not given come from the plan. Returns :class:`TenantMade`."""
 
     id: str
@@ -36,6 +36,7 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
     plan: str = DEFAULT_PLAN
     weight: NonNegativeInt | None = None
     quotas: dict[str, NonNegativeInt] = {}
+    pool: str | None = None
 
 
 class ListTenants(Struct, frozen=True, tag="tenant.list", forbid_unknown_fields=True):

@@ -10,9 +10,17 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
-from holdfast.protocol.changes import ClusterAction, CreateJoinToken, RemoveNode, RevokeJoinToken, SetCluster
+from holdfast.protocol.changes import (
+    CreateJoinToken,
+    CreatePool,
+    LayoutAction,
+    RemoveNode,
+    RevokeJoinToken,
+    SetCluster,
+    SetClusterWithPools,
+)
 from holdfast.protocol.errors import Conflict, InvalidArgument, NotFound
 from holdfast.protocol.frames import Status, decoder
 from holdfast.protocol.layout import (
@@ -22,16 +30,19 @@ from holdfast.protocol.layout import (
     NodeState,
     Number,
     Origin,
+    PoolLayout,
     check_replica_count,
     decode_layout,
     genesis_layout,
 )
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, NODES_MAX, SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
+from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast.protocol.zones import is_zone, nodes_in_zone, zone_rule
 
 from .audit import AuditFields
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
+from .pools import find_founded_pool, pool_records, with_group, with_new_pool, with_pool
 from .slot_moves import MoveLog, decode_move_log
 
 ZONES_NAMED_MAX: Final = 20
@@ -69,11 +80,13 @@ class Zoned(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Added(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """The record of a new lock group, which must have the next number."""
+    """The record of a new lock group, which must be the first of ``Layout.missing_groups``."""
 
     group: Number
     founders: dict[Number, str]
     """The first voters, each with the identity that it has reported."""
+    first_positions: bytes = b""
+    """The ``PoolLayout.first_positions`` of an added pool whose first group this is."""
 
 
 Record = Committed | Wanted | Joined | Zoned | Added
@@ -103,24 +116,31 @@ class LayoutState:
         self.backed_up_ms = 0
 
     def for_restored_cluster(self, record: MetaRecord) -> LayoutState:
-        """Return the state of a restored cluster. It keeps only what the operator has set for moving slots."""
+        """Return the state of a restored cluster. It keeps the pools and the settings for slots, but no zones."""
         state, old = LayoutState(record), self.current
         layout = replace(
-            state.current, wanted_groups=old.wanted_groups, pause_ms=old.pause_ms, end_old_claims=old.end_old_claims
+            state.current,
+            wanted_groups=old.wanted_groups,
+            pause_ms=old.pause_ms,
+            end_old_claims=old.end_old_claims,
+            added_pools=tuple(replace(pool, leader_zone="") for pool in old.added_pools),
+            new_tenant_pool=old.new_tenant_pool,
         )
         state._set_layout(layout, record.version)
         return state
 
     # The operator's changes.
 
-    def change(self, action: ClusterAction, version: int, now_ms: int) -> tuple[str, AuditFields, AuditFields]:
+    def change(self, action: LayoutAction, version: int, now_ms: int) -> tuple[str, AuditFields, AuditFields]:
         """Apply a change. Return the target of its audit record, and the values before and after it.
 
         The values differ if the join tokens have changed. Raises :class:`HoldfastError` if the change is rejected.
         """
         match action:
             case SetCluster():
-                return "cluster", *self._set_cluster(action, version)
+                return self._set_cluster(action, version)
+            case CreatePool():
+                return f"pool {action.name}", {}, self._create_pool(action, version)
             case RemoveNode():
                 return f"node {action.node}", *self._remove_node(action, version)
             case CreateJoinToken():
@@ -128,25 +148,43 @@ class LayoutState:
             case RevokeJoinToken():
                 return f"token {action.id}", self.tokens.revoke(action.id), {}
 
-    def _set_cluster(self, action: SetCluster, version: int) -> tuple[AuditFields, AuditFields]:
-        layout = self.current
-        after: AuditFields = {}
+    def _set_cluster(self, action: SetCluster, version: int) -> tuple[str, AuditFields, AuditFields]:
+        layout, pool = self.current, self.current.pools[DEFAULT_POOL]
+        if isinstance(action, SetClusterWithPools):
+            if action.pool is not None:
+                pool = find_founded_pool(layout, action.pool)
+            if action.new_tenant_pool is not None:
+                layout = replace(layout, new_tenant_pool=find_founded_pool(layout, action.new_tenant_pool).number)
         if action.replicas is not None:
             _check_replicas(layout, action.replicas)
-            after["replicas"] = action.replicas
+            layout = replace(layout, replicas=action.replicas)
         if action.leader_zone is not None:
             _check_leader_zone(layout, action.leader_zone)
-            after["leader_zone"] = action.leader_zone
+            pool = replace(pool, leader_zone=action.leader_zone)
         if action.groups is not None:
             _check_range("groups", action.groups, SLOTS)
-            after["wanted_groups"] = action.groups
+            pool = replace(pool, wanted_groups=action.groups)
         if action.pause_ms is not None:
             _check_range("pause_ms", action.pause_ms, MOVE_PAUSE_MS_MAX)
-            after["pause_ms"] = action.pause_ms
+            layout = replace(layout, pause_ms=action.pause_ms)
         if action.end_old_claims is not None or action.groups is not None:
-            after["end_old_claims"] = bool(action.end_old_claims)
-        self._set_layout(replace(layout, **after), version)
-        return _audit_view(layout, after), _audit_view(self.current, after)
+            layout = replace(layout, end_old_claims=bool(action.end_old_claims))
+        before = _audit_view(self.current, pool.number, action)
+        self._set_layout(with_pool(layout, pool), version)
+        target = "cluster" if pool.number == DEFAULT_POOL else f"pool {pool.name}"
+        return target, before, _audit_view(self.current, pool.number, action)
+
+    def _create_pool(self, action: CreatePool, version: int) -> AuditFields:
+        layout = with_new_pool(self.current, action.name, action.groups, action.leader_zone)
+        _check_leader_zone(layout, action.leader_zone)
+        self._set_layout(layout, version)
+        return {"groups": action.groups, "leader_zone": action.leader_zone}
+
+    def pool_for_tenant(self, name: str | None) -> PoolLayout:
+        """Return the pool of a new tenant that names this pool or none. Raise :class:`HoldfastError` if it is unknown
+        or not founded."""
+        layout = self.current
+        return layout.pools[layout.new_tenant_pool] if name is None else find_founded_pool(layout, name)
 
     def _remove_node(self, action: RemoveNode, version: int) -> tuple[AuditFields, AuditFields]:
         layout, number = self.current, action.node
@@ -216,7 +254,8 @@ class LayoutState:
             if isinstance(record, Joined | Zoned):
                 is_valid = _apply_node_record(nodes, record)
             elif isinstance(record, Added):
-                is_valid = _add_group(groups, layout, record.group, Origin(record.founders, version, level, stamp))
+                grown = _add_group(groups, layout, record, Origin(record.founders, version, level, stamp))
+                layout, is_valid = grown or layout, grown is not None
             else:
                 is_valid = _apply_group_record(groups, nodes, record, version)
             if not is_valid:
@@ -231,7 +270,7 @@ class LayoutState:
             self.current = replace(layout, version=version, nodes=nodes)
 
     def applied_to(self, record: MetaRecord) -> MetaRecord:
-        """Return the cluster record with the version and the voters of the layout, and without removed nodes."""
+        """Return the cluster record with the version, voters and pools of the layout, and without removed nodes."""
         layout = self.current
         numbers = {each.node for each in layout.nodes}
         return replace(
@@ -239,6 +278,7 @@ class LayoutState:
             version=layout.version,
             nodes=tuple(each for each in record.nodes if each.node in numbers),
             groups=tuple(GroupRecord(each.group, each.voters) for each in layout.groups),
+            added_pools=pool_records(layout, record.added_pools),
         )
 
     # Snapshots.
@@ -246,7 +286,7 @@ class LayoutState:
     def rows(self) -> list[object]:
         """Return the snapshot rows. There are none while the state follows from the cluster record."""
         tokens = self.tokens.all
-        rows = [self.current, tokens, self.moves, self.backed_up_ms]
+        rows = [_stored_fields(self.current), tokens, self.moves, self.backed_up_ms]
         return rows if self.current.version or tokens or self.backed_up_ms else []
 
     @classmethod
@@ -262,14 +302,30 @@ class LayoutState:
         return state
 
 
-def _audit_view(layout: Layout, fields: Collection[str]) -> AuditFields:
-    """Return these settings as the audit log shows them."""
-    view: AuditFields = {name: getattr(layout, name) for name in fields}
-    if "wanted_groups" in view:
-        del view["wanted_groups"]
-        view["groups"] = layout.lock_groups
-    if "end_old_claims" in view:
+def _stored_fields(layout: Layout) -> dict[str, object]:
+    """Return the fields that snapshots and digests contain. Without added pools, they are those of level 5."""
+    fields = asdict(layout)
+    if not layout.added_pools:
+        del fields["added_pools"], fields["new_tenant_pool"]
+    return fields
+
+
+def _audit_view(layout: Layout, pool: int, action: SetCluster) -> AuditFields:
+    """Return the settings that the action sets, as the audit log shows them. Their order is part of the digest."""
+    pools = layout.pools
+    view: AuditFields = {}
+    if action.replicas is not None:
+        view["replicas"] = layout.replicas
+    if action.leader_zone is not None:
+        view["leader_zone"] = pools[pool].leader_zone
+    if action.pause_ms is not None:
+        view["pause_ms"] = layout.pause_ms
+    if action.end_old_claims is not None or action.groups is not None:
         view["end_old_claims"] = "yes" if layout.end_old_claims else "no"
+    if action.groups is not None:
+        view["groups"] = pools[pool].size
+    if isinstance(action, SetClusterWithPools) and action.new_tenant_pool is not None:
+        view["new_tenant_pool"] = pools[layout.new_tenant_pool].name
     return view
 
 
@@ -328,11 +384,16 @@ def _apply_node_record(nodes: dict[int, NodeLayout], record: Joined | Zoned) -> 
     return True
 
 
-def _add_group(groups: dict[int, GroupLayout], layout: Layout, number: int, origin: Origin) -> bool:
-    """Add a group to ``groups``, and return whether that is valid."""
-    is_next = number == len(groups) <= layout.wanted_groups
-    groups[number] = GroupLayout(number, tuple(sorted(origin.founders)), ORIGIN_INDEX, origin=origin)
-    return is_next and len(origin.founders) == layout.replicas and origin.founders.keys() <= set(layout.remaining_nodes)
+def _add_group(groups: dict[int, GroupLayout], layout: Layout, record: Added, origin: Origin) -> Layout | None:
+    """Add a group to ``groups``. Return the layout with that group in its pool, or None if the record is invalid."""
+    number, founders = record.group, origin.founders
+    pool = layout.missing_groups().get(number)
+    has_founders = len(founders) == layout.replicas and founders.keys() <= set(layout.remaining_nodes)
+    if pool is None or number != len(groups) or not has_founders:
+        return None
+    groups[number] = GroupLayout(number, tuple(sorted(founders)), ORIGIN_INDEX, origin=origin)
+    layout = replace(layout, groups=tuple(groups.values()))
+    return layout if pool.number == DEFAULT_POOL else with_group(layout, pool, number, record.first_positions)
 
 
 def _apply_group_record(

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
 from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder
 from holdfast.protocol.levels import HARDENED_LEVEL
-from holdfast.protocol.tenants import Quotas
+from holdfast.protocol.tenants import DEFAULT_POOL, Quotas
 
 GENESIS_VERSION = 1
 RESOURCES = 3
@@ -80,11 +81,31 @@ class Share:
         self.unmet_demand = [0] * RESOURCES
 
 
+class PoolMembership(NamedTuple):
+    """The pool of each group and of each tenant. Those that are not listed belong to the default pool."""
+
+    groups: Mapping[int, int] = {}
+    tenants: Mapping[int, int] = {}
+
+
+ONE_POOL = PoolMembership()
+
+
 class QuotaShares:
-    def __init__(self, groups: Iterable[int], tenants: Mapping[int, Quotas], next_number: int = 1) -> None:
+    """The quota shares of all tenants. A tenant has shares only in the groups of its pool."""
+
+    def __init__(
+        self,
+        groups: Iterable[int],
+        tenants: Mapping[int, Quotas],
+        next_number: int = 1,
+        pools: PoolMembership = ONE_POOL,
+    ) -> None:
         """Start with even shares for ``tenants``, as in each group's genesis. Tenant numbers below ``next_number`` are
         already used."""
         self.groups = tuple(sorted(groups))
+        self._group_pools = {group: pools.groups.get(group, DEFAULT_POOL) for group in self.groups}
+        self._tenant_pools: dict[int, int] = {}
         self._next_tenant_number = next_number
         self._quotas: dict[int, Quotas] = {}
         self._shares: dict[int, dict[int, Share]] = {}
@@ -98,24 +119,26 @@ class QuotaShares:
         self.drained_groups: set[int] = set()
         """The groups that have given up all their slots. They still need a share of the sessions."""
         for tenant, quotas in tenants.items():
-            self.set_quotas(tenant, quotas)
+            self.set_quotas(tenant, quotas, pools.tenants.get(tenant, DEFAULT_POOL))
             for group, share in self._shares[tenant].items():
                 share.confirmed_version = share.version
                 del self._unconfirmed_tenants[group][tenant]
 
     # Updates and queries.
 
-    def set_quotas(self, tenant: int, quotas: Quotas) -> None:
-        """Add a tenant or change its quotas. Lowering a quota does not revoke anything that is in use."""
+    def set_quotas(self, tenant: int, quotas: Quotas, pool: int = DEFAULT_POOL) -> None:
+        """Add a tenant to a pool or change its quotas. Lowering a quota does not revoke anything that is in use."""
         previous, self._quotas[tenant] = self._quotas.get(tenant), quotas
         if previous is None:
             self._next_tenant_number = max(self._next_tenant_number, tenant + 1)
-            shares = self._shares[tenant] = {group: Share(ZERO_AMOUNTS) for group in self.groups}
+            self._tenant_pools[tenant] = pool
+            shares = {group: Share(ZERO_AMOUNTS) for group in self.groups if self._group_pools[group] == pool}
+            self._shares[tenant] = shares
             for resource, total in enumerate(_totals(quotas)):
                 eligible = self._eligible_shares(shares, resource)
                 for share, amount in zip(eligible, even_split(total, len(eligible)), strict=True):
                     share.target[resource] = share.reserved[resource] = amount
-            for group in self.groups:
+            for group in shares:
                 self._unconfirmed_tenants[group][tenant] = None
         elif previous != quotas:
             self._rebalance(
@@ -128,8 +151,8 @@ class QuotaShares:
         """Remove a deleted tenant, whose number is never reused. Each group is notified and drops the tenant once none
         of the tenant's rows remain."""
         if self._quotas.pop(tenant, None) is not None:
-            del self._shares[tenant]
-            for group in self.groups:
+            del self._tenant_pools[tenant]
+            for group in self._shares.pop(tenant):
                 self._unconfirmed_tenants[group].pop(tenant, None)
                 self._pending_deletions[group][tenant] = None
 
@@ -219,6 +242,13 @@ class QuotaShares:
 
     # Groups that gain and lose slots.
 
+    def add_groups(self, pools: Mapping[int, int]) -> None:
+        """Take note of new groups, given the pool of each group. :meth:`set_empty_groups` creates their shares."""
+        for group in sorted(pools.keys() - self._group_pools.keys()):
+            self.groups = (*self.groups, group)
+            self._group_pools[group] = pools[group]
+            self._unconfirmed_tenants[group], self._pending_deletions[group] = {}, {}
+
     def set_empty_groups(self, filling: set[int], drained: set[int]) -> None:
         """Take note of the groups without slots, which may include new ones.
 
@@ -227,11 +257,11 @@ class QuotaShares:
         """
         changed = (filling - self.groups_awaiting_slots) | (drained - self.drained_groups)
         self.groups_awaiting_slots, self.drained_groups = filling, drained
+        self.add_groups(dict.fromkeys(changed, DEFAULT_POOL))
         for group in sorted(changed):
-            if group not in self._unconfirmed_tenants:
-                self.groups = (*self.groups, group)
-                self._unconfirmed_tenants[group], self._pending_deletions[group] = {}, {}
             for tenant, shares in self._shares.items():
+                if self._tenant_pools[tenant] != self._group_pools[group]:
+                    continue
                 if group in shares:
                     shares[group].version += 1
                 else:
@@ -255,6 +285,7 @@ class QuotaShares:
     def _is_below_ideal_share(self, tenant: int, groups: Collection[int]) -> bool:
         """Return whether one of these groups has less than three quarters of its ideal share of a resource."""
         shares = self._shares[tenant]
+        groups = shares.keys() & groups
         for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
             eligible = self._eligible_shares(shares, resource)
             running_low = [_is_running_low(share, resource) for share in eligible]
@@ -306,7 +337,11 @@ class QuotaShares:
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         old_targets = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            in_drained = sum(shares[group].reserved[resource] for group in self.drained_groups if resource != _SESSIONS)
+            in_drained = sum(
+                shares[group].reserved[resource]
+                for group in self.drained_groups.intersection(shares)
+                if resource != _SESSIONS
+            )
             _rebalance_resource(
                 self._eligible_shares(shares, resource),
                 resource,
@@ -343,12 +378,17 @@ class QuotaShares:
 
     @classmethod
     def from_rows(
-        cls, groups: Iterable[int], tenants: Mapping[int, Quotas], next_number: int, rows: Iterable[ShareRow]
+        cls,
+        groups: Iterable[int],
+        tenants: Mapping[int, Quotas],
+        next_number: int,
+        rows: Iterable[ShareRow],
+        pools: PoolMembership = ONE_POOL,
     ) -> QuotaShares:
         """Rebuild the shares from snapshot rows. Raise ``ValueError`` if the rows do not match the tenants and
         groups."""
-        state = cls(groups, tenants, next_number)
-        missing = {(tenant, group) for tenant in state._shares for group in state.groups}
+        state = cls(groups, tenants, next_number, pools)
+        missing = {(tenant, group) for tenant, shares in state._shares.items() for group in shares}
         for row in rows:
             if row.version == DELETED_VERSION and state._is_deleted(row.group, row.tenant):
                 state._pending_deletions[row.group][row.tenant] = None

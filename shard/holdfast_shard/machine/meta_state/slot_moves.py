@@ -52,7 +52,7 @@ def may_begin(log: MoveLog, move: Move) -> bool:
 
 
 def is_valid_move(move: Move, table: SlotTable, lock_groups: tuple[int, ...]) -> bool:
-    """Return whether the move takes slots of its source to another lock group."""
+    """Return whether the move takes slots of its source to another of ``lock_groups``, which are one pool's."""
     owners = slot_owners(table)
     is_owned = all(slot < len(owners) and owners[slot] == move.source for slot in move.slots)
     return is_owned and move.source != move.target and {move.source, move.target}.issubset(lock_groups)

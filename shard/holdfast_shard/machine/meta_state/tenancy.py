@@ -21,12 +21,13 @@ from holdfast.protocol.changes import (
     AuditRecord,
     Change,
     Changed,
-    ClusterAction,
     CreateExpiringKey,
     CreateJoinToken,
     CreateKey,
     CreateTenant,
+    CreateTenantInPool,
     DeleteTenant,
+    LayoutAction,
     Note,
     ResumeTenant,
     RevokeKey,
@@ -57,7 +58,7 @@ from holdfast.protocol.limits import (
     WEIGHT_MAX,
 )
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
-from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
 from ._key_expiries import KeyExpiries, requested_end_ms
 from .audit import Audit, AuditEntry, AuditFields, Retention, describe_key, describe_tenant
@@ -181,6 +182,7 @@ class _Context:
     actor_tenant_id: str
     """The id of the actor's tenant. ``actor_tenant`` is that tenant's number. If the actor's API key no longer exists,
     ``actor_tenant_id`` is empty and ``actor_tenant`` is -1."""
+    layout: LayoutState
 
 
 class Tenancy:
@@ -202,6 +204,7 @@ class Tenancy:
         self._tenant_by_key: dict[str, int] = {}
         self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
             CreateTenant: self._create_tenant,
+            CreateTenantInPool: self._create_tenant,
             SetTenant: self._set_tenant,
             SuspendTenant: self._suspend,
             ResumeTenant: self._resume,
@@ -287,8 +290,9 @@ class Tenancy:
         tenant_number = self._affected_tenant(change)
         actor_tenant = self._tenant_by_key.get(change.key, -1)
         actor_tenant_id = self.tenants[actor_tenant].id if actor_tenant in self.tenants else ""
-        context = _Context(change, version, self._authorize(change, tenant_number), actor_tenant, actor_tenant_id)
-        if isinstance(action, ClusterAction):
+        key = self._authorize(change, tenant_number)
+        context = _Context(change, version, key, actor_tenant, actor_tenant_id, layout)
+        if isinstance(action, LayoutAction):
             target, before, after = layout.change(action, version, change.when_ms)
             self._append_audit(context, tenant_number, target, before, after)
             self._has_changed = before != after or layout.current.version == version
@@ -306,7 +310,7 @@ class Tenancy:
             return self.next_number
         if isinstance(action, Note):
             return action.tenant
-        if isinstance(action, ClusterAction):
+        if isinstance(action, LayoutAction):
             return OPERATOR
         if isinstance(action, RotateKey | RevokeKey):
             key = action.old if isinstance(action, RotateKey) else action.key
@@ -357,6 +361,7 @@ class Tenancy:
             raise Conflict(f"tenant {action.id} exists already")
         if len(self.tenants) >= TENANTS_MAX:
             raise Conflict(f"there are {TENANTS_MAX} tenants already: delete one that is not used")
+        pool = context.layout.pool_for_tenant(action.pool if isinstance(action, CreateTenantInPool) else None)
         keys: tuple[ApiKey, ...] = ()
         if action.key is not None:
             self._check_new_key(action.key)
@@ -374,11 +379,13 @@ class Tenancy:
             created_ms=now,
             changed_ms=now,
             version=context.version if self._level < REVOKING_LEVEL else 1,
+            pool=pool.number,
         )
         self.next_number += 1
         self.audit.tenant_seqs[tenant_number] = 0
         self._put(new)
-        self._append_audit(context, tenant_number, f"tenant {action.id}", {}, describe_tenant(new))
+        after = describe_tenant(new) | ({} if pool.number == DEFAULT_POOL else {"pool": pool.name})
+        self._append_audit(context, tenant_number, f"tenant {action.id}", {}, after)
 
     def _set_tenant(self, action: SetTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
@@ -610,14 +617,14 @@ class Tenancy:
         if self._level < REVOKING_LEVEL:
             return chain(
                 [head],
-                ((1, tenant) for tenant in tenants),
+                ((1, stored_tenant(tenant)) for tenant in tenants),
                 ((2, entry.record) for entry in tail),
                 ((3, change_id, response) for change_id, (_, response) in responses.items()),
             )
         tenant_seqs = self.audit.tenant_seqs.copy()
         return chain(
             [head],
-            ((1, tenant, tenant_seqs[tenant.number]) for tenant in tenants),
+            ((1, stored_tenant(tenant), tenant_seqs[tenant.number]) for tenant in tenants),
             ((2, entry.record, entry.number) for entry in tail),
             ((3, change_id, response, actor) for change_id, (actor, response) in responses.items()),
             ((4, key, expiry) for key, expiry in self.expiries.copy().items()),
@@ -655,6 +662,12 @@ class Tenancy:
         for saved in responses:
             tenancy._store_response(saved.id, saved.actor, saved.answer)
         return tenancy
+
+
+def stored_tenant(tenant: Tenant) -> tuple[object, ...]:
+    """Return the fields that snapshots and digests contain. In the default pool, they are those of level 5."""
+    fields = msgspec.structs.astuple(tenant)
+    return fields[:-1] if tenant.pool == DEFAULT_POOL else fields
 
 
 def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:

@@ -9,13 +9,13 @@ from holdfast_shard.raft.snapshots import SnapshotStore
 from holdfast_shard.raft.voters import VoterList
 
 
-def write_first_snapshot(store: SnapshotStore, cluster: str, origin: Origin) -> None:
+def write_first_snapshot(store: SnapshotStore, cluster: str, origin: Origin, slots: tuple[int, ...] = ()) -> None:
     """Write the snapshot from which each founder starts the group. Disk errors propagate to the caller.
 
     The group's log then never depends on a genesis, which a node that has lost its layout would not know. The term is
     0, which is below that of every leader.
     """
-    machine = LockMachine(Genesis(cluster, store.group, (), level=origin.level, stamp=origin.stamp))
+    machine = LockMachine(Genesis(cluster, store.group, slots, level=origin.level, stamp=origin.stamp))
     machine.applied_index = machine.digest_index = ORIGIN_INDEX
     writer = store.begin(ORIGIN_INDEX, 0, VoterList(tuple(sorted(origin.founders)), ORIGIN_INDEX, origin.version))
     for chunk in machine.export():

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final
@@ -19,7 +18,7 @@ from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED_LEVEL
-from holdfast.protocol.messages import Msg, Welcome, slot_owners
+from holdfast.protocol.messages import Msg, Welcome, slot_counts
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 from holdfast_shard.machine import MetaMachine
@@ -310,7 +309,7 @@ class Controller:
         if not self._is_regular_round:
             return replace(self._leader_steps, transfers=(), history=self._executor.history())
         preferred = nodes_in_zone(layout, layout.leader_zone)
-        drained = range(layout.lock_groups + 1, len(layout.groups))
+        drained = {group for pool in layout.pools for group in pool.drained_groups}
         history, since_fault_s = self._executor.history(), self._now() - self._faults.fault_at
         self._leader_steps = choose_steps(
             reports, history, self._late_nodes, changing_groups, preferred, drained, since_fault_s
@@ -326,7 +325,7 @@ class Controller:
             meta.layout, meta.version, meta.level, tuple(sorted(up_nodes)), tuple(sorted(self._leader_steps.slow)),
             leaders,
             waiting, settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
-            slots=dict(Counter(slot_owners(meta.table))), moves=meta.last_move,
+            slots=slot_counts(meta.pools), moves=meta.last_move,
         )  # fmt: skip
 
     def _schedule_next(self, waiting: tuple[Waiting, ...]) -> None:

@@ -76,8 +76,10 @@ class SlotMover:
         self._leaders: Mapping[int, int] = {}
         self._statuses: dict[int, MoveStatus] = {}
         """The last status of each group whose leader is reached."""
-        self._stuck_slots: dict[int, tuple[float, Obstacle]] = {}
-        """The slots that could not move, each with the time of the attempt."""
+        self._stuck_slots: dict[tuple[int, int], tuple[float, Obstacle]] = {}
+        """The (group, slot) pairs that could not move, each with the time of the attempt."""
+        self._last_pool = -1
+        """The pool of the last move. Pools take turns, so that a long change does not delay a short one."""
         self._legacy_claims_seen_at: dict[tuple[int, int], float] = {}
         """The time at which each (group, finished move) was first seen to have old claims to end."""
         self._round_trip_s = 0.0
@@ -107,16 +109,15 @@ class SlotMover:
     ) -> list[Waiting]:
         """Take the groups' polled status, and start moving if possible. Return why the slots are not as wanted."""
         self._leaders, self._statuses, self._round_trip_s = leaders, dict(statuses), round_trip_s
-        if not self._meta.layout.wanted_groups:
-            return []
-        plan, move = self._build_plan(), self._meta.move
-        if self._task is None and (move or self._choose_move(plan)):
+        plans, move = self._build_plans(), self._meta.move
+        if self._task is None and (move or self._choose_move(plans)):
             self._task = asyncio.create_task(self._run(), name="move slots")
             self._task.add_done_callback(self._on_task_done)
-        return self._explain_waiting(move, plan.waiting())
+        return [each for pool, plan in plans.items() for each in self._explain_waiting(pool, plan.waiting())]
 
-    def _explain_waiting(self, move: Move | None, waiting: list[Waiting]) -> list[Waiting]:
-        if move is None:
+    def _explain_waiting(self, pool: int, waiting: list[Waiting]) -> list[Waiting]:
+        move = self._meta.move
+        if move is None or move.source not in self._meta.pools[pool].groups:
             held = [Waiting(each.group, "catching_up", "slots wait for a backup to finish") for each in waiting[:1]]
             return held if self.is_suspended else waiting
         description = f"the move of slots from group {move.source} to group {move.target}"
@@ -135,26 +136,32 @@ class SlotMover:
             pair for pair, seen_at in self._legacy_claims_seen_at.items() if now - seen_at >= TABLE_PROPAGATION_S
         )
 
-    def _build_plan(self) -> SlotPlan:
+    def _build_plans(self) -> dict[int, SlotPlan]:
+        """Return a plan for each pool whose slots may move, by number."""
         meta, now = self._meta, self._now()
         self._stuck_slots = {
-            slot: attempt for slot, attempt in self._stuck_slots.items() if now - attempt[0] < RETRY_SLOT_S
+            key: attempt for key, attempt in self._stuck_slots.items() if now - attempt[0] < RETRY_SLOT_S
         }
-        stuck_slots = {slot: obstacle for slot, (_, obstacle) in self._stuck_slots.items()}
-        return SlotPlan(
-            meta.layout, slot_owners(meta.table), self._statuses, stuck_slots, meta.quota_shares.has_initial_shares
-        )
+        plans = {}
+        for pool, record in zip(meta.layout.pools, meta.pools, strict=True):
+            if pool.wanted_groups and pool.is_founded:
+                owners = slot_owners(record.table)
+                stuck = {slot: why for (group, slot), (_, why) in self._stuck_slots.items() if owners[slot] == group}
+                has_shares = meta.quota_shares.has_initial_shares
+                plans[pool.number] = SlotPlan(meta.layout, owners, self._statuses, stuck, has_shares, pool.number)
+        return plans
 
-    def _choose_move(self, plan: SlotPlan) -> Move | None:
-        return None if self.is_suspended else plan.choose(self._meta.last_move + 1)
+    def _choose_move(self, plans: Mapping[int, SlotPlan]) -> Move | None:
+        in_turn = () if self.is_suspended else sorted(plans, key=lambda pool: pool <= self._last_pool)
+        return next(filter(None, (plans[pool].choose(self._meta.last_move + 1) for pool in in_turn)), None)
 
     async def _run(self) -> None:
         meta = self._meta
-        while move := meta.move or self._choose_move(self._build_plan()):
+        while move := meta.move or self._choose_move(self._build_plans()):
             if meta.move is None:
                 await self._propose_record(move)
                 continue
-            started_at = self._now()
+            started_at, self._last_pool = self._now(), meta.layout.pools_by_group()[move.source].number
             _log_move("moving slots", move, move.slots)
             end = await self._execute_move(move)
             while meta.move == move:
@@ -227,7 +234,7 @@ class SlotMover:
             milestones["exported slots"] = source.last.slots
             for slot, obstacle in source.last.stayed.items():
                 if obstacle in ("pinned", "too_large"):
-                    self._stuck_slots[slot] = self._now(), obstacle
+                    self._stuck_slots[move.source, slot] = self._now(), obstacle
         if target is not None and target.last.move == move.number:
             milestones["imported slots"] = target.last.slots
         for event, slots in milestones.items():

@@ -66,7 +66,9 @@ class _Placement:
         self.wanted_voters: dict[int, set[int]] = {}
         self._replica_counts: Counter[int] = Counter()
         """The number of working groups that want each node."""
-        self._active_groups = range(META_GROUP + 1, layout.lock_groups + 1)
+        self._active_groups = {each.group for each in layout.groups[1:]}.difference(
+            *(pool.drained_groups for pool in layout.pools)
+        )
         """The groups that should have slots. The meta group and drained groups cause little work."""
         for group in layout.groups:
             self.wanted_voters[group.group] = set()

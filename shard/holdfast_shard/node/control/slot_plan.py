@@ -9,7 +9,8 @@ from typing import Final, Literal
 
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.limits import MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX
+from holdfast.protocol.limits import GROUP_POOLS_MAX, MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX
+from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast_shard.formation import place_slots
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import ExportSlots, MoveStatus, Obstacle, PauseSlots
@@ -41,13 +42,14 @@ def next_step(move: Move, layout: Layout, source: MoveStatus | None, target: Mov
     return ExportSlots(number, move.slots, layout.end_old_claims)
 
 
-@lru_cache(maxsize=1)
-def _ring_owners(groups: int) -> Sequence[int]:
-    return place_slots(range(1, groups + 1)) if groups <= RING_GROUPS_MAX else ()
+@lru_cache(maxsize=GROUP_POOLS_MAX)
+def ring_positions(groups: int) -> Sequence[int]:
+    """Return the position of each slot's owner among this many groups of a pool, or nothing for too large a ring."""
+    return [group - 1 for group in place_slots(range(1, groups + 1))] if groups <= RING_GROUPS_MAX else ()
 
 
 class SlotPlan:
-    """The moves that are possible now.
+    """The moves that are possible now in one pool.
 
     ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stuck_slots`` has
     the slots that must not be tried again yet. ``has_initial_shares`` tells whether a group without slots has its quota
@@ -61,13 +63,15 @@ class SlotPlan:
         statuses: Mapping[int, MoveStatus],
         stuck_slots: Mapping[int, Obstacle],
         has_initial_shares: Callable[[int], bool],
+        pool: int = DEFAULT_POOL,
     ) -> None:
         self._layout = layout
+        self._pool = layout.pools[pool]
         self._owners = owners
         self._statuses = statuses
         self._stuck_slots = stuck_slots
         slots = Counter(owners)
-        wanted = layout.wanted_slots(slots)
+        wanted = layout.wanted_slots(slots, self._pool)
         self._surplus = {group: slots[group] - count for group, count in wanted.items() if slots[group] > count}
         self._deficit = {group: count - slots[group] for group, count in wanted.items() if slots[group] < count}
         self._unready_targets = dict(self._find_unready(slots, has_initial_shares))
@@ -78,8 +82,8 @@ class SlotPlan:
     ) -> Iterator[tuple[int, Waiting]]:
         """Yield each group that cannot take slots, with the reason.
 
-        A group gets its first slot only when all lower ones are ready, because a router that sees a group in the
-        slot table opens sessions in all lower ones.
+        A group gets its first slot only when all lower ones of its pool are ready, because a router that sees a
+        group in the slot table opens sessions in all lower ones.
         """
         lower_obstacle: Waiting | None = None
         for group in sorted(self._deficit):
@@ -104,7 +108,8 @@ class SlotPlan:
         targets = self._deficit.keys() - self._unready_targets.keys()
         if not sources or not targets:
             return None
-        ring = _ring_owners(self._layout.wanted_groups) or self._owners
+        groups = self._layout.planned_groups(self._pool)
+        ring = [groups[position] for position in ring_positions(len(groups))] or self._owners
         movable = [
             slot for slot, owner in enumerate(self._owners) if owner in sources and slot not in self._stuck_slots
         ]

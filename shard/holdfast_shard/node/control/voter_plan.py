@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from typing import Final
 
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
@@ -19,6 +20,10 @@ from holdfast_shard.machine.move_records import MoveStatus
 from .leader_plan import find_leaders, replicas_by_group, why_not_successor
 from .messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place_replicas, wanted_size
+from .slot_plan import ring_positions
+
+FIRST_GROUPS_AT_ONCE: Final = 4
+"""The number of groups that a new pool gets in one step. It has no tenants, so they need no quota shares."""
 
 
 class MembershipPlan:
@@ -68,14 +73,20 @@ class MembershipPlan:
                 self.waiting.append(self._finish_joining(node.node, placement))
 
     def _next_groups(self) -> list[int]:
-        """Return the group to add now, if any.
+        """Return the groups to add now.
 
-        A group is added only when the one added before has a leader. Each needs a quota share for every tenant and a
-        snapshot on its nodes, and several at once would delay the callers of the other groups.
+        A group is added only when the one added to its pool before has a leader. Each needs a quota share for every
+        tenant and a snapshot on its nodes, and many at once would delay the callers of the other groups.
         """
-        last = self._layout.groups[-1]
-        has_started = last.origin is None or last.group in self.leaders
-        return [last.group + 1] if has_started and last.group < self._layout.lock_groups else []
+        missing = list(self._layout.missing_groups().items())
+        if not missing:
+            return []
+        pool = missing[0][1]
+        last = self._layout.groups[pool.groups[-1]] if pool.groups else None
+        if last is not None and last.origin is not None and last.group not in self.leaders:
+            return []
+        count = 1 if pool.is_founded else FIRST_GROUPS_AT_ONCE
+        return [group for group, each in missing[:count] if each.number == pool.number]
 
     def move_statuses(self) -> dict[int, MoveStatus]:
         """Return the status of each group whose leader can take part in a move of slots."""
@@ -100,12 +111,15 @@ class MembershipPlan:
         """Record new groups. A group is added only with all its replicas, because it gets slots at once."""
         layout = self._layout
         for group, nodes in placement.items():
+            pool = layout.missing_groups()[group]
             if len(nodes) < layout.replicas:
                 unresponsive = self._unresponsive_clause(layout.remaining_nodes)
                 summary = f"group {group} needs {layout.replicas} nodes to be added{unresponsive}"
                 self.waiting.append(Waiting(group, "node_down", summary))
                 return
-            self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
+            is_first = not pool.groups and group == len(layout.groups)
+            founders = {node: self._reports[node].identity for node in sorted(nodes)}
+            self.records.append(Added(group, founders, bytes(ring_positions(pool.size)) if is_first else b""))
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
         """Record that a node has joined, once the routers reach it and it votes wherever it is wanted."""
