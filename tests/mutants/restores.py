@@ -37,7 +37,7 @@ def _open_for(kind: int) -> Apply:
 
 
 def _stamp_of_the_backup(self: Restore) -> int:
-    return max(survey.stamp for survey in self._contents.snapshots.values())
+    return max(survey.stamp for survey in self._index.snapshots)
 
 
 def _stamp_of_the_clock(self: Restore) -> int:

@@ -1,8 +1,8 @@
 """Finds the marks and Redis keys of each slot in a backup, whichever snapshot they are in.
 
-The snapshots of a running cluster contain each slot exactly once. Those from data directories or an earlier backup are
-from different times, so a slot that has moved may be in several of them, only in an export, or in none. Memory does not
-grow with the number of rows, except for the one slot whose versions are being merged.
+The snapshots of a running cluster contain each slot of each pool exactly once. Those from data directories or an
+earlier backup are from different times, so a slot that has moved may be in several of them, only in an export, or in
+none. Memory does not grow with the number of rows, except for the one slot whose versions are being merged.
 """
 
 from __future__ import annotations
@@ -15,8 +15,13 @@ from math import inf
 from typing import Final
 
 from holdfast.protocol.frames import decoder
-from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING_LEVEL, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import (
+    CLIENTS_PER_SECOND_BITS,
+    DELEGATING_LEVEL,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.messages import slot_owners
 from holdfast_shard.machine.snapshots.format import (
     HISTORY,
     LOCKS,
@@ -30,7 +35,7 @@ from holdfast_shard.machine.snapshots.format import (
 from holdfast_shard.machine.snapshots.writer import CHUNK_ROWS
 from holdfast_shard.machine.table.rows import OFFER
 
-from ..machine import META_GROUP
+from ..machine import META_GROUP, MetaMachine
 from ..machine.move_records import MovedKey, MovedMark, MoveState, decode_import
 from .decoding import decode_chunk, decode_locks, decoding, read_globals
 from .file import Backup, Part
@@ -90,21 +95,59 @@ class _SlotSource:
     exported: list[MovedMark | MovedKey] | None = None
 
 
+class BackupIndex:
+    """The lock groups in a backup, by the pools that its meta group ``meta`` knows.
+
+    The constructor raises :class:`BackupUnusable`.
+    """
+
+    def __init__(self, backup: Backup, meta: MetaMachine) -> None:
+        self.snapshots: list[SnapshotIndex] = []
+        """All snapshots of lock groups, including those of pools that were added after the meta group's snapshot."""
+        for part in (*backup.parts.values(), *backup.supplements):
+            if part.group != META_GROUP:
+                with decoding(backup, part.group):
+                    self.snapshots.append(SnapshotIndex(backup, part))
+        known = {group: pool.number for pool in meta.pools for group in pool.groups}
+        pools = {each: known.get(each.part.group, _pool_by_tenants(each, meta)) for each in self.snapshots}
+        self.pools = [
+            BackupContents(backup, _owners(meta, pool.number), [each for each in pools if pools[each] == pool.number])
+            for pool in meta.pools
+        ]
+        """The contents of each pool, at the index of its number."""
+        self.missing_slots = {
+            pool.number: self.pools[pool.number].missing_slots for pool in meta.layout.pools if pool.is_founded
+        }
+        """The missing slots of each pool that can have tenants."""
+
+
+def _pool_by_tenants(snapshot: SnapshotIndex, meta: MetaMachine) -> int | None:
+    """Return the pool of a group that is newer than ``meta``, or None if it serves no tenant that ``meta`` knows."""
+    tenants = meta.tenancy.tenants
+    return next((tenants[number].pool for number in snapshot.tenants if number in tenants), None)
+
+
+def _owners(meta: MetaMachine, number: int) -> list[int]:
+    """Return the group of each slot of a pool, or the meta group for the slots of groups that it does not have yet."""
+    pool = meta.layout.pools[number]
+    if pool.is_founded:
+        return slot_owners(meta.pools[number].table)
+    return [pool.groups[position] if position < len(pool.groups) else META_GROUP for position in pool.first_positions]
+
+
 class BackupContents:
-    """The lock groups in a backup. ``owners`` is the slot table of its meta group, which may disagree with them.
+    """The snapshots of one pool in a backup. ``owners`` is its table in the meta group, which may disagree with them.
 
     The constructor and the iterators raise :class:`BackupUnusable`.
     """
 
-    def __init__(self, backup: Backup, owners: Sequence[int]) -> None:
+    def __init__(self, backup: Backup, owners: Sequence[int], snapshots: Iterable[SnapshotIndex]) -> None:
         self._backup = backup
-        self._owners = owners
+        self.owners = owners
         self.snapshots: dict[Part, SnapshotIndex] = {}
         self._sources: list[list[_SlotSource]] = [[] for _ in range(SLOTS)]
-        for part in (*backup.parts.values(), *backup.supplements):
-            if part.group != META_GROUP:
-                with decoding(backup, part.group):
-                    self._add_snapshot(SnapshotIndex(backup, part))
+        for snapshot in snapshots:
+            self._add_snapshot(snapshot)
         for snapshot in self.snapshots.values():
             with decoding(backup, snapshot.part.group):
                 self._add_export(snapshot)
@@ -136,7 +179,7 @@ class BackupContents:
         """The slots that are neither in a snapshot nor in an export that the slot table does not show yet."""
 
         def is_current(source: _SlotSource, slot: int) -> bool:
-            return source.exported is None or source.snapshot.part.group == self._owners[slot]
+            return source.exported is None or source.snapshot.part.group == self.owners[slot]
 
         return [slot for slot in range(SLOTS) if not any(is_current(each, slot) for each in self._sources[slot])]
 
@@ -157,7 +200,7 @@ class BackupContents:
 
     def marks_of(self, group: int) -> GroupMarks:
         """Return the marks and keys in the slots that the table gives to ``group``."""
-        slots = {slot: self._sources[slot] for slot, owner in enumerate(self._owners) if owner == group}
+        slots = {slot: self._sources[slot] for slot, owner in enumerate(self.owners) if owner == group}
         return GroupMarks(self._backup, self.snapshot_of(group), slots)
 
 

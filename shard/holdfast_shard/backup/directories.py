@@ -26,13 +26,13 @@ from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.recovery import JournalDamaged
 
-from ..formation import Formation, load_directory, unpack_slots
+from ..formation import Formation, load_directory
 from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
 from ..raft import LogDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
 from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore, groups_with_snapshots
-from .contents import BackupContents
+from .contents import BackupIndex
 from .decoding import read_globals, read_meta
 from .file import Backup, BackupUnusable, BackupWriter, Part
 
@@ -199,13 +199,14 @@ class Survivors:
     def _add_missing_slots(self, earlier_backup: Backup, writer: BackupWriter) -> None:
         """Add the earlier snapshots of the groups that have since given a slot to a group that is lost."""
         with Backup(writer.seal()) as written:
-            missing = _contents_of(written).missing_slots
-        if not missing:
+            missing = BackupIndex(written, read_meta(written)).missing_slots
+        if not any(missing.values()):
             return
-        earlier, slots_by_part = _contents_of(earlier_backup), defaultdict(list)
-        for slot in missing:
-            for part in earlier.parts_with(slot):
-                slots_by_part[part].append(slot)
+        slots_by_part = defaultdict(list)
+        for pool, earlier in enumerate(BackupIndex(earlier_backup, read_meta(earlier_backup)).pools):
+            for slot in missing.get(pool, ()):
+                for part in earlier.parts_with(slot):
+                    slots_by_part[part].append(slot)
         for part, slots in slots_by_part.items():
             self._report(
                 f"group {part.group}: copying {len(slots)} slots that it had earlier from {earlier_backup.path}"
@@ -266,10 +267,6 @@ class Survivors:
         for command, index, term in log.entries(log.applied_index + 1):
             machine.apply(index, term, command[1:] if command.startswith(REGULAR) else None)
         return machine
-
-
-def _contents_of(backup: Backup) -> BackupContents:
-    return BackupContents(backup, unpack_slots(read_meta(backup).record.table.groups))
 
 
 def _position_in(backup: Backup, group: int) -> _Position:

@@ -19,10 +19,11 @@ from holdfast.protocol.admin.backup import (
     SnapshotPiece,
 )
 from holdfast.protocol.errors import NotLeader, OutcomeUnknown, Overloaded, Unavailable
+from holdfast.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
 from ..raft.snapshots import SnapshotDamaged, read_chunks
-from .decoding import read_globals
+from .decoding import read_globals, read_meta
 from .file import Backup, BackupWriter, Part
 
 RETRY_FOR_S: Final = 30.0
@@ -130,10 +131,14 @@ def _hold_moves(router: BackupRouter) -> list[int]:
 
 
 def has_each_slot_once(writer: BackupWriter) -> bool:
-    """Read back the file written so far, and return whether exactly one group's snapshot owns each slot."""
+    """Read back the file written so far, and return whether exactly one snapshot owns each slot of each pool."""
     with Backup(writer.seal()) as backup:
-        owned = [read_globals(backup, part).head.owned for part in backup.parts.values() if part.group != META_GROUP]
-    return all(sum(owners) == 1 for owners in zip(*owned, strict=True))
+        for pool in read_meta(backup).layout.pools:
+            parts = [backup.parts[group] for group in pool.groups if group in backup.parts]
+            owned = [bytes(SLOTS), *(read_globals(backup, part).head.owned for part in parts)]
+            if pool.is_founded and any(sum(owners) != 1 for owners in zip(*owned, strict=True)):
+                return False
+    return True
 
 
 def _add_group(router: BackupRouter, group: int, writer: BackupWriter) -> None:

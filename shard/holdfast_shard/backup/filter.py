@@ -55,7 +55,7 @@ class RestoredGroup:
     def chunks(self, head: Head, shares: Mapping[int, QuotaShare]) -> Iterator[bytes]:
         """Yield the chunks of the group's first snapshot, which has the header ``head``.
 
-        ``shares`` has the quota share of every tenant that the meta group knows. The rows of other tenants are dropped,
+        ``shares`` has the quota share of every tenant of the group's pool. The rows of other tenants are dropped,
         because their numbers may be given to new tenants.
         """
         tenants = [self._tenant_row(share, head.stamp) for share in shares.values()]

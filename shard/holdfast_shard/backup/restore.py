@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from holdfast.protocol.changes import AuditRecord
 from holdfast.protocol.frames import QuotaShare, encode
 from holdfast.protocol.levels import NEWEST, STAMP_MAX, TOKENS_PER_SECOND_BITS, stamp_of
-from holdfast.protocol.messages import SlotTable
+from holdfast.protocol.messages import NO_TABLE, SlotTable
 from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.servers.formation import FormationError
 from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, ZERO_AMOUNTS, ShareRow, even_split
@@ -25,11 +25,11 @@ from holdfast_shard.machine.snapshots.format import VERSION, Head
 from holdfast_shard.raft.disk import Disk
 from holdfast_shard.raft.disk_errors import DiskError
 
-from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, unpack_slots, write_formation
+from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, write_formation
 from ..machine import META_GROUP, Control, build_entry
 from ..machine.records import Restored
 from ..raft.snapshots import SnapshotStore
-from .contents import BackupContents
+from .contents import BackupIndex
 from .decoding import read_meta
 from .file import Backup
 from .filter import RestoredGroup
@@ -74,16 +74,23 @@ class Restore:
             tenants=tuple(tenant for tenant in record.tenants if tenant.number == OPERATOR),
             restored_from=backup.cluster,
         )
-        self._owners = unpack_slots(record.table.groups)
-        # The table decides which group has a slot. The snapshots may be from before or after a move.
-        self._contents = BackupContents(backup, self._owners)
-        self._groups = {group: RestoredGroup(self._contents, group) for group in groups}
+        # The tables decide which group has a slot. The snapshots may be from before or after a move.
+        self._index = BackupIndex(backup, self._meta)
+        self._pools = self._meta.layout.pools_by_group()
+        self._groups = {group: RestoredGroup(self._index.pools[self._pools[group].number], group) for group in groups}
         self._stamp = self._first_stamp()
         self._windows_used_ms = 0 if rerun_windows else (now_ms // 1000 + CLOCK_ALLOWANCE_S) * 1000
         """The Unix time before which all windows count as used, or 0."""
-        drained = {group for group in groups if group > self._meta.layout.lock_groups}.difference(self._owners)
-        tenants = [each for each in record.tenants if each.number != OPERATOR]
-        self._rebuild_meta([row for each in tenants for row in _split_quotas(each, self._groups, drained)])
+        self._rebuild_meta(list(self._first_shares()))
+
+    def _first_shares(self) -> Iterator[ShareRow]:
+        tenants = [each for each in self._meta.record.tenants if each.number != OPERATOR]
+        for pool, contents in zip(self._meta.layout.pools, self._index.pools, strict=True):
+            groups = {group: self._groups[group] for group in pool.groups}
+            drained = set(pool.drained_groups).difference(contents.owners)
+            for tenant in tenants:
+                if tenant.pool == pool.number:
+                    yield from _split_quotas(tenant, groups, drained)
 
     @property
     def token_floor(self) -> int:
@@ -103,7 +110,7 @@ class Restore:
             raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
         # The old counters and the old nodes' clocks, to which every new leader raised them, may be ahead of the time.
         # Both have since advanced by at most one timestamp per second.
-        stamps = {part: snapshot.stamp for part, snapshot in self._contents.snapshots.items()}
+        stamps = {snapshot.part: snapshot.stamp for snapshot in self._index.snapshots}
         for part, old_stamp in {self._backup.parts[META_GROUP]: self._meta.stamp, **stamps}.items():
             age_s = max(self._now_ms - part.taken_ms, 0) // 1000
             stamp = max(stamp, old_stamp + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
@@ -115,10 +122,10 @@ class Restore:
         """Turn the backed-up meta state into the new cluster's first state, and add the restore to its audit log."""
         meta, formation, backup = self._meta, self.formation, self._backup
         meta.apply(meta.applied_index + 1, meta.term, build_entry(meta.term, 0, [], Control(NEWEST, self._stamp)))
-        # Running SDKs ignore a slot table whose version is not higher than the one that they have.
-        table = SlotTable(max(self._now_ms, meta.record.table.version + 1), formation.slots)
+        default, *added = (replace(pool, table=self._newer_table(pool.table)) for pool in meta.pools)
+        record = replace(formation.meta(), version=meta.version + 1, table=default.table, added_pools=tuple(added))
         taken_ms = min(part.taken_ms for part in backup.parts.values())
-        meta.reset_cluster(replace(formation.meta(), version=meta.version + 1, table=table), shares, taken_ms)
+        meta.reset_cluster(record, shares, taken_ms)
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
             AuditRecord(
@@ -139,6 +146,10 @@ class Restore:
         meta.applied_index, meta.term, meta.term_start_ms = FIRST_INDEX, FIRST_TERM, meta.clock_ms
         meta.digest, meta.digest_index = self._digest(META_GROUP), FIRST_INDEX
 
+    def _newer_table(self, table: SlotTable) -> SlotTable:
+        """Return the table with a new version. Running SDKs ignore one that is not newer than theirs."""
+        return table if table == NO_TABLE else SlotTable(max(self._now_ms, table.version + 1), table.groups)
+
     def _digest(self, group: int) -> bytes:
         return blake2b(encode([self.formation.cluster, group]), digest_size=16).digest()
 
@@ -155,7 +166,7 @@ class Restore:
             clock_ms=clock,
             digest=self._digest(group),
             digest_index=FIRST_INDEX,
-            owned=bytes(owner == group for owner in self._owners),
+            owned=bytes(owner == group for owner in self._index.pools[self._pools[group].number].owners),
             level=NEWEST,
             stamp=self._stamp,
             lifted_ms=clock,
@@ -166,12 +177,15 @@ class Restore:
     def _restore_guards(self, clock: int) -> Restored:
         """Return until when a restored group grants nothing, and the floors for its gate and window marks."""
         # If the old cluster was itself restored, the windows that it counted as used remain so.
-        earlier_floors = [snapshot.head.restored.window_floor for snapshot in self._contents.snapshots.values()]
+        earlier_floors = [snapshot.head.restored.window_floor for snapshot in self._index.snapshots]
         window_floor = max(0, self._windows_used_ms - 1, *earlier_floors)
         return Restored(clock + self._closed_ms, self.token_floor, window_floor)
 
     def _shares_of(self, group: int) -> dict[int, QuotaShare]:
-        tenants = sorted(self._meta.tenancy.tenants.keys() - {OPERATOR})
+        members = (
+            each.number for each in self._meta.tenancy.tenants.values() if each.pool == self._pools[group].number
+        )
+        tenants = sorted(set(members) - {OPERATOR})
         return {tenant: self._meta.quota_shares.quota_share(tenant, group) for tenant in tenants}
 
     def fill(self, disks: Mapping[int, Disk], on_group: Callable[[int], None] = lambda _: None) -> None:

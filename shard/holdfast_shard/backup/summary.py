@@ -11,9 +11,8 @@ from holdfast.protocol.tenants import OPERATOR
 from holdfast_shard.machine.snapshots.format import SessionRow
 from holdfast_shard.machine.table.timers import NEVER
 
-from ..formation import unpack_slots
 from ..machine.snapshots.format import LOCKS, SESSIONS
-from .contents import BackupContents
+from .contents import BackupIndex
 from .decoding import decode_chunk, decode_locks, decoding, read_meta
 from .file import Backup
 
@@ -42,7 +41,7 @@ class Summary(msgspec.Struct, frozen=True):
     """The longest TTL of a session or remaining time of another lease, plus its lock delay. It is at least the time for
     which the cluster was still closed after a restore. Redis keys without a TTL do not count."""
     slots_missing: int
-    """The number of slots that are in no snapshot and in no unfinished export."""
+    """The number of slots of all pools that are in no snapshot and in no unfinished export."""
 
 
 def summarize(backup: Backup) -> Summary:
@@ -52,17 +51,17 @@ def summarize(backup: Backup) -> Summary:
     """
     meta = read_meta(backup)
     record, levels, longest_ms = meta.record, [meta.level], 0
-    owners = unpack_slots(record.table.groups)
-    contents = BackupContents(backup, owners)
-    for part, snapshot in contents.snapshots.items():
-        head = snapshot.head
+    index = BackupIndex(backup, meta)
+    for snapshot in index.snapshots:
+        part, head = snapshot.part, snapshot.head
         levels.append(head.level)
         with decoding(backup, part.group):
             lease_ms = _longest_lease_ms(backup.chunks(part), head.clock_ms)
         # While a restored group is closed, holders of the cluster before it may still rely on their leases.
         longest_ms = max(longest_ms, lease_ms, head.restored.closed_until - head.clock_ms)
     marks = redis_keys = 0
-    for row in (row for group in set(owners) for _, rows in contents.marks_of(group) for row in rows):
+    groups = (contents.marks_of(group) for contents in index.pools for group in set(contents.owners))
+    for row in (row for group in groups for _, rows in group for row in rows):
         marks += len(row.marks)
         redis_keys += len(row.holders)
     return Summary(
@@ -77,7 +76,7 @@ def summarize(backup: Backup) -> Summary:
         marks=marks,
         redis_keys=redis_keys,
         longest_lease_ms=longest_ms,
-        slots_missing=len(contents.missing_slots),
+        slots_missing=sum(map(len, index.missing_slots.values())),
     )
 
 
