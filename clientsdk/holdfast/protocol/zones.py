@@ -9,6 +9,7 @@ from typing import Final
 
 from .errors import InvalidArgument
 from .layout import Layout
+from .messages import META_GROUP
 from .redact import quoted, without_secrets
 
 ZONE_PART_CHARS_MAX: Final = 63
@@ -45,6 +46,19 @@ def nodes_in_zone(layout: Layout, zone: str) -> set[int]:
     return {each.node for each in layout.nodes if zone and zone in (each.zone, region_of(each.zone))}
 
 
+def leader_zones(layout: Layout) -> dict[int, str]:
+    """Return the zone or region in which each group's leader should be. The meta group follows the default pool."""
+    zones = {group: pool.leader_zone for pool in layout.pools for group in (*pool.groups, *layout.planned_groups(pool))}
+    return {META_GROUP: layout.leader_zone} | zones
+
+
+def preferred_leaders(layout: Layout) -> dict[int, set[int]]:
+    """Return the nodes in each group's leader zone. There are none if its leader may be anywhere."""
+    zones = leader_zones(layout)
+    nodes = {zone: nodes_in_zone(layout, zone) for zone in set(zones.values())}
+    return {group: nodes[zone] for group, zone in zones.items()}
+
+
 def zone_warnings(layout: Layout) -> list[str]:
     """Return a warning for each zone whose failure would stop groups, and for groups that cannot lead where wanted."""
     zones = {each.node: each.zone for each in layout.nodes}
@@ -59,11 +73,14 @@ def zone_warnings(layout: Layout) -> list[str]:
         "run nodes in at least three zones"
         for zone, groups in sorted(groups_at_risk.items())
     ]
-    preferred = nodes_in_zone(layout, layout.leader_zone)
-    outside = [group.group for group in layout.groups if layout.leader_zone and preferred.isdisjoint(group.voters)]
-    if outside:
-        warnings.append(f"the leader zone {layout.leader_zone} has no voter of {_format_groups(outside)}")
-    return warnings
+    wanted_zones, preferred = leader_zones(layout), preferred_leaders(layout)
+    outside: dict[str, list[int]] = {}
+    for group in layout.groups:
+        if wanted_zones[group.group] and preferred[group.group].isdisjoint(group.voters):
+            outside.setdefault(wanted_zones[group.group], []).append(group.group)
+    return warnings + [
+        f"the leader zone {zone} has no voter of {_format_groups(each)}" for zone, each in outside.items()
+    ]
 
 
 def _format_groups(groups: Iterable[int]) -> str:

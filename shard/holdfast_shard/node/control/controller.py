@@ -26,7 +26,7 @@ from holdfast_shard.machine.meta_state.layout import Arrangement
 
 from ._fault_watch import FaultWatch
 from .executor import StepExecutor
-from .leader_plan import choose_steps
+from .leader_plan import PoolGroups, choose_steps
 from .messages import MoveReply, MoveRequest, NodeReport, Steps, decode_move_reply, decode_node_report
 from .moves import SlotMover
 from .voter_plan import MembershipPlan
@@ -310,9 +310,10 @@ class Controller:
             return replace(self._leader_steps, transfers=(), history=self._executor.history())
         preferred = nodes_in_zone(layout, layout.leader_zone)
         drained = {group for pool in layout.pools for group in pool.drained_groups}
+        pools = [PoolGroups(set(pool.groups), nodes_in_zone(layout, pool.leader_zone)) for pool in layout.added_pools]
         history, since_fault_s = self._executor.history(), self._now() - self._faults.fault_at
         self._leader_steps = choose_steps(
-            reports, history, self._late_nodes, changing_groups, preferred, drained, since_fault_s
+            reports, history, self._late_nodes, changing_groups, preferred, drained, since_fault_s, pools
         )
         transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._leader_steps.transfers else 0.0
         self._regular_round_at = max(self._regular_round_at, self._now() + ROUND_GAP_MIN_S + transfer_s)

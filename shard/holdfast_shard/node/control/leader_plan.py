@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import inf
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
+from holdfast.protocol.messages import META_GROUP
 from holdfast_shard.raft.elections import LAGGING_ENTRIES
 
 from .messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer
@@ -23,6 +24,13 @@ MOVE_EVERY_S: Final = 60.0
 """The shortest time between two moves of one group for balance."""
 
 
+class PoolGroups(NamedTuple):
+    """The groups of an added pool, and the nodes in its leader zone."""
+
+    groups: Collection[int]
+    preferred: Collection[int]
+
+
 def choose_steps(
     reports: Mapping[int, NodeReport],
     history: History,
@@ -31,21 +39,23 @@ def choose_steps(
     preferred: Collection[int] = (),
     drained: Collection[int] = (),
     since_fault_s: float = inf,
+    added_pools: Sequence[PoolGroups] = (),
 ) -> Steps:
     """Return transfers that relieve unreached and slow nodes, or else fill the leader zone, or else spread leaders.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
-    send its learners another snapshot. ``preferred`` names the nodes in the leader zone. ``drained`` names
-    the groups that should have no slots, which balance ignores. While ``since_fault_s`` is below ``CONNECTED_MIN_S``,
-    only unreached and slow nodes hand over, because holders may need the rest of their leases to get past the fault.
+    send its learners another snapshot. ``preferred`` names the nodes in the leader zone of the groups that are in none
+    of ``added_pools``. ``drained`` names the groups that should have no slots, which balance ignores. While
+    ``since_fault_s`` is below ``CONNECTED_MIN_S``, only unreached and slow nodes hand over, because holders may need
+    the rest of their leases to get past the fault.
     """
     slow = find_slow(reports)
     since_slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < SLOW_COOLDOWN_S} | dict.fromkeys(
         slow, 0.0
     )
     since_moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
-    plan = _LeaderPlan(reports, since_slow_s, since_moved_s, late, changing, preferred)
+    plan = _LeaderPlan(reports, since_slow_s, since_moved_s, late, changing, preferred, added_pools)
     plan.move_off_unreached()
     plan.move_off_slow(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
     is_stable = since_fault_s >= CONNECTED_MIN_S
@@ -118,14 +128,20 @@ class _LeaderPlan:
         late: Collection[int],
         changing: Collection[int],
         preferred: Collection[int],
+        added_pools: Sequence[PoolGroups],
     ) -> None:
         self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
         self._since_slow_s = since_slow_s
         self._since_moved_s = since_moved_s
         self._late_nodes = late
         self._changing_groups = changing
-        self._preferred_nodes = preferred
         self._replicas = replicas_by_group(self._reports)
+        others = {META_GROUP}.union(*(pool.groups for pool in added_pools))
+        self._pools = [PoolGroups(self._replicas.keys() - others, preferred), *added_pools]
+        self._pool_of = {group: pool for pool in self._pools for group in pool.groups}
+        self._pool_of[META_GROUP] = PoolGroups({META_GROUP}, preferred)
+        self._keeps_pools_spread = False
+        """Whether balance must leave each pool's leaders at least as evenly spread as they are."""
         self._groups_by_leader: dict[int, list[int]] = {node: [] for node in self._reports}
         for group, leader in find_leaders(self._replicas).items():
             self._groups_by_leader[leader].append(group)
@@ -158,7 +174,7 @@ class _LeaderPlan:
         obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
         targets = [node for node, obstacle in obstacles.items() if not obstacle]
         if targets:
-            in_zone = [node for node in targets if node in self._preferred_nodes]
+            in_zone = [node for node in targets if node in self._pool_of[group].preferred]
             self._move(group, source, min(in_zone or targets, key=self._leader_count), reason)
         else:
             explanation = ", and ".join(obstacles.values()) or "no other node can take it over"
@@ -173,26 +189,40 @@ class _LeaderPlan:
         return 2 * len(nodes & self._since_slow_s.keys()) > len(nodes)
 
     def move_into_leader_zone(self) -> None:
-        """Move groups into the leader zone. Each node takes part in at most one transfer."""
+        """Move groups into their leader zones. Each node takes part in at most one transfer."""
         busy: set[int] = set()
-        for source in sorted(self._groups_by_leader.keys() - self._preferred_nodes) if self._preferred_nodes else ():
-            for group in self._movable_groups(source):
-                in_zone = [node for node in self._followers(group, source) if node in self._preferred_nodes]
+        for source in sorted(self._groups_by_leader):
+            for group in () if source in busy else self._movable_groups(source):
+                preferred = self._pool_of[group].preferred
+                followers = () if source in preferred else self._followers(group, source)
+                in_zone = [node for node in followers if node in preferred]
                 obstacles = {node: self.obstacle(group, source, node) for node in in_zone}
                 targets = [node for node in in_zone if not obstacles[node] and node not in busy]
                 if targets:
                     target = min(targets, key=self._leader_count)
                     self._move(group, source, target, "zone")
-                    busy.add(target)
+                    busy.update((source, target))
                     break
                 if in_zone and all(obstacles.values()):
                     explanation = ", and ".join(obstacles.values())
                     self.wait_reasons.append(f"group {group} should move into the leader zone, but {explanation}")
 
     def balance(self, ignored: Collection[int]) -> None:
+        """Spread the leaders of each pool, because pools differ in load, and then those of all groups."""
+        leaders = self._groups_by_leader
+        counted = self._replicas.keys() - set(ignored)
+        if len(self._pools) > 1:
+            for pool in self._pools:
+                self._balance_groups(leaders, counted.intersection(pool.groups))
+                if self.transfers:
+                    return
+            self._keeps_pools_spread = True
+        self._balance_groups(leaders, counted)
+
+    def _balance_groups(self, leaders: Mapping[int, list[int]], counted: Collection[int]) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
         self._groups_by_leader = {
-            node: [group for group in groups if group not in ignored] for node, groups in self._groups_by_leader.items()
+            node: [group for group in groups if group in counted] for node, groups in leaders.items()
         }
         # A group that moved now could not move again when a node that has just connected becomes eligible.
         new_node_obstacle = next(self._new_node_obstacles(), "")
@@ -269,8 +299,16 @@ class _LeaderPlan:
 
     def _balance_targets(self, group: int, leader: int) -> list[int]:
         """Return the followers to which balance may move a group. It never takes one out of the leader zone."""
-        is_in_zone = leader in self._preferred_nodes
-        return [node for node in self._followers(group, leader) if node in self._preferred_nodes or not is_in_zone]
+        pool = self._pool_of[group]
+        nodes = [
+            node for node in self._followers(group, leader) if node in pool.preferred or leader not in pool.preferred
+        ]
+        if self._keeps_pools_spread:
+            return [node for node in nodes if self._count_in(pool, node) < self._count_in(pool, leader)]
+        return nodes
+
+    def _count_in(self, pool: PoolGroups, node: int) -> int:
+        return sum(group in pool.groups for group in self._groups_by_leader[node])
 
     def _followers(self, group: int, leader: int) -> list[int]:
         return [node for node in self._replicas[group] if node != leader]

@@ -1,21 +1,20 @@
 """Chooses the nodes that should have the replicas of each group. It reads no clock and keeps no state.
 
-The voters of a group are spread over regions, then over zones, and then evenly over nodes. The choice starts from the
-one that the layout records and changes as little as possible, so it stays the same while the controller carries it out.
+The voters of a group are spread over regions, then over zones, and then evenly over nodes. Among equal choices, a group
+keeps a voter in its leader zone, and a pool's replicas go to different nodes. The choice starts from the one that the
+layout records and changes as little as possible, so it stays the same while the controller carries it out.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import combinations, takewhile
 from typing import Final
 
-from msgspec.structs import replace
-
 from holdfast.protocol.layout import GroupLayout, Layout, meta_replicas
-from holdfast.protocol.zones import region_of
+from holdfast.protocol.zones import preferred_leaders, region_of
 from holdfast_shard.machine import META_GROUP
 
 MOVES_MAX: Final = 16
@@ -44,9 +43,9 @@ def place_replicas(
     is in neither collection has not responded yet, although other nodes are connected to it. ``new_groups``
     names the groups that are about to be added.
     """
-    layout = replace(layout, groups=(*layout.groups, *(GroupLayout(group, ()) for group in new_groups)))
-    placement = _Placement(layout, up, down, leaders)
-    for group in layout.groups:
+    groups = (*layout.groups, *(GroupLayout(group, ()) for group in new_groups))
+    placement = _Placement(layout, groups, up, down, leaders)
+    for group in groups:
         placement.resize(group, wanted_size(layout, group.group))
     placement.spread_out()
     if all(node in up for node in layout.remaining_nodes):
@@ -55,8 +54,16 @@ def place_replicas(
 
 
 class _Placement:
-    def __init__(self, layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int]) -> None:
-        self._groups = layout.groups
+    def __init__(
+        self,
+        layout: Layout,
+        groups: Sequence[GroupLayout],
+        up: Collection[int],
+        down: Collection[int],
+        leaders: Mapping[int, int],
+    ) -> None:
+        self._groups = groups
+        self._preferred_leaders = preferred_leaders(layout)
         self._remaining_nodes = set(layout.remaining_nodes)
         self._zones = {each.node: each.zone or f"node {each.node}" for each in layout.nodes}
         self._regions = {node: region_of(zone) for node, zone in self._zones.items()}
@@ -66,11 +73,11 @@ class _Placement:
         self.wanted_voters: dict[int, set[int]] = {}
         self._replica_counts: Counter[int] = Counter()
         """The number of working groups that want each node."""
-        self._active_groups = {each.group for each in layout.groups[1:]}.difference(
-            *(pool.drained_groups for pool in layout.pools)
-        )
-        """The groups that should have slots. The meta group and drained groups cause little work."""
-        for group in layout.groups:
+        self._pool_counts: Counter[tuple[int | None, int]] = Counter()
+        """The same by (pool, node)."""
+        self._active_groups = {group: pool.number for pool in layout.pools for group in layout.planned_groups(pool)}
+        """The pool of each group that should have slots. The meta group and drained groups cause little work."""
+        for group in groups:
             self.wanted_voters[group.group] = set()
             for node in group.wanted_voters & self._remaining_nodes:
                 if node in group.voters or node not in down:
@@ -162,9 +169,19 @@ class _Placement:
 
     def _may_move(self, group: GroupLayout, source: int, target: int) -> bool:
         wanted = self.wanted_voters[group.group]
-        return target not in wanted and self._colocated_pairs([*(wanted - {source}), target]) <= self._colocated_pairs(
-            wanted
+        moved = wanted - {source} | {target}
+        keeps_leader_zone = self._misses_leader_zone(group, moved) <= self._misses_leader_zone(group, wanted)
+        return (
+            target not in wanted and keeps_leader_zone and self._colocated_pairs(moved) <= self._colocated_pairs(wanted)
         )
+
+    def _misses_leader_zone(self, group: GroupLayout, nodes: Iterable[int]) -> bool:
+        preferred = self._preferred_leaders.get(group.group)
+        return bool(preferred and preferred.isdisjoint(nodes))
+
+    def _pool_count(self, group: GroupLayout, node: int) -> int:
+        """Return how many working groups of this group's pool want the node."""
+        return self._pool_counts[self._active_groups.get(group.group), node]
 
     def _colocated_pairs(self, nodes: Iterable[int]) -> _ColocatedPairs:
         """Return how many pairs of the nodes share a region, and how many share a zone. Fewer is better."""
@@ -175,10 +192,15 @@ class _Placement:
         return regions, zones
 
     def _cost_of_moving(self, source: int, target: int, group: GroupLayout) -> tuple[int, ...]:
-        """Prefer a move that needs no further copy, then a group with few changes, then one that keeps its leader."""
+        """Prefer a move that needs no further copy, spreads its pool, adds to few changes, and keeps the leader."""
         copies = (target not in group.voters) - (source not in group.voters)
         changes = len(self.wanted_voters[group.group].difference(group.voters))
-        return copies, changes, source == self._leaders.get(group.group)
+        return (
+            copies,
+            self._pool_count(group, target) - self._pool_count(group, source),
+            changes,
+            source == self._leaders.get(group.group),
+        )
 
     def _candidates(self, group: GroupLayout) -> list[int]:
         others = self._remaining_nodes - self.wanted_voters[group.group]
@@ -197,12 +219,14 @@ class _Placement:
 
     def _cost_of_adding(self, group: GroupLayout, node: int) -> tuple[int, ...]:
         """Return a sort key by which the best node to get a replica of the group comes first."""
-        crowding = self._colocated_pairs([*self.wanted_voters[group.group], node])
+        voters = [*self.wanted_voters[group.group], node]
         return (
             node not in self._up_nodes,
             node not in group.voters,
-            *crowding,
+            *self._colocated_pairs(voters),
+            self._misses_leader_zone(group, voters),
             self._replica_counts[node],
+            self._pool_count(group, node),
             not group.includes(node),
             node,
         )
@@ -217,6 +241,7 @@ class _Placement:
             node not in group.voters,
             is_new,
             *relief,
+            not self._misses_leader_zone(group, self.wanted_voters[group.group] - {node}),
             self._replica_counts[node],
             is_follower,
             node,
@@ -228,8 +253,13 @@ class _Placement:
 
     def _add(self, group: GroupLayout, node: int) -> None:
         self.wanted_voters[group.group].add(node)
-        self._replica_counts[node] += group.group in self._active_groups
+        self._count(group, node, 1)
 
     def _drop(self, group: GroupLayout, node: int) -> None:
         self.wanted_voters[group.group].remove(node)
-        self._replica_counts[node] -= group.group in self._active_groups
+        self._count(group, node, -1)
+
+    def _count(self, group: GroupLayout, node: int, change: int) -> None:
+        if group.group in self._active_groups:
+            self._replica_counts[node] += change
+            self._pool_counts[self._active_groups[group.group], node] += change

@@ -12,7 +12,7 @@ from typing import Final
 
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
-from holdfast.protocol.zones import nodes_in_zone
+from holdfast.protocol.zones import preferred_leaders
 from holdfast_shard.machine import META_GROUP
 from holdfast_shard.machine.meta_state.layout import Added, Committed, Joined, Record, Wanted, Zoned
 from holdfast_shard.machine.move_records import MoveStatus
@@ -260,7 +260,7 @@ class MembershipPlan:
                 if unreached := self._reports[each].unreached:
                     return _waiting(group, "unreached", f"{summary}, but node {each} {unreached}")
             return self._explain_lagging(group, summary, set(group.voters) - {leader})
-        preferred = nodes_in_zone(self._layout, self._layout.leader_zone)
+        preferred = preferred_leaders(self._layout)[group.group]
         target = min(
             targets, key=lambda each: (each in self._slow_nodes, each not in preferred, self._leader_counts[each], each)
         )
