@@ -17,7 +17,16 @@ from opentelemetry.metrics import Observation
 from holdfast._util.extensions import is_extension
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.messages import GroupRole, MetaDelta, MetaHeartbeat, MetaRecord, Msg, SlotTable, slot_owners
+from holdfast.protocol.messages import (
+    NO_TABLE,
+    GroupRole,
+    MetaDelta,
+    MetaHeartbeat,
+    MetaRecord,
+    Msg,
+    PoolRecord,
+    slot_owners,
+)
 from holdfast.protocol.security.signing import signing_key
 from holdfast.protocol.security.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.protocol.text.addresses import join_address
@@ -120,9 +129,8 @@ class Router:
         self._priority_budgets = PriorityBudgets(
             self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
         )
-        self._table_version = 0
-        self._owners: set[int] = set()
-        """The groups that have slots in that version of the table."""
+        self._announced_pools: dict[int, PoolRecord] = {}
+        """Each pool as it was last announced to its clients."""
         self._acceptor: Acceptor | None = None
         self._stopping = asyncio.Event()
         self.address = ""
@@ -192,8 +200,7 @@ class Router:
             write_audit=self._auditor.write_audit,
             administration=self.administration,
             authenticate=self.directory.authenticate,
-            table=lambda: self.directory.record.table if self.directory.record is not None else None,
-            roles=self._groups.roles,
+            pool_of=self.directory.pool_of,
             quotas_of=lambda tenant: self.directory.quotas[tenant],
             formed_groups=max(record.group for record in formation.groups),
             accepts_new_work=lambda: self.directory.is_fresh,
@@ -432,7 +439,7 @@ class Router:
             "received": sum(
                 each.received for each in (*self._listener.connections, *self._node_connections.live.values())
             ),
-            "table_version": self._table_version,
+            "table_version": self.directory.record.table.version if self.directory.record is not None else 0,
             "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent_lags_s) if self._instruments else None,
             **certificate_status(self._certificates.loaded()),
             "start_addresses_outdated": self._start_addresses.are_outdated,
@@ -460,17 +467,20 @@ class Router:
         self._node_connections.set_addresses({node.node: node.address for node in record.nodes}, record.version)
         self._start_addresses.update_nodes(node.address for node in record.nodes)
         self._groups.add(group.group for group in record.groups)
-        if record.table.version != self._table_version:
-            self._apply_table(record.table)
+        for pool in directory.pools:
+            if pool.table.version and pool != self._announced_pools.get(pool.number):
+                self._announce_pool(pool)
 
-    def _apply_table(self, table: SlotTable) -> None:
-        before, self._owners = self._owners, set(slot_owners(table))
-        self._table_version = table.version
-        self._requests.set_table(table)
-        self._listener.broadcast(Msg.TABLE, encode(table))
+    def _announce_pool(self, pool: PoolRecord) -> None:
+        """Send a pool's clients its new slot table, and the roles of the groups that have joined it or its table."""
+        before = self._announced_pools.get(pool.number, PoolRecord(pool.number, pool.name, (), NO_TABLE))
+        self._announced_pools[pool.number] = pool
+        if pool.table != before.table:
+            self._requests.set_table(pool.table, pool.number)
+            self._listener.announce_table(pool)
         # An SDK ignores the role of a group that is not in its table, and needs the group's level for marks.
-        if new := [role for role in self._groups.roles() if role.group in self._owners - before]:
-            self._listener.broadcast(Msg.ROLES, encode(new))
+        new = {*slot_owners(pool.table)}.difference(slot_owners(before.table)) | {*pool.groups} - {*before.groups}
+        self._listener.announce_roles([role for role in self._groups.roles() if role.group in new])
 
     def _on_beat(self, beat: MetaHeartbeat) -> None:
         """Handle a heartbeat of the meta group's leader, and complete the client handshakes that waited for it."""
@@ -485,7 +495,7 @@ class Router:
         for group in changed:
             self._watches.set_leader(group, self._groups.leaders[group])
         if changed or lost_events:
-            self._listener.broadcast(Msg.ROLES, encode(self._groups.reannounce_roles(changed or lost_events)))
+            self._listener.announce_roles(self._groups.reannounce_roles(changed or lost_events))
         self._groups.wake()
 
     def _on_node_down(self, node: int) -> None:

@@ -24,7 +24,7 @@ async def test_calls_for_stalled_group_are_limited_for_each_connection():
     )
     table = Mock(groups=b"\x01\x00" * SLOTS)
     admission = Mock(run_then_charge=lambda tenant, request, execute, lane: execute())
-    bulkheads = Bulkheads(Mock(of_locks={1: dispatch}), lambda: table, Mock(), admission, Mock())
+    bulkheads = Bulkheads(Mock(of_locks={1: dispatch}), lambda tenant: table, Mock(), admission, Mock())
     recovered = asyncio.Event()
 
     def call(connection, kind=Get):

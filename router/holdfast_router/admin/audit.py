@@ -19,7 +19,7 @@ from holdfast.protocol.changes import Note
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
 from holdfast.protocol.frames import DECODE_ERRORS, Kind, OperationBatch, Status, decode_answers, encode
-from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, Refusal, refusal_of
+from holdfast.protocol.messages import GroupRole, Msg, Refusal, refusal_of
 from holdfast.protocol.operations import ADMIN_KINDS, OPERATIONS
 from holdfast.protocol.security.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
@@ -104,13 +104,18 @@ class Auditor:
         self._internal = InternalClient(submit, asyncio.get_running_loop().time)
         self._metadata = MetadataClient(self._internal, directory, random_bytes, roles)
         self.admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
-        self._prior_state_reader = PriorStateReader(self._internal, self._lock_groups, directory.locate)
+        self._prior_state_reader = PriorStateReader(self._internal, directory.groups_of, directory.locate)
         scan_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         lock_admin = LockAdmin(
-            self._internal, self._metadata, self._prior_state_reader, self._lock_groups, directory.locate, scan_limiter
+            self._internal,
+            self._metadata,
+            self._prior_state_reader,
+            directory.groups_of,
+            directory.locate,
+            scan_limiter,
         )
         self._reporter = KeyReporter(self._internal, directory, random_bytes(8).hex(), roles)
-        self.usage = UsageAdmin(self._internal, self._reporter, self._lock_groups, roles, handovers, peers)
+        self.usage = UsageAdmin(self._internal, self._reporter, directory.groups_of, roles, handovers, peers)
         self.administration = Administration(
             directory=directory,
             metadata=self._metadata,
@@ -246,11 +251,6 @@ class Auditor:
         task = asyncio.create_task(coroutine, name="control")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-    def _lock_groups(self) -> list[int]:
-        """Return the sorted numbers of the lock groups, or an empty list before the cluster metadata has arrived."""
-        record = self._directory.record
-        return sorted(group.group for group in record.groups if group.group != META_GROUP) if record is not None else []
 
 
 def audited_indexes(operations: OperationBatch) -> list[int]:

@@ -92,7 +92,7 @@ T = TypeVar("T")
 class LockAdmin:
     """Executes administrative requests on locks and sessions.
 
-    ``groups`` returns the numbers of the lock groups in ascending order. ``locate(tenant, name)`` returns the group and
+    ``groups_of(tenant)`` returns a tenant's groups in ascending order. ``locate(tenant, name)`` returns the group and
     the slot to which a lock name belongs. ``scan_limiter`` limits the reads of sorted lists, of which one page can need
     hundreds. It is separate from the limiter of all requests, so that lists cannot delay the revocation of a key.
     """
@@ -102,7 +102,7 @@ class LockAdmin:
         internal: InternalClient,
         metadata: MetadataClient,
         prior_state_reader: PriorStateReader,
-        groups: Callable[[], list[int]],
+        groups_of: Callable[[int], list[int]],
         locate: Locate,
         scan_limiter: AdminLimiter,
     ) -> None:
@@ -111,7 +111,7 @@ class LockAdmin:
         self._internal = internal
         self._metadata = metadata
         self._prior_state_reader = prior_state_reader
-        self._groups = groups
+        self._groups_of = groups_of
         self._locate = locate
 
     async def locks(self, tenant: Tenant, request: ListLocks, *, charged: bool) -> LockList:
@@ -142,10 +142,14 @@ class LockAdmin:
             if charged:
                 self._scan_limiter.check(tenant.number)
             views, cursor, incomplete = await ordered_locks(
-                self._groups(), read_page, request.cursor, _check_limit(request.limit), by_age=request.order == "age"
+                self._groups_of(tenant.number),
+                read_page,
+                request.cursor,
+                _check_limit(request.limit),
+                by_age=request.order == "age",
             )
             return LockList([_lock_detail(view, tenant) for view in views], cursor, incomplete)
-        return LockList(*await self._fill_page(request, read, lambda lock: max(len(lock.holders), 1)))
+        return LockList(*await self._fill_page(tenant, request, read, lambda lock: max(len(lock.holders), 1)))
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
         """Read the current holders, waiter count and marks of one lock."""
@@ -182,7 +186,7 @@ class LockAdmin:
         lock, waiters, holds_by_group = await asyncio.gather(
             read(Kind.GET),
             read(Kind.WAITERS, charged=charged),
-            asyncio.gather(*map(read_past_holds, self._groups() if has_moves else [owner])),
+            asyncio.gather(*map(read_past_holds, self._groups_of(tenant.number) if has_moves else [owner])),
         )
         # No hold outlasts a move, and tokens rise across it, so they order the holds of different groups.
         past_holds = heapq.merge(*holds_by_group, key=lambda hold: -hold.token)
@@ -215,7 +219,7 @@ class LockAdmin:
             except HoldfastError:
                 missing.append(group)
 
-        await asyncio.gather(*map(read, self._groups()))
+        await asyncio.gather(*map(read, self._groups_of(tenant.number)))
         samples.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
         locks = await self._conversions.convert_all(
             tenant.number, lambda each: _contended_lock(each, tenant), samples[: request.limit]
@@ -237,13 +241,14 @@ class LockAdmin:
 
         if request.order:
             parts, cursor, missing = await ordered_sessions(
-                self._groups(), read_page, request.cursor, _check_limit(request.limit)
+                self._groups_of(tenant.number), read_page, request.cursor, _check_limit(request.limit)
             )
             return SessionList([_session_detail(*part) for part in parts], cursor, missing)
-        return SessionList(*await self._fill_page(request, read, lambda session: 1))
+        return SessionList(*await self._fill_page(tenant, request, read, lambda session: 1))
 
     async def _fill_page(
         self,
+        tenant: Tenant,
         request: ListLocks | ListSessions,
         read: Callable[[int, Options], Awaitable[tuple[list[T], str]]],
         size_of: Callable[[T], int],
@@ -254,11 +259,12 @@ class LockAdmin:
         administrative requests.
         """
         page: list[T] = []
+        groups = self._groups_of(tenant.number)
         cursor, limit, size = request.cursor, _check_limit(request.limit), 0
         clock = asyncio.get_running_loop().time
         deadline = clock() + PAGE_FILL_S
         while True:
-            group, group_cursor = self._split_cursor(cursor)
+            group, group_cursor = _split_cursor(groups, cursor)
             try:
                 rows, group_cursor = await read(group, Options(cursor=group_cursor, limit=limit - len(page)))
             except HoldfastError:
@@ -267,7 +273,7 @@ class LockAdmin:
                 raise
             page += rows
             size += sum(map(size_of, rows))
-            cursor = self._next_cursor(group, group_cursor)
+            cursor = _next_cursor(groups, group, group_cursor)
             if group_cursor or not cursor or size >= limit or clock() >= deadline:
                 return page, cursor
 
@@ -398,7 +404,9 @@ class LockAdmin:
 
         The error is raised if no registration succeeded.
         """
-        new_clients, register_error = await call_each(self._groups(), lambda group: self._register(group, tenant))
+        new_clients, register_error = await call_each(
+            self._groups_of(tenant), lambda group: self._register(group, tenant)
+        )
         if register_error is not None and not new_clients:
             raise register_error
         return new_clients, register_error
@@ -458,22 +466,23 @@ class LockAdmin:
             raise Rejected(f"group {group} rejected the operation with status {status}")
         return status
 
-    def _split_cursor(self, cursor: str) -> tuple[int, str]:
-        """Split a list cursor into a group number and the cursor within that group."""
-        groups = self._groups()
-        if not cursor:
-            return groups[0], ""
-        group_part, _, group_cursor = cursor.partition("/")
-        for group in groups:
-            if str(group) == group_part:
-                return group, group_cursor
-        raise InvalidArgument("invalid cursor: pass the cursor that the previous page returned")
 
-    def _next_cursor(self, group: int, group_cursor: str) -> str:
-        if group_cursor:
-            return f"{group}/{group_cursor}"
-        later_groups = [other for other in self._groups() if other > group]
-        return f"{later_groups[0]}/" if later_groups else ""
+def _split_cursor(groups: list[int], cursor: str) -> tuple[int, str]:
+    """Split a list cursor into a group number and the cursor within that group."""
+    if not cursor:
+        return groups[0], ""
+    group_part, _, group_cursor = cursor.partition("/")
+    for group in groups:
+        if str(group) == group_part:
+            return group, group_cursor
+    raise InvalidArgument("invalid cursor: pass the cursor that the previous page returned")
+
+
+def _next_cursor(groups: list[int], group: int, group_cursor: str) -> str:
+    if group_cursor:
+        return f"{group}/{group_cursor}"
+    later_groups = [other for other in groups if other > group]
+    return f"{later_groups[0]}/" if later_groups else ""
 
 
 def _check_limit(limit: int) -> int:
@@ -576,13 +585,13 @@ State = dict[str, str]
 class PriorStateReader:
     """Reads the state of a lock or session for the audit log, before an administrator breaks or ends it.
 
-    ``groups`` and ``locate`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be
+    ``groups_of`` and ``locate`` are the same as for :class:`LockAdmin`. The methods do not raise. If a state cannot be
     read, the result contains the reason instead.
     """
 
-    def __init__(self, internal: InternalClient, groups: Callable[[], list[int]], locate: Locate) -> None:
+    def __init__(self, internal: InternalClient, groups_of: Callable[[int], list[int]], locate: Locate) -> None:
         self._internal = internal
-        self._groups = groups
+        self._groups_of = groups_of
         self._locate = locate
 
     async def lock(self, tenant: int, name: str) -> State:
@@ -608,7 +617,7 @@ class PriorStateReader:
             for answers in await asyncio.gather(
                 *(
                     self._internal.ask(group, tenant, Kind.SESSIONS, wait_s=STATE_WAIT_S, options=options)
-                    for group in self._groups()
+                    for group in self._groups_of(tenant)
                 )
             ):
                 parts += [view for view in detail_of(answers, SessionPage).sessions if view.session == session]

@@ -245,7 +245,10 @@ class Administration:
         _check_limit(request.limit, HISTORY_MAX)
         self._usage_admin.check_level("history")
         return await self._lock_admin.history(
-            tenant, request, charged=call.principal.tenant != OPERATOR, has_moves=self._directory.has_moves
+            tenant,
+            request,
+            charged=call.principal.tenant != OPERATOR,
+            has_moves=self._directory.has_moves(tenant.number),
         )
 
     async def _list_contended(self, request: admin.ListContended, call: _CallContext) -> admin.ContendedList:

@@ -1,4 +1,4 @@
-"""Usage statistics of tenants and their API keys, summed over all groups."""
+"""Usage statistics of tenants and their API keys, summed over each tenant's groups."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class GroupSums(NamedTuple):
 class UsageAdmin:
     """Executes administrative requests for usage statistics.
 
-    ``groups`` returns the numbers of the lock groups. ``handovers(tenants)`` fetches the tenants' hand-over latency
+    ``groups_of(tenant)`` returns a tenant's groups. ``handovers(tenants)`` fetches the tenants' hand-over latency
     histograms from the nodes, and says whether all nodes have responded.
     """
 
@@ -68,14 +68,14 @@ class UsageAdmin:
         self,
         internal: InternalClient,
         reporter: KeyReporter,
-        groups: Callable[[], list[int]],
+        groups_of: Callable[[int], list[int]],
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
         peers: Peers,
     ) -> None:
         self._internal = internal
         self._reporter = reporter
-        self._groups = groups
+        self._groups_of = groups_of
         self._roles = roles
         self._handovers = handovers
         self._peers = peers
@@ -100,7 +100,7 @@ class UsageAdmin:
     async def tenants(self, tenants: Sequence[Tenant]) -> list[TenantUsage]:
         """Return the usage of each tenant.
 
-        Raises :class:`Unavailable` unless every group responds, because a partial sum would lead to a wrong bill.
+        Raises :class:`Unavailable` unless all their groups respond, because a partial sum would lead to a wrong bill.
         """
         self.check_level("usage")
         if not tenants:
@@ -108,18 +108,29 @@ class UsageAdmin:
         numbers = [tenant.number for tenant in tenants]
         (reported, routers), groups, (handovers, has_all_nodes) = await asyncio.gather(
             self._read_router_usage(numbers),
-            asyncio.gather(*(self._read(group, numbers, GroupUsage) for group in self._groups())),
+            self._read_groups(numbers),
             self._handovers(numbers),
         )
         incomplete = [*(() if _have_reported(routers) else _ROUTER_FIELDS), *(() if has_all_nodes else ("handover",))]
         if any(role.level < HARDENED_LEVEL for role in self._roles()):
             incomplete += _LEVEL_5_FIELDS
         return [
-            _tenant_usage(
-                tenant, reported[index], [group[index] for group in groups], handovers[tenant.number], incomplete
-            )
+            _tenant_usage(tenant, reported[index], groups[tenant.number], handovers[tenant.number], incomplete)
             for index, tenant in enumerate(tenants)
         ]
+
+    async def _read_groups(self, tenants: list[int]) -> dict[int, list[GroupUsage]]:
+        """Return each tenant's usage in each of its groups."""
+        tenants_by_group: dict[int, list[int]] = {}
+        for tenant in tenants:
+            for group in self._groups_of(tenant):
+                tenants_by_group.setdefault(group, []).append(tenant)
+        results = await asyncio.gather(*(self._read(*each, GroupUsage) for each in tenants_by_group.items()))
+        usage: dict[int, list[GroupUsage]] = {tenant: [] for tenant in tenants}
+        for numbers, result in zip(tenants_by_group.values(), results, strict=True):
+            for tenant, each in zip(numbers, result, strict=True):
+                usage[tenant].append(each)
+        return usage
 
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:
         """Return the usage of all valid API keys, followed by that of the revoked keys that are still recorded."""
@@ -130,7 +141,7 @@ class UsageAdmin:
         return valid + [_key_usage(key, each, revoked=True) for key, each in usage_by_key.items()]
 
     async def read_available(self, tenant: int) -> tuple[ReportedUsage | None, list[GroupUsage] | None, bool]:
-        """Return a tenant's usage in the meta group and in all lock groups, and whether every router has reported.
+        """Return a tenant's usage in the meta group and in all its lock groups, and whether every router has reported.
 
         Each of the first two is None if a group does not respond or does not store usage.
         """
@@ -138,7 +149,7 @@ class UsageAdmin:
             return None, None, False
         meta_result, *group_results = await asyncio.gather(
             _none_if_unavailable(self._read_router_usage([tenant], WITH_KEYS)),
-            *(_none_if_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups()),
+            *(_none_if_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups_of(tenant)),
         )
         groups = [each[0] for each in group_results if each is not None]
         complete_groups = groups if groups and len(groups) == len(group_results) else None

@@ -81,6 +81,8 @@ class Directory:
         """The meta group's latest state, without the tenants."""
         self.pools: tuple[PoolRecord, ...] = ()
         """The groups and the slot table of each pool, at the index of its number."""
+        self.group_pools: dict[int, int] = {}
+        """The number of each lock group's pool."""
         self.routers = 1
         """The number of live routers, including this one, as counted by the meta group's leader."""
         self.tenants: dict[int, Tenant] = {}
@@ -152,6 +154,7 @@ class Directory:
     ) -> None:
         """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
         self.record, self.pools = record, record.pools
+        self.group_pools = {group: pool.number for pool in self.pools for group in pool.groups}
         old_keys: list[tuple[Tenant, ApiKey]] = []
         for number in (*deleted, *(tenant.number for tenant in changed)):
             old_tenant = self.tenants.pop(number, None)
@@ -338,10 +341,13 @@ class Directory:
             raise NotFound(f"there is no tenant {tenant_id!r}")
         return tenant
 
-    @property
-    def has_moves(self) -> bool:
-        """Whether slots may have moved between groups. The table of a new cluster has version 1."""
-        return self.record is not None and self.record.table.version > 1
+    def has_moves(self, tenant: int) -> bool:
+        """Return whether slots may have moved between a tenant's groups. The table of a new pool has version 1."""
+        return self.pool_of(tenant).table.version > 1
+
+    def groups_of(self, tenant: int) -> list[int]:
+        """Return the groups of a tenant's pool in ascending order, including drained ones."""
+        return list(self.pool_of(tenant).groups)
 
     def locate(self, tenant: int, name: str) -> tuple[int, int]:
         """Return the group and the slot to which a tenant's lock name belongs."""

@@ -49,13 +49,13 @@ class Bulkheads:
     def __init__(
         self,
         groups: Groups,
-        table: Callable[[], SlotTable | None],
+        table_of: Callable[[int], SlotTable],
         signer: TextSigner,
         admission: AdmissionGuard,
         budgets: PriorityBudgets,
     ) -> None:
         self._groups = groups
-        self._table = table
+        self._table_of = table_of
         self._signer = signer
         self._admission = admission
         self._budgets = budgets
@@ -149,15 +149,15 @@ class Bulkheads:
         return self._lane_of_name(tenant, self._lock_name_of(tenant, operation), operation)
 
     def _lane_of_name(self, tenant: int, name: str, operation: Struct) -> int:
-        """Return the number of the name's group or, without a name or slot table, a lane for this kind of operation."""
-        table = self._table()
-        if not name or table is None:
+        """Return the number of the name's group or, without a name, a lane for this kind of operation."""
+        if not name:
             return _MULTI_GROUP_LANE + 1 + kind_of(type(operation))
         try:
             offset = 2 * slot_of(tenant, name)
         except UnicodeEncodeError:
             return NO_GROUP  # The operation will reject the name.
-        return table.groups[offset] | table.groups[offset + 1] << 8
+        owners = self._table_of(tenant).groups
+        return owners[offset] | owners[offset + 1] << 8
 
     def _lock_name_of(self, tenant: int, operation: Struct) -> str:
         if self._groups.has_stalled and isinstance(operation, Finish):

@@ -20,9 +20,8 @@ from holdfast.core.refusals import refusal
 from holdfast.core.saved import SavedGroup
 from holdfast.core.trace import TraceContext
 from holdfast.errors import Unavailable
-from holdfast.protocol.frames import Kind, Options, Status, encode
+from holdfast.protocol.frames import Kind, Options, Status
 from holdfast.protocol.limits import CLIENT_IDLE_MS, UNSENT_BYTES_MAX
-from holdfast.protocol.messages import GroupRole, Msg, SlotTable
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.sdk.listener import ClientListener
@@ -111,25 +110,18 @@ class LocalTransport:
     """Drives a :class:`ClientCore` for one tenant. It has admin permissions, so callers must be authorized
     beforehand."""
 
-    def __init__(
-        self,
-        tenant: int,
-        listener: ClientListener,
-        table: SlotTable,
-        roles: list[GroupRole],
-        timeout_ms: float = TIMEOUT_MS,
-    ) -> None:
+    def __init__(self, tenant: int, listener: ClientListener, timeout_ms: float = TIMEOUT_MS) -> None:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self.core = ClientCore(self, boottime_ms, timeout_ms, SystemRandom())
         self.core.sessions_verified = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
-        listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
+        messages = listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
         self.core.set_router_time(int(time.time() * 1000))
         self.core.start(tenant)
-        self.core.message(Msg.TABLE, 0, 0, encode(table))
-        self.core.message(Msg.ROLES, 0, 0, encode(roles))
+        for kind, body in messages:
+            self.core.message(kind, 0, 0, body)
 
     async def close(self) -> None:
         """Cancel the requests that are still waiting. Callers keep the grants that they have received."""
@@ -210,18 +202,9 @@ class LocalTransports:
     A tenant's next transport continues with the registrations of the dropped one, so returning costs no Raft log entry.
     """
 
-    def __init__(
-        self,
-        listener: ClientListener,
-        table: Callable[[], SlotTable | None],
-        roles: Callable[[], list[GroupRole]],
-        pins: TenantPins,
-        timeout_ms: float = TIMEOUT_MS,
-    ) -> None:
+    def __init__(self, listener: ClientListener, pins: TenantPins, timeout_ms: float = TIMEOUT_MS) -> None:
         self._timeout_ms = timeout_ms
         self._listener = listener
-        self._table = table
-        self._roles = roles
         self._pins = pins
         self._links: dict[int, LocalTransport] = {}
         self._new_tenants: deque[int] = deque()
@@ -247,10 +230,7 @@ class LocalTransports:
 
     def _open(self, tenant: int) -> LocalTransport:
         """Create a tenant's in-process client, and reuse any group registrations of its previous one."""
-        table = self._table()
-        if table is None:
-            raise Unavailable("this router has not reached the meta group yet: try another one")
-        transport = self._links[tenant] = LocalTransport(tenant, self._listener, table, self._roles(), self._timeout_ms)
+        transport = self._links[tenant] = LocalTransport(tenant, self._listener, self._timeout_ms)
         if tenant in self._saved_registrations:
             transport.core.adopt(self._saved_registrations.pop(tenant)[1])
         else:

@@ -22,7 +22,7 @@ from holdfast.protocol.admin.requests import READ_REQUESTS, AdminRequest, AdminR
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
 from holdfast.protocol.frames import encode
-from holdfast.protocol.messages import GroupRole, Refusal, SlotTable, refusal_of
+from holdfast.protocol.messages import PoolRecord, Refusal, refusal_of
 from holdfast.protocol.security.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal, Quotas
 
@@ -92,8 +92,8 @@ AcquireT = TypeVar("AcquireT", bound=Acquire)
 class Operations:
     """Runs operations for callers, applying rate limits and recording usage.
 
-    ``authenticate`` must raise ``Unauthenticated`` or ``Forbidden`` for an invalid key. ``table`` returns None until
-    the router has received the slot table.
+    ``authenticate`` must raise ``Unauthenticated`` or ``Forbidden`` for an invalid key. ``pool_of`` returns a tenant's
+    pool.
     """
 
     def __init__(
@@ -108,8 +108,7 @@ class Operations:
         write_audit: AuditWriter,
         administration: Administration,
         authenticate: Callable[[str, str], Principal],
-        table: Callable[[], SlotTable | None],
-        roles: Callable[[], list[GroupRole]],
+        pool_of: Callable[[int], PoolRecord],
         quotas_of: Callable[[int], Quotas],
         formed_groups: int,
         accepts_new_work: Callable[[], bool] = lambda: True,
@@ -125,22 +124,22 @@ class Operations:
         self._pins = TenantPins()
         self._holdings: WeakKeyDictionary[Holding, TenantPin] = WeakKeyDictionary()
         """The holdings that still exist. Each of them keeps its tenant's transports."""
-        self._links = LocalTransports(listener, table, roles, self._pins)
-        self._holding_transports = LocalTransports(listener, table, roles, self._pins)
+        self._links = LocalTransports(listener, self._pins)
+        self._holding_transports = LocalTransports(listener, self._pins)
         """The internal clients for ``/v1/hold``.
 
         A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
         as a revocation and does not free the lock immediately.
         """
-        self._key_transports = LocalTransports(listener, table, roles, self._pins, KEY_TIMEOUT_MS)
+        self._key_transports = LocalTransports(listener, self._pins, KEY_TIMEOUT_MS)
         """The internal clients for Redis commands, which have a shorter deadline."""
-        self._watch_transports = LocalTransports(listener, table, roles, self._pins)
+        self._watch_transports = LocalTransports(listener, self._pins)
         """The internal clients for watches, so that a backlog of changes delays no other response."""
         self._all_links = (self._links, self._holding_transports, self._key_transports, self._watch_transports)
         self._admission = AdmissionGuard(limiter)
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
-        self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
+        self._bulkheads = Bulkheads(groups, lambda tenant: pool_of(tenant).table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
         self.conversions = Conversions()

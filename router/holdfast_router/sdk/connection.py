@@ -12,7 +12,7 @@ from holdfast.protocol.limits import CALLER_CHARS_MAX
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.security.permissions import kinds_allowed
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tenants import Principal
+from holdfast.protocol.tenants import DEFAULT_POOL, Principal
 
 from ..admission.meters import KeyMeter
 from ..admission.priority import PriorityRequest
@@ -56,6 +56,7 @@ class ClientConnection:
         "outstanding",
         "paused",
         "penalized",
+        "pool",
         "principal",
         "process",
         "retry_abuse",
@@ -68,6 +69,8 @@ class ClientConnection:
         """A number that is higher for each new connection."""
         self.principal: Principal | None = None
         """The authenticated caller, or None until its HELLO has been accepted."""
+        self.pool = DEFAULT_POOL
+        """The pool of the caller's tenant. The caller learns only of that pool's groups."""
         self.kinds_allowed = b""
         """The operation kinds that the caller may use on any lock name, as returned by :func:`kinds_allowed`."""
         self.host = ""

@@ -36,6 +36,7 @@ from holdfast.protocol.messages import (
     GroupRole,
     Hello,
     Msg,
+    PoolRecord,
     Refusal,
     Role,
     Welcome,
@@ -111,7 +112,8 @@ class ClientListener:
         self._signing_key_of = signing_key_of
         self._roles = roles
         self._unserved_groups = unserved
-        self._report, self._report_until = b"", 0.0
+        self._reports: dict[int, tuple[bytes, float]] = {}
+        """The latest body of a PONG for each pool, and the time at which it expires."""
         self._on_batch = on_batch
         self._on_watch = on_watch
         self._on_status = on_status
@@ -179,12 +181,16 @@ class ClientListener:
 
     # The router's internal connections (``operations.local_transport``).
 
-    def admit(self, connection: Connection, principal: Principal) -> None:
-        """Register an in-process connection, which the router uses on behalf of HTTP, gRPC and Redis callers."""
+    def admit(self, connection: Connection, principal: Principal) -> list[tuple[Msg, bytes]]:
+        """Register an in-process connection, which the router uses on behalf of HTTP, gRPC and Redis callers.
+
+        Return the messages that its client needs before the first request.
+        """
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
         caller.attribution = CALLER_PER_OPERATION
         caller.set_principal(principal)
+        return self._subscribe(caller, principal.tenant)
 
     def dismiss(self, connection: Connection) -> None:
         """Unregister one of the router's in-process connections, and clean up as after a disconnect."""
@@ -228,17 +234,23 @@ class ClientListener:
         elif kind == Msg.REJECTED:
             self._on_rejected(caller, body)
         elif kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request_id, self._unserved_report())
+            connection.send(Msg.PONG, 0, request_id, self._unserved_report(caller.pool))
         else:
             self.refuse(connection, group, request_id, Refusal(Code.BAD_MESSAGE, f"unexpected message kind {kind}"))
 
-    def _unserved_report(self) -> bytes:
+    def _unserved_report(self, pool: int) -> bytes:
         """Return the body of a PONG, by which an SDK distinguishes a router that is cut off from a busy one."""
         now = self._loop.time()
-        if now >= self._report_until:
+        report, expires_at = self._reports.get(pool, (b"", now))
+        if now >= expires_at:
             meta = [] if self._directory.is_fresh else [META_GROUP]
-            self._report, self._report_until = encode(meta + self._unserved_groups()), now + REPORT_S
-        return self._report
+            report = encode(meta + [group for group in self._unserved_groups() if self._is_visible(group, pool)])
+            self._reports[pool] = report, now + REPORT_S
+        return report
+
+    def _is_visible(self, group: int, pool: int) -> bool:
+        """Return whether the clients of a pool may learn of a group. An SDK uses every group that it learns of."""
+        return group == META_GROUP or self._directory.group_pools.get(group) == pool
 
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
         """Accept or reject a handshake, or keep it in ``_early`` for a while until the meta group is reached."""
@@ -338,8 +350,15 @@ class ClientListener:
             counts_refusals=True,
         )
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
-        connection.send(Msg.TABLE, 0, 0, encode(meta.table))
-        connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
+        for kind, body in self._subscribe(caller, principal.tenant):
+            connection.send(kind, 0, 0, body)
+
+    def _subscribe(self, caller: ClientConnection, tenant: int) -> list[tuple[Msg, bytes]]:
+        """Make a caller receive the announcements of its tenant's pool, and return the pool's table and leaders."""
+        pool = self._directory.pool_of(tenant)
+        caller.pool = pool.number
+        roles = [role for role in self._roles() if self._is_visible(role.group, pool.number)]
+        return [(Msg.TABLE, encode(pool.table)), (Msg.ROLES, encode(roles))]
 
     def _set_batch_handler(self, caller: ClientConnection, handler: _OnBatch) -> None:
         for kind in _BATCH_KINDS:
@@ -371,9 +390,21 @@ class ClientListener:
     def refuse(self, connection: Connection, group: int, request_id: int, refusal: Refusal) -> None:
         connection.send(Msg.REFUSED, group, request_id, encode(refusal))
 
-    def broadcast(self, kind: Msg, body: bytes) -> None:
+    def announce_table(self, pool: PoolRecord) -> None:
+        """Send a pool's slot table to its clients."""
+        self._broadcast(Msg.TABLE, {pool.number: encode(pool.table)})
+
+    def announce_roles(self, roles: list[GroupRole]) -> None:
+        """Send each client the roles of those groups that it may learn of."""
+        visible = {
+            pool.number: [role for role in roles if self._is_visible(role.group, pool.number)]
+            for pool in self._directory.pools
+        }
+        self._broadcast(Msg.ROLES, {pool: encode(each) for pool, each in visible.items() if each})
+
+    def _broadcast(self, kind: Msg, body_by_pool: dict[int, bytes]) -> None:
         for caller in (*self._callers.values(), *self._own.values()):
-            if caller.principal is not None:
+            if caller.principal is not None and (body := body_by_pool.get(caller.pool)) is not None:
                 caller.connection.send(kind, 0, 0, body)
 
     def _on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:

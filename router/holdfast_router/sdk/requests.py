@@ -49,7 +49,7 @@ from holdfast.protocol.operations import (
     has_new_work,
 )
 from holdfast.protocol.security.permissions import check_operations, check_permission, check_tenant
-from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.tenants import DEFAULT_POOL, KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, audited_indexes
@@ -101,7 +101,7 @@ _TENANT_DELETED: Final = Refusal(Code.UNAUTHENTICATED, "this tenant was deleted"
 class Requests:
     """Handles the batches, watches and administrative requests of SDK connections.
 
-    Call :meth:`set_table` before use.
+    Call :meth:`set_table` for each pool before use. To a caller, the groups of other pools do not exist.
     """
 
     def __init__(
@@ -125,19 +125,24 @@ class Requests:
         self._watches = watches
         self._routes = routes
         self._loop = asyncio.get_running_loop()
-        self._checker: RequestChecker | None = None
+        self._checkers: dict[int, RequestChecker] = {}
+        """The checker for each pool."""
         self._pending_watches: set[tuple[ClientConnection, int]] = set()
         """The caller and request id of each watch that is waiting for the rate limiter's decision."""
 
-    def set_table(self, table: SlotTable) -> None:
-        """Use ``table`` from now on to check which group a watch must go to."""
-        self._checker = RequestChecker(table)
+    def set_table(self, table: SlotTable, pool: int = DEFAULT_POOL) -> None:
+        """Use ``table`` from now on to check which group a watch in ``pool`` must go to."""
+        self._checkers[pool] = RequestChecker(table)
+
+    def _dispatch_of(self, caller: ClientConnection, group: int) -> GroupDispatch | None:
+        """Return the dispatcher of a group, or None unless the group is in the caller's pool."""
+        return self._groups.of_locks.get(group) if self._directory.group_pools.get(group) == caller.pool else None
 
     def on_batch(self, caller: ClientConnection, kind: int, group: int, request_id: int, body: bytes) -> None:
         """Admit or reject a batch of writes or reads. ``body`` contains the batch and the caller's deadline."""
         principal = caller.principal
         assert principal is not None, "requests are accepted only after the handshake"
-        dispatch = self._groups.of_locks.get(group)
+        dispatch = self._dispatch_of(caller, group)
         tenant = self._directory.tenants.get(principal.tenant)
         try:
             decoded = decode_traced_request(body)
@@ -313,13 +318,12 @@ class Requests:
         self, caller: ClientConnection, group: int, batch: PendingBatch, *, has_room: bool
     ) -> None:
         """Validate an admitted batch and queue it. ``has_room`` is true if the queue has just been checked for room."""
-        assert self._checker is not None, "handshakes complete only after the slot table is known"
         principal = caller.principal
         assert principal is not None
         # A group below this level cannot decode a batch that identifies its caller.
         attributed = batch.kind != _READ and self._groups.of_locks[group].level >= COORDINATING_LEVEL
         try:
-            batch.body, decoded = self._checker.check_batch(
+            batch.body, decoded = self._checkers[caller.pool].check_batch(
                 principal,
                 batch.kind,
                 batch.body,
@@ -378,13 +382,12 @@ class Requests:
 
     def on_watch(self, caller: ClientConnection, group: int, request_id: int, body: bytes) -> None:
         """Start a watch once the rate limiter admits it, or end the watch if the request's ``on`` is false."""
-        assert self._checker is not None, "handshakes complete only after the slot table is known"
-        if group not in self._groups.of_locks:
+        if self._dispatch_of(caller, group) is None:
             caller.refuse(group, request_id, no_such_group(group))
             return
         try:
             assert caller.principal is not None, "requests are accepted only after the handshake"
-            watch = self._checker.check_watch(caller.principal, group, body)
+            watch = self._checkers[caller.pool].check_watch(caller.principal, group, body)
         except HoldfastError as error:
             caller.refuse(group, request_id, refusal_of(error))
             return
@@ -509,6 +512,7 @@ def _send_delayed(caller: ClientConnection, group: int, request_id: int, refusal
 
 NO_SLOT: Final = b"\xff\xff"
 _SLOT_MASK: Final = SLOTS - 1
+_ENCODED_SLOTS: Final = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
 
 class RequestChecker:
@@ -521,7 +525,6 @@ class RequestChecker:
     def __init__(self, table: SlotTable) -> None:
         self.version = table.version
         self._groups = slot_owners(table)
-        self._encoded_slots = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
     def check_batch(
         self, principal: Principal, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
@@ -579,7 +582,7 @@ class RequestChecker:
         return watch
 
     def _slots(self, tenant: int, kinds: bytes, names: list[str]) -> bytes:
-        packed = self._encoded_slots
+        packed = _ENCODED_SLOTS
         parts: list[bytes] = []
         for index, name in enumerate(names):
             if not name or (kinds[index] >= _FIRST_PREFIX_KIND and kinds[index] in PREFIX_KINDS):

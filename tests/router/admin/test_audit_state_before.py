@@ -39,7 +39,9 @@ class Groups:
     @property
     def state_before(self) -> PriorStateReader:
         return PriorStateReader(
-            cast(InternalClient, self), lambda: list(range(1, len(self.details) + 1)), lambda tenant, name: (1, 0)
+            cast(InternalClient, self),
+            lambda tenant: list(range(1, len(self.details) + 1)),
+            lambda tenant, name: (1, 0),
         )
 
 

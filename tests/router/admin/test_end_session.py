@@ -48,8 +48,8 @@ class Groups:
         return LockAdmin(
             cast(InternalClient, self),
             cast(MetadataClient, self),
-            PriorStateReader(cast(InternalClient, self), list, lambda tenant, name: (1, 0)),
-            lambda: list(range(1, len(self.ends) + 1)),
+            PriorStateReader(cast(InternalClient, self), lambda tenant: [], lambda tenant, name: (1, 0)),
+            lambda tenant: list(range(1, len(self.ends) + 1)),
             lambda tenant, name: (1, 0),
             AdminLimiter({}, lambda: 0.0),
         )

@@ -28,7 +28,7 @@ FIRST, SECOND = b"1" * 16, b"2" * 16
 SESSION = b"s" * 16
 
 
-def _groups() -> list[int]:
+def _groups(tenant: int) -> list[int]:
     return [1]
 
 

@@ -134,7 +134,7 @@ async def test_page_that_needs_many_reads_delays_the_next_sorted_list_of_its_ten
 
     clock = SimpleNamespace(seconds=0.0)
     scans = AdminLimiter(dict.fromkeys((7, 8), SimpleNamespace(rate=100, burst=100)), lambda: clock.seconds)
-    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda: [1], None, scans)
+    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: [1], None, scans)
 
     async def page(tenant, *, charged=True):
         return await admin.locks(SimpleNamespace(number=tenant), ListLocks(order="name"), charged=charged)

@@ -22,6 +22,7 @@ from tests.shard.machine.driver import Op, section
 
 BUSY = Refusal(Code.OVERLOADED, "too busy", 100)
 GROUP = 1
+GROUP_POOLS = {GROUP: 0, GROUP + 1: 0}
 
 
 class _Group:
@@ -50,7 +51,10 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
     overloaded: list[tuple[int, int]] = []
     told: list[Refusal] = []
     requests = Requests(
-        directory=cast(Any, SimpleNamespace(tenants={2: SimpleNamespace(number=2, weight=3)} if known else {})),
+        directory=cast(
+            Any,
+            SimpleNamespace(group_pools=GROUP_POOLS, tenants={2: SimpleNamespace(number=2, weight=3)} if known else {}),
+        ),
         limiter=cast(
             Any,
             SimpleNamespace(
@@ -68,6 +72,7 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
     requests.set_table(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
     caller = SimpleNamespace(
         principal=SimpleNamespace(tenant=2),
+        pool=0,
         is_router=False,
         penalized=False,
         asked=lambda: None,
@@ -104,7 +109,9 @@ class _Caller:
         self.admitted: list[int] = []
         self.overloaded: Counter[int] = Counter()
         self.requests = Requests(
-            directory=cast(Any, SimpleNamespace(tenants={2: SimpleNamespace(number=2, weight=3)})),
+            directory=cast(
+                Any, SimpleNamespace(group_pools=GROUP_POOLS, tenants={2: SimpleNamespace(number=2, weight=3)})
+            ),
             limiter=cast(
                 Any,
                 SimpleNamespace(
