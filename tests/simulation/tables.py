@@ -1,4 +1,4 @@
-"""Slot tables in which group 1 has nearly all slots, so that adding or draining a group takes only a few moves.
+"""Slot tables in which a pool's first group has nearly all slots, so that a change of groups takes only a few moves.
 
 An even table needs 64 moves, nearly all of slots that no client uses. That would triple the cost of a run.
 """
@@ -12,7 +12,7 @@ from functools import cache
 from itertools import count, islice
 from unittest import mock
 
-from holdfast.protocol.layout import Layout
+from holdfast.protocol.layout import Layout, PoolLayout
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import place_slots
@@ -47,16 +47,20 @@ class NarrowTables:
 
     @contextmanager
     def wanted(self) -> Iterator[None]:
-        """Make the controller aim for these tables."""
-        table = cache(self.table)
-        counts = cache(lambda groups: Counter(table(groups)))
+        """Make the controller aim for these tables, and found pools with them."""
+        positions = cache(lambda groups: [owner - 1 for owner in self.table(groups)])
+        counts = cache(lambda groups: Counter(positions(groups)))
 
-        def wanted_slots(layout: Layout, present: Mapping[int, int]) -> dict[int, int]:
-            groups = range(1, max(layout.lock_groups + 1, len(layout.groups)))
-            return {group: counts(layout.lock_groups)[group] for group in groups}
+        def wanted_slots(layout: Layout, present: Mapping[int, int], pool: PoolLayout | None = None) -> dict[int, int]:
+            return {
+                group: counts(each.size)[position]
+                for each in (layout.pools if pool is None else (pool,))
+                for position, group in enumerate((*layout.planned_groups(each), *each.drained_groups))
+            }
 
         with (
             mock.patch.object(Layout, "wanted_slots", wanted_slots),
-            mock.patch("holdfast_shard.node.control.slot_plan._ring_owners", table),
+            mock.patch("holdfast_shard.node.control.slot_plan.ring_positions", positions),
+            mock.patch("holdfast_shard.node.control.voter_plan.ring_positions", positions),
         ):
             yield
