@@ -12,20 +12,18 @@ from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
 from typing import Any, Final, Literal
 
+from ._client.cluster_admin import BaseAdmin
 from ._client.reprs import client_repr
-from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
-from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, key_lifetime_ms_of, overlap_ms_of, pause_ms_of
+from ._util.arguments import Seconds, admin_timeout_s_of, key_lifetime_ms_of, overlap_ms_of
 from .protocol.admin import requests
 from .protocol.admin.cluster import (
     ClusterInfo,
-    CreateJoinToken,
     GroupInfo,
     JoinTokenInfo,
     JoinTokenMade,
     NodeInfo,
-    SetCluster,
-    ShowCluster,
+    PoolInfo,
     Waiting,
     WantedInfo,
 )
@@ -54,17 +52,13 @@ from .protocol.admin.requests import (
     WaiterDetail,
 )
 from .protocol.changes import (
-    CreatePool,
     DeleteTenant,
-    RemoveNode,
     ResumeTenant,
-    RevokeJoinToken,
     RevokeKey,
     SuspendTenant,
 )
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import InvalidArgument, OutcomeUnknown, Unavailable
-from .protocol.limits import JOIN_TTL_MS_DEFAULT
 from .protocol.redact import quoted
 from .protocol.tenants import DEFAULT_PLAN, KeyRole
 
@@ -94,6 +88,7 @@ __all__ = [
     "NodeInfo",
     "PastHoldDetail",
     "Percentiles",
+    "PoolInfo",
     "QuotaUse",
     "ServerHealth",
     "SessionDetail",
@@ -111,7 +106,7 @@ POLL_S: Final = 0.2
 """The pause between two requests while the client waits for the cluster to settle."""
 
 
-class Admin(AdminTransport):
+class Admin(BaseAdmin):
     """A client for administrative requests. Create it with :func:`holdfast.admin.connect`.
 
     The client uses one connection to one router, and reconnects when necessary. Several tasks can use it concurrently.
@@ -156,9 +151,11 @@ class Admin(AdminTransport):
             The tenant and its first API key, which has the role ``admin``. The key cannot be retrieved again.
 
         Raises:
-            Conflict: If a tenant with this id already exists.
+            NotFound: If the pool does not exist.
+            Conflict: If a tenant with this id already exists, or the pool is not ready.
         """
-        return await self._request(requests.CreateTenant(tenant, display, plan, weight, quotas, pool), TenantMade)
+        request = requests.CreateTenant(tenant, display, plan, weight, quotas, pool)
+        return await self._request_if_supported(request, TenantMade)
 
     async def tenants(self) -> AsyncIterator[TenantInfo]:
         """Iterate over all tenants in the order of their ids. A tenant's key lists only its own tenant.
@@ -578,117 +575,7 @@ class Admin(AdminTransport):
             if not (cursor := page.cursor):
                 return
 
-    # The cluster.
-
-    async def upgrade(self) -> ClusterLevel:
-        """Raise the cluster to the newest level that its servers support. This requires the operator's key.
-
-        Afterwards, servers of older releases can no longer join. If the upgrade is interrupted, call this method again
-        to continue it.
-
-        Returns:
-            The level of the cluster before and after the upgrade.
-
-        Raises:
-            Conflict: If a node or router runs a release that is too old.
-        """
-        return await self._request_if_supported(requests.UpgradeCluster(), ClusterLevel)
-
-    async def cluster(self) -> ClusterInfo:
-        """Return the nodes and groups of the cluster, and the changes under way. This requires the operator's key.
-
-        Returns:
-            The shape of the cluster as it is and as it is wanted. It is also available while groups have no leader.
-        """
-        return await self._request_if_supported(ShowCluster(), ClusterInfo)
-
-    async def set_cluster(
-        self,
-        *,
-        groups: int | None = None,
-        replicas: int | None = None,
-        leader_zone: str | None = None,
-        pause: Seconds | None = None,
-        end_old_claims: bool | None = None,
-        pool: str | None = None,
-        new_tenant_pool: str | None = None,
-    ) -> ClusterInfo:
-        """Change the wanted shape of the cluster. This requires the operator's key.
-
-        Settings that are not passed keep their values. The cluster carries out the change while it serves. Use
-        :meth:`wait_until_settled` to wait for the end.
-
-        Args:
-            groups: The number of lock groups that share the slots. Missing groups are added, and higher ones are
-                drained, but never deleted.
-            replicas: The number of replicas of each lock group: 1, 3 or 5.
-            leader_zone: The region or zone in which leaders are kept. An empty string lets them be anywhere.
-            pause: The longest time for which a move postpones the acquires in its slots, up to 4 seconds.
-            end_old_claims: Whether slots move although clients of release 0.4.0 have made claims. Their waiting claims
-                then raise ``Rejected``. A call with ``groups`` turns this off unless it is passed.
-            pool: The pool to which ``groups`` and ``leader_zone`` apply, instead of the pool ``default``.
-            new_tenant_pool: The pool for new tenants that are created without one.
-
-        Returns:
-            The cluster right after the change was recorded.
-
-        Raises:
-            Conflict: If the cluster has too few nodes or none in the leader zone, or has not been upgraded to level 5.
-        """
-        pause_ms = None if pause is None else pause_ms_of(pause)
-        return await self._request_if_supported(
-            SetCluster(replicas, leader_zone, groups, pause_ms, end_old_claims, pool, new_tenant_pool), ClusterInfo
-        )
-
-    async def create_pool(self, name: str, *, groups: int, zone: str = "") -> ClusterInfo:
-        """Add a pool of shard groups. This requires the operator's key."""
-        return await self._request_if_supported(CreatePool(name, groups, zone), ClusterInfo)
-
-    async def remove_node(self, node: int, *, cancel: bool = False) -> ClusterInfo:
-        """Move all replicas off a node, and remove it from the cluster for good. This requires the operator's key.
-
-        The node may be running or down. Use :meth:`wait_until_settled` to wait for the end.
-
-        Args:
-            node: The number of the node.
-            cancel: Whether to keep a node that is still leaving instead.
-
-        Returns:
-            The cluster right after the change was recorded.
-
-        Raises:
-            NotFound: If the cluster has never had this node.
-            Conflict: If too few nodes would remain, or the cluster has not been upgraded to level 5.
-        """
-        return await self._request_if_supported(RemoveNode(node, cancel), ClusterInfo)
-
-    async def create_join_token(self, *, ttl: Seconds | None = JOIN_TTL_MS_DEFAULT // 1000) -> JoinTokenMade:
-        """Create a token with which any number of new nodes can join. This requires the operator's key.
-
-        Args:
-            ttl: How long the token is valid, from 1 second to 366 days. With None, it never expires.
-
-        Returns:
-            The token, which is as sensitive as ``formation.json``. It cannot be retrieved again.
-
-        Raises:
-            Conflict: If the cluster already has 100 valid tokens, or has not been upgraded to level 5.
-        """
-        return await self._request_if_supported(CreateJoinToken(join_ttl_ms_of(ttl)), JoinTokenMade)
-
-    async def revoke_join_token(self, token: str) -> str:
-        """Revoke a join token. Nodes that have joined with it stay. This requires the operator's key.
-
-        Args:
-            token: The id of the token, or the whole token. Only the id is sent.
-
-        Returns:
-            The id of the token.
-
-        Raises:
-            NotFound: If the token does not exist.
-        """
-        return (await self._request_if_supported(RevokeJoinToken(token), Done)).target
+    # Waiting for changes of the cluster.
 
     async def wait_until_settled(
         self,
@@ -710,6 +597,28 @@ class Admin(AdminTransport):
         Raises:
             Unavailable: If no router has responded in the whole time.
         """
+        return await self.wait_until(lambda state: state.settled, timeout, on_progress=on_progress)
+
+    async def wait_until(
+        self,
+        condition: Callable[[ClusterInfo], bool],
+        timeout: float = 600.0,  # noqa: ASYNC109 - unlike asyncio.timeout, the wait returns the last state
+        *,
+        on_progress: Callable[[ClusterInfo], object] | None = None,
+    ) -> ClusterInfo:
+        """Wait like :meth:`wait_until_settled`, but only for one change, such as a new pool.
+
+        Args:
+            condition: A function that returns whether the wait should end in this state of the cluster.
+            timeout: The longest time to wait, in seconds.
+            on_progress: A function that is called with the first state of the cluster and with each different one.
+
+        Returns:
+            The last state of the cluster. It does not meet the condition if the time has run out.
+
+        Raises:
+            Unavailable: If no router has responded in the whole time.
+        """
         clock = asyncio.get_running_loop().time
         deadline = clock() + admin_timeout_s_of(timeout)
         last: ClusterInfo | None = None
@@ -723,7 +632,7 @@ class Admin(AdminTransport):
                 if on_progress is not None and state != last:
                     on_progress(state)
                 last = state
-            if last is not None and (last.settled or clock() >= deadline):
+            if last is not None and (condition(last) or clock() >= deadline):
                 return last
             await asyncio.sleep(POLL_S)
 

@@ -74,7 +74,7 @@ class ApiKey(_message.Message):
     def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., role: _Optional[_Union[KeyRole, str]] = ..., prefix: _Optional[str] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., replaced: _Optional[bool] = ...) -> None: ...
 
 class Tenant(_message.Message):
-    __slots__ = ("id", "number", "display_name", "state", "plan", "weight", "quotas", "keys", "created_at", "changed_at", "version")
+    __slots__ = ("id", "number", "display_name", "state", "plan", "weight", "quotas", "keys", "created_at", "changed_at", "version", "pool")
     ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     DISPLAY_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,7 @@ class Tenant(_message.Message):
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     CHANGED_AT_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     id: str
     number: int
     display_name: str
@@ -97,23 +98,26 @@ class Tenant(_message.Message):
     created_at: _timestamp_pb2.Timestamp
     changed_at: _timestamp_pb2.Timestamp
     version: int
-    def __init__(self, id: _Optional[str] = ..., number: _Optional[int] = ..., display_name: _Optional[str] = ..., state: _Optional[_Union[TenantState, str]] = ..., plan: _Optional[str] = ..., weight: _Optional[int] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., keys: _Optional[_Iterable[_Union[ApiKey, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., changed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
+    pool: str
+    def __init__(self, id: _Optional[str] = ..., number: _Optional[int] = ..., display_name: _Optional[str] = ..., state: _Optional[_Union[TenantState, str]] = ..., plan: _Optional[str] = ..., weight: _Optional[int] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., keys: _Optional[_Iterable[_Union[ApiKey, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., changed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., version: _Optional[int] = ..., pool: _Optional[str] = ...) -> None: ...
 
 class CreateTenantRequest(_message.Message):
-    __slots__ = ("id", "display_name", "plan", "weight", "quotas", "request_id")
+    __slots__ = ("id", "display_name", "plan", "weight", "quotas", "request_id", "pool")
     ID_FIELD_NUMBER: _ClassVar[int]
     DISPLAY_NAME_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     id: str
     display_name: str
     plan: str
     weight: int
     quotas: Quotas
     request_id: str
-    def __init__(self, id: _Optional[str] = ..., display_name: _Optional[str] = ..., plan: _Optional[str] = ..., weight: _Optional[int] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
+    pool: str
+    def __init__(self, id: _Optional[str] = ..., display_name: _Optional[str] = ..., plan: _Optional[str] = ..., weight: _Optional[int] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., request_id: _Optional[str] = ..., pool: _Optional[str] = ...) -> None: ...
 
 class CreateTenantResponse(_message.Message):
     __slots__ = ("tenant", "api_key")
@@ -740,7 +744,7 @@ class ServerHealth(_message.Message):
     def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., up: _Optional[bool] = ...) -> None: ...
 
 class Cluster(_message.Message):
-    __slots__ = ("cluster", "level", "settled", "wanted", "nodes", "groups", "waiting", "join_tokens", "warnings")
+    __slots__ = ("cluster", "level", "settled", "wanted", "nodes", "groups", "waiting", "join_tokens", "warnings", "pools")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
@@ -750,6 +754,7 @@ class Cluster(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     JOIN_TOKENS_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    POOLS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     level: int
     settled: bool
@@ -759,7 +764,28 @@ class Cluster(_message.Message):
     waiting: _containers.RepeatedCompositeFieldContainer[Obstacle]
     join_tokens: _containers.RepeatedCompositeFieldContainer[JoinToken]
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[str] = ..., level: _Optional[int] = ..., settled: _Optional[bool] = ..., wanted: _Optional[_Union[WantedShape, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ClusterGroup, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[Obstacle, _Mapping]]] = ..., join_tokens: _Optional[_Iterable[_Union[JoinToken, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    pools: _containers.RepeatedCompositeFieldContainer[Pool]
+    def __init__(self, cluster: _Optional[str] = ..., level: _Optional[int] = ..., settled: _Optional[bool] = ..., wanted: _Optional[_Union[WantedShape, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ClusterGroup, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[Obstacle, _Mapping]]] = ..., join_tokens: _Optional[_Iterable[_Union[JoinToken, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ...) -> None: ...
+
+class Pool(_message.Message):
+    __slots__ = ("name", "groups", "wanted_groups", "leader_zone", "tenants", "ready", "settled", "for_new_tenants")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    TENANTS_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
+    FOR_NEW_TENANTS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    groups: _containers.RepeatedScalarFieldContainer[int]
+    wanted_groups: int
+    leader_zone: str
+    tenants: int
+    ready: bool
+    settled: bool
+    for_new_tenants: bool
+    def __init__(self, name: _Optional[str] = ..., groups: _Optional[_Iterable[int]] = ..., wanted_groups: _Optional[int] = ..., leader_zone: _Optional[str] = ..., tenants: _Optional[int] = ..., ready: _Optional[bool] = ..., settled: _Optional[bool] = ..., for_new_tenants: _Optional[bool] = ...) -> None: ...
 
 class WantedShape(_message.Message):
     __slots__ = ("groups", "replicas", "leader_zone")
@@ -792,30 +818,36 @@ class ClusterNode(_message.Message):
     def __init__(self, node: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., state: _Optional[str] = ..., up: _Optional[bool] = ..., slow: _Optional[bool] = ..., replicas: _Optional[int] = ..., leads: _Optional[int] = ...) -> None: ...
 
 class ClusterGroup(_message.Message):
-    __slots__ = ("group", "leader", "voters", "learners", "slots", "wanted_slots")
+    __slots__ = ("group", "leader", "voters", "learners", "slots", "wanted_slots", "pool", "pinned_slots")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    PINNED_SLOTS_FIELD_NUMBER: _ClassVar[int]
     group: int
     leader: int
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     slots: int
     wanted_slots: int
-    def __init__(self, group: _Optional[int] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., slots: _Optional[int] = ..., wanted_slots: _Optional[int] = ...) -> None: ...
+    pool: str
+    pinned_slots: int
+    def __init__(self, group: _Optional[int] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., slots: _Optional[int] = ..., wanted_slots: _Optional[int] = ..., pool: _Optional[str] = ..., pinned_slots: _Optional[int] = ...) -> None: ...
 
 class Obstacle(_message.Message):
-    __slots__ = ("group", "reason", "detail")
+    __slots__ = ("group", "reason", "detail", "pool")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
     group: int
     reason: str
     detail: str
-    def __init__(self, group: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
+    pool: str
+    def __init__(self, group: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., pool: _Optional[str] = ...) -> None: ...
 
 class JoinToken(_message.Message):
     __slots__ = ("id", "expires_ms")
@@ -826,8 +858,10 @@ class JoinToken(_message.Message):
     def __init__(self, id: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class GetClusterRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("count_pinned",)
+    COUNT_PINNED_FIELD_NUMBER: _ClassVar[int]
+    count_pinned: bool
+    def __init__(self, count_pinned: _Optional[bool] = ...) -> None: ...
 
 class GetClusterResponse(_message.Message):
     __slots__ = ("cluster",)
@@ -836,26 +870,58 @@ class GetClusterResponse(_message.Message):
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "end_old_claims")
+    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "end_old_claims", "pool", "new_tenant_pool")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     END_OLD_CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    NEW_TENANT_POOL_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     replicas: int
     leader_zone: str
     groups: int
     pause_ms: int
     end_old_claims: bool
-    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., end_old_claims: _Optional[bool] = ...) -> None: ...
+    pool: str
+    new_tenant_pool: str
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., end_old_claims: _Optional[bool] = ..., pool: _Optional[str] = ..., new_tenant_pool: _Optional[str] = ...) -> None: ...
 
 class UpdateClusterResponse(_message.Message):
     __slots__ = ("cluster",)
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     cluster: Cluster
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
+
+class CreatePoolRequest(_message.Message):
+    __slots__ = ("request_id", "name", "groups", "leader_zone")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    request_id: str
+    name: str
+    groups: int
+    leader_zone: str
+    def __init__(self, request_id: _Optional[str] = ..., name: _Optional[str] = ..., groups: _Optional[int] = ..., leader_zone: _Optional[str] = ...) -> None: ...
+
+class CreatePoolResponse(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: Cluster
+    def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
+
+class ListPoolsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListPoolsResponse(_message.Message):
+    __slots__ = ("pools",)
+    POOLS_FIELD_NUMBER: _ClassVar[int]
+    pools: _containers.RepeatedCompositeFieldContainer[Pool]
+    def __init__(self, pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ...) -> None: ...
 
 class RemoveNodeRequest(_message.Message):
     __slots__ = ("request_id", "node", "cancel")

@@ -162,6 +162,16 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
                 _registered_method=True)
+        self.CreatePool = channel.unary_unary(
+                '/holdfast.v1.AdminService/CreatePool',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.CreatePoolRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.CreatePoolResponse.FromString,
+                _registered_method=True)
+        self.ListPools = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListPools',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListPoolsRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListPoolsResponse.FromString,
+                _registered_method=True)
         self.RemoveNode = channel.unary_unary(
                 '/holdfast.v1.AdminService/RemoveNode',
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.RemoveNodeRequest.SerializeToString,
@@ -371,6 +381,21 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreatePool(self, request, context):
+        """Adds a pool of new lock groups, and returns without waiting until it is ready. This requires the operator key.
+        Fails with FAILED_PRECONDITION and reason CONFLICT if the name is in use, or the cluster is below level 6.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPools(self, request, context):
+        """Lists the pools of lock groups. This requires the operator key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RemoveNode(self, request, context):
         """Begins to move all replicas off a node, which then leaves the cluster for good. This requires the operator key.
         Fails with FAILED_PRECONDITION and reason CONFLICT if too few nodes would remain.
@@ -520,6 +545,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UpdateCluster,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.SerializeToString,
+            ),
+            'CreatePool': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreatePool,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.CreatePoolRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.CreatePoolResponse.SerializeToString,
+            ),
+            'ListPools': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPools,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListPoolsRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListPoolsResponse.SerializeToString,
             ),
             'RemoveNode': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNode,
@@ -1215,6 +1250,60 @@ class AdminService:
             '/holdfast.v1.AdminService/UpdateCluster',
             holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreatePool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/CreatePool',
+            holdfast_dot_v1_dot_admin__pb2.CreatePoolRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.CreatePoolResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPools(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/ListPools',
+            holdfast_dot_v1_dot_admin__pb2.ListPoolsRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListPoolsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -9,7 +9,15 @@ from functools import partial
 from msgspec.structs import asdict
 
 from holdfast.protocol import changes
-from holdfast.protocol.admin.cluster import ClusterRequest, CreateJoinToken, JoinTokenMade, SetCluster, ShowCluster
+from holdfast.protocol.admin.cluster import (
+    ClusterRequest,
+    CreateJoinToken,
+    JoinTokenMade,
+    ListPools,
+    PoolList,
+    SetCluster,
+    ShowCluster,
+)
 from holdfast.protocol.admin.requests import AdminResult, Done
 from holdfast.protocol.changes import Action, Changed
 from holdfast.protocol.errors import Conflict, InvalidArgument, Unavailable
@@ -44,17 +52,25 @@ class ClusterAdmin:
         ``request_id`` is the request id, or empty.
         """
         if isinstance(request, ShowCluster):
-            return await self._shape().show()
+            return await self._shape().show(count_pinned=request.count_pinned)
+        if isinstance(request, ListPools):
+            return PoolList(await self._shape().pools())
         check_permission(operator, KeyRole.ADMIN)
         apply = partial(self._apply, operator, address, request_id)
         if isinstance(request, CreateJoinToken):
             return await self._create_token(request.ttl_ms, apply)
         action = _validated_change(request) if isinstance(request, SetCluster) else request
         if isinstance(request, SetCluster | changes.CreatePool) and request.leader_zone:
+            check_zone(request.leader_zone, "leader_zone")
             await self._shape().await_zone(request.leader_zone)
         result = await apply(action)
         state = await self._shape().after_change(result.version)
         return Done(request.id) if isinstance(request, changes.RevokeJoinToken) else state
+
+    async def require_ready_pool(self, name: str) -> None:
+        """Raise :class:`Conflict` if a pool exists, but could not serve a new tenant."""
+        if not await self._shape().await_pool(name):
+            raise Conflict(f"pool {name} is not ready: 'holdfast cluster show' shows which groups have no leader")
 
     async def _create_token(self, ttl_ms: int | None, apply: Callable[[Action], Awaitable[Changed]]) -> JoinTokenMade:
         """Create a join token, and store its digest in the meta group, whose result has the token's id in ``key``."""
@@ -83,10 +99,14 @@ class ClusterAdmin:
 
 def _validated_change(request: SetCluster) -> changes.SetCluster:
     if request == SetCluster():
-        raise InvalidArgument(f"the request changes nothing: give one of {', '.join(request.__struct_fields__)}")
+        settings = ", ".join(name for name in request.__struct_fields__ if "pool" not in name)
+        raise InvalidArgument(f"the request changes nothing: give one of {settings}")
     if request.replicas is not None:
         check_replica_count(request.replicas)
-    check_zone(request.leader_zone or "", "leader_zone")
+    if request.pool is not None and request.replicas is not None:
+        raise InvalidArgument("replicas applies to all pools: set it in a request without pool")
+    if request.pool is not None and request.groups is None and request.leader_zone is None:
+        raise InvalidArgument("pool must be combined with groups or leader_zone")
     fields = {name: value for name, value in asdict(request).items() if value is not None}
     names_pool = request.pool is not None or request.new_tenant_pool is not None
     return changes.SetClusterWithPools(**fields) if names_pool else changes.SetCluster(**fields)

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast.protocol import changes
 from holdfast.protocol.admin import requests as admin
-from holdfast.protocol.admin.cluster import ClusterRequest, ShowCluster
+from holdfast.protocol.admin.cluster import ClusterRequest, ListPools, ShowCluster
 from holdfast.protocol.admin.requests import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, key_info, tenant_info
 from holdfast.protocol.admin.validation import check_action, normalize_request
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, audit_record_json
@@ -32,7 +32,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.security.api_keys import new_key
 from holdfast.protocol.security.permissions import check_permission
-from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 
 from ..admission.limiter import AdminLimiter
@@ -128,8 +128,8 @@ class Administration:
         if len(request_id) not in (0, CHANGE_ID_BYTES):
             raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(request_id)}")
         request = normalize_request(request)
-        # These two requests are needed most while the meta group is down.
-        if not isinstance(request, admin.ShowStatus | ShowCluster):
+        # These requests are needed most while the meta group is down.
+        if not isinstance(request, admin.ShowStatus | ShowCluster | ListPools):
             self._directory.check_fresh()
         self._in_flight += 1
         try:
@@ -148,19 +148,20 @@ class Administration:
             request.id, request.display or request.id, request.plan, weight, _plan_quotas(plan, request.quotas), key
         )
         if request.pool is not None:
+            await self._cluster_admin.require_ready_pool(request.pool)
             action = changes.CreateTenantInPool(**msgspec.structs.asdict(action), pool=request.pool)
         result = await self._apply_with_new_key(action, call, key)
-        return admin.TenantMade(self._info_of(self._tenant_by_number(result.tenant)), key_string)
+        return admin.TenantMade(self._info_of(self._tenant_by_number(result.tenant), call), key_string)
 
     async def _list_tenants(self, request: admin.ListTenants, call: _CallContext) -> admin.TenantPage:
         limit = _check_limit(request.limit)
         is_operator = call.principal.tenant == OPERATOR
         tenants = self._directory.tenants_after(request.cursor) if is_operator else [self._visible_tenant("", call)]
         page, cursor = _tenant_page(tenants, request.cursor, limit)
-        return admin.TenantPage([self._info_of(tenant) for tenant in page], cursor)
+        return admin.TenantPage([self._info_of(tenant, call) for tenant in page], cursor)
 
     async def _show_tenant(self, request: admin.ShowTenant, call: _CallContext) -> TenantInfo:
-        return self._info_of(self._visible_tenant(request.tenant, call))
+        return self._info_of(self._visible_tenant(request.tenant, call), call)
 
     async def _set_tenant(self, request: admin.SetTenant, call: _CallContext) -> TenantInfo:
         quotas, weight = request.quotas, request.weight
@@ -329,8 +330,12 @@ class Administration:
 
     # Helpers.
 
-    def _info_of(self, tenant: Tenant) -> TenantInfo:
-        return tenant_info(tenant, self._directory.expiries.of)
+    def _info_of(self, tenant: Tenant, call: _CallContext) -> TenantInfo:
+        """Describe a tenant. Naming the default pool would tell one of its tenants that there are others."""
+        pools = self._directory.pools
+        sees_pools = call.principal.tenant == OPERATOR and len(pools) > 1
+        names_pool = tenant.pool != DEFAULT_POOL or (sees_pools and tenant.number != OPERATOR)
+        return tenant_info(tenant, self._directory.expiries.of, pools[tenant.pool].name if names_pool else "")
 
     async def _apply(self, action: Action, call: _CallContext, version: int = 0) -> Changed:
         """Commit a change in the meta group. If ``version`` is not 0, the tenant must still have that version."""
@@ -340,7 +345,7 @@ class Administration:
 
     async def _change_tenant(self, action: Action, call: _CallContext, version: int = 0) -> TenantInfo:
         result = await self._apply(action, call, version)
-        return self._info_of(self._tenant_by_number(result.tenant))
+        return self._info_of(self._tenant_by_number(result.tenant), call)
 
     async def _apply_with_new_key(self, action: Action, call: _CallContext, key: ApiKey) -> Changed:
         """Apply an administrative change that creates an API key.

@@ -8,8 +8,16 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.admin import requests as admin
-from holdfast.protocol.admin.cluster import CreateJoinToken, SetCluster, ShowCluster
-from holdfast.protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
+from holdfast.protocol.admin.cluster import CreateJoinToken, ListPools, SetCluster, ShowCluster
+from holdfast.protocol.changes import (
+    CreatePool,
+    DeleteTenant,
+    RemoveNode,
+    ResumeTenant,
+    RevokeJoinToken,
+    RevokeKey,
+    SuspendTenant,
+)
 from holdfast.v1 import admin_pb2 as pb
 
 from ..operations import Caller, Operations
@@ -52,6 +60,8 @@ class AdminService:
             "UnmarkLock": self.unmark,
             "GetCluster": self.get_cluster,
             "UpdateCluster": self.update_cluster,
+            "CreatePool": self.create_pool,
+            "ListPools": self.list_pools,
             "RemoveNode": self.remove_node,
             "CreateJoinToken": self.create_join_token,
             "RevokeJoinToken": self.revoke_join_token,
@@ -164,14 +174,23 @@ class AdminService:
     # The shape of the cluster.
 
     async def get_cluster(self, caller: Caller, message: pb.GetClusterRequest) -> pb.GetClusterResponse:
-        return pb.GetClusterResponse(cluster=msgspec.to_builtins(await self._query(caller, ShowCluster())))
+        state = await self._query(caller, ShowCluster(message.count_pinned))
+        return pb.GetClusterResponse(cluster=msgspec.to_builtins(state))
 
     async def update_cluster(self, caller: Caller, message: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
         request = SetCluster(
-            **{name: getattr(message, name) for name in SetCluster.__struct_fields__[:5] if message.HasField(name)}
+            **{name: getattr(message, name) for name in SetCluster.__struct_fields__ if message.HasField(name)}
         )
         changed = await self._apply_change(caller, message.request_id, request)
         return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))
+
+    async def create_pool(self, caller: Caller, message: pb.CreatePoolRequest) -> pb.CreatePoolResponse:
+        request = CreatePool(message.name, message.groups, message.leader_zone)
+        changed = await self._apply_change(caller, message.request_id, request)
+        return pb.CreatePoolResponse(cluster=msgspec.to_builtins(changed))
+
+    async def list_pools(self, caller: Caller, message: pb.ListPoolsRequest) -> pb.ListPoolsResponse:
+        return pb.ListPoolsResponse(**msgspec.to_builtins(await self._query(caller, ListPools())))
 
     async def remove_node(self, caller: Caller, message: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
         changed = await self._apply_change(caller, message.request_id, RemoveNode(message.node, message.cancel))

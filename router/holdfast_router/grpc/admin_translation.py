@@ -52,6 +52,7 @@ def create_tenant(message: pb.CreateTenantRequest) -> admin.CreateTenant:
         plan=message.plan or None,
         weight=_weight(message),
         quotas=_quotas(message.quotas),
+        pool=message.pool or None,
     )
 
 
@@ -171,6 +172,7 @@ def tenant_of(info: admin.TenantInfo) -> pb.Tenant:
         created_at=_timestamp(info.created_ms),
         changed_at=_timestamp(info.changed_ms),
         version=info.version,
+        pool=info.pool,
     )
 
 

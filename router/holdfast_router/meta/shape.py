@@ -8,16 +8,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
-from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
+from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, PoolInfo, Waiting, WantedInfo
+from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, PoolLayout, genesis_layout
 from holdfast.protocol.levels import HARDENED_LEVEL, OLDEST
-from holdfast.protocol.messages import META_GROUP, MetaRecord, slot_counts
+from holdfast.protocol.messages import META_GROUP, MetaRecord, Msg, slot_counts
 from holdfast.protocol.status import ClusterStatus
+from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.protocol.zones import nodes_in_zone, zone_warnings
 
 from ..dispatch.groups import Groups
@@ -56,8 +58,25 @@ class Shape:
         """The cluster id."""
         return self._record.cluster
 
-    async def show(self) -> ClusterInfo:
-        return await self._describe(await self._controller_view())
+    async def show(self, *, count_pinned: bool = False) -> ClusterInfo:
+        state = await self._describe(await self._controller_view())
+        if count_pinned:
+            return replace(state, groups=await asyncio.gather(*map(self._with_pinned_slots, state.groups)))
+        return state
+
+    async def _with_pinned_slots(self, group: GroupInfo) -> GroupInfo:
+        """Add the leader's count of pinned slots, unless it does not respond or runs release 0.5.0."""
+        if not group.slots:
+            return group
+        try:
+            status = await self._node_connections.ask(group.leader, Msg.STATUS, group.group, b"", RESPONSE_S)
+        except TimeoutError:
+            return group
+        return replace(group, pinned_slots=msgspec.msgpack.decode(status).get("pinned_slots"))
+
+    async def pools(self) -> list[PoolInfo]:
+        view = await self._controller_view() or await self._derive_view()
+        return describe_pools(view, self._directory.tenants.values())
 
     async def after_change(self, version: int) -> ClusterInfo:
         """Describe the cluster once the controller has seen the meta record ``version``, or after ``NOTICE_S``."""
@@ -76,9 +95,19 @@ class Shape:
                 return
             await asyncio.sleep(RETRY_S)
 
+    async def await_pool(self, name: str) -> bool:
+        """Wait up to ``NOTICE_S`` for a pool's leaders. Return False if the pool exists and is still not ready."""
+        for _ in range(round(NOTICE_S / RETRY_S)):
+            pool = next((each for each in self._directory.pools if each.name == name), None)
+            if pool is None or _is_ready(slot_counts([pool]), self._groups.leaders):
+                return True
+            await asyncio.sleep(RETRY_S)
+        return False
+
     async def _describe(self, view: ControllerView | None) -> ClusterInfo:
         view = view or await self._derive_view()
-        return describe(view, self.cluster, self._node_connections.addresses, int(time.time() * 1000))
+        addresses, tenants = self._node_connections.addresses, self._directory.tenants.values()
+        return describe(view, self.cluster, addresses, int(time.time() * 1000), tenants)
 
     @property
     def _record(self) -> MetaRecord:
@@ -133,10 +162,13 @@ def _no_leader_message(group: GroupLayout) -> str:
     return f"group {group.group} has no leader: a majority of its voters ({voters}) must be running and connected"
 
 
-def describe(view: ControllerView, cluster: str, addresses: Mapping[int, str], now_ms: int) -> ClusterInfo:
+def describe(
+    view: ControllerView, cluster: str, addresses: Mapping[int, str], now_ms: int, tenants: Iterable[Tenant] = ()
+) -> ClusterInfo:
     """Convert a view to the public format."""
     layout = view.layout
     wanted_slots = layout.wanted_slots(view.slots)
+    pool_names = {group: pool.name for group, pool in _pools_by_group(layout).items()} if layout.added_pools else {}
     votes = Counter(node for group in layout.groups for node in group.voters)
     leads = Counter(view.leaders.values())
     nodes = [
@@ -160,6 +192,7 @@ def describe(view: ControllerView, cluster: str, addresses: Mapping[int, str], n
             learners=sorted(each.newcomers),
             slots=view.slots.get(each.group, 0),
             wanted_slots=wanted_slots.get(each.group, 0),
+            pool=pool_names.get(each.group, ""),
         )
         for each in layout.groups
     ]
@@ -170,7 +203,43 @@ def describe(view: ControllerView, cluster: str, addresses: Mapping[int, str], n
         wanted=WantedInfo(layout.lock_groups, layout.replicas, layout.leader_zone),
         nodes=nodes,
         groups=groups,
-        waiting=list(view.waiting),
+        waiting=[replace(each, pool=pool_names.get(each.group, "")) for each in view.waiting],
         join_tokens=[each for each in view.join_tokens if each.expires_ms is None or each.expires_ms > now_ms],
         warnings=list(view.warnings),
+        pools=describe_pools(view, tenants) if layout.added_pools else [],
     )
+
+
+def describe_pools(view: ControllerView, tenants: Iterable[Tenant]) -> list[PoolInfo]:
+    """Describe each pool of a view."""
+    layout = view.layout
+    tenant_counts = Counter(each.pool for each in tenants if each.number != OPERATOR)
+    unsettled = {each.group for each in view.waiting}.union(layout.missing_groups())
+    unsettled.update(
+        group for group, count in layout.wanted_slots(view.slots).items() if view.slots.get(group, 0) != count
+    )
+    unsettled.update(each.group for each in layout.groups if each.newcomers or each.outgoing)
+    unsettled_pools = {pool.number for group, pool in _pools_by_group(layout).items() if group in unsettled}
+    return [
+        PoolInfo(
+            name=pool.name,
+            groups=list(pool.groups),
+            wanted_groups=pool.size,
+            leader_zone=pool.leader_zone,
+            tenants=tenant_counts[pool.number],
+            ready=_is_ready([group for group in pool.groups if group in view.slots], view.leaders),
+            settled=pool.number not in unsettled_pools,
+            for_new_tenants=pool.number == layout.new_tenant_pool,
+        )
+        for pool in layout.pools
+    ]
+
+
+def _pools_by_group(layout: Layout) -> dict[int, PoolLayout]:
+    """Return the pool of each lock group, including the groups that have yet to be added."""
+    return layout.pools_by_group() | layout.missing_groups()
+
+
+def _is_ready(groups_with_slots: Collection[int], leaders: Mapping[int, int]) -> bool:
+    """Return whether a pool serves all slots. No group has any until all first groups have been added."""
+    return bool(groups_with_slots) and all(leaders.get(group) for group in groups_with_slots)

@@ -14,11 +14,17 @@ from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
 from holdfast.protocol.redact import redacted_repr
 
 
-class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True):
+class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True, omit_defaults=True):
     """Read the nodes and groups of the cluster, and the changes that are under way. Returns :class:`ClusterInfo`.
 
     This requires the operator key.
     """
+
+    count_pinned: Annotated[bool, Meta(description="Whether each group's leader counts its pinned slots.")] = False
+
+
+class ListPools(Struct, frozen=True, tag="pool.list", forbid_unknown_fields=True):
+    """List the pools of shard groups. Returns :class:`PoolList`. This requires the operator key."""
 
 
 class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=True, omit_defaults=True):
@@ -48,11 +54,11 @@ class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fiel
     ttl_ms: Annotated[int, Meta(description="How long the token is valid; null for ever.")] | None = JOIN_TTL_MS_DEFAULT
 
 
-ClusterRequest = ShowCluster | SetCluster | CreatePool | RemoveNode | CreateJoinToken | RevokeJoinToken
+ClusterRequest = ShowCluster | SetCluster | ListPools | CreatePool | RemoveNode | CreateJoinToken | RevokeJoinToken
 
 
 class WantedInfo(Struct, frozen=True):
-    """The shape that the operator has chosen for the cluster."""
+    """The shape that the operator has chosen. With several pools, the groups and the zone are those of ``default``."""
 
     groups: int
     """The number of lock groups that share the slots. Groups with higher numbers are drained."""
@@ -83,7 +89,7 @@ class NodeInfo(Struct, frozen=True):
     """The number of groups that the node leads, including the meta group."""
 
 
-class GroupInfo(Struct, frozen=True):
+class GroupInfo(Struct, frozen=True, omit_defaults=True):
     """A group and its replicas."""
 
     group: int
@@ -98,9 +104,40 @@ class GroupInfo(Struct, frozen=True):
     """The number of slots that the group has."""
     wanted_slots: int
     """The number of slots that the group should have."""
+    pool: str = ""
+    """The name of the group's pool. It is empty for the meta group, and in a cluster with one pool."""
+    pinned_slots: int | None = None
+    """The number of slots that long holds keep in the group, or None if they were not counted."""
 
 
-class Waiting(Struct, frozen=True):
+class PoolInfo(Struct, frozen=True):
+    """A set of lock groups that share all slots for the tenants of the pool."""
+
+    name: str
+    """The pool's name. A cluster is formed with the pool ``default``."""
+    groups: list[int]
+    """The groups that have been added, in ascending order, including drained ones."""
+    wanted_groups: int
+    """The number of groups that should share the slots. The groups after them are drained."""
+    leader_zone: str
+    """The region or zone in which the leaders are kept, or an empty string if they may be anywhere."""
+    tenants: int
+    """The number of tenants."""
+    ready: bool
+    """Whether every slot belongs to a group that has a leader."""
+    settled: bool
+    """Whether the voters and slots of the pool's groups are as wanted."""
+    for_new_tenants: bool
+    """Whether tenants that are created without a pool get this one."""
+
+
+class PoolList(Struct, frozen=True):
+    """The pools of a cluster, in order of creation."""
+
+    pools: list[PoolInfo]
+
+
+class Waiting(Struct, frozen=True, omit_defaults=True):
     """The reason why a group is not yet as wanted."""
 
     group: int
@@ -110,6 +147,8 @@ class Waiting(Struct, frozen=True):
     ``old_claims`` or ``unreached``."""
     detail: str
     """A sentence for people, which names the group."""
+    pool: str = ""
+    """The name of the group's pool. It is empty for the meta group, and in a cluster with one pool."""
 
 
 class JoinTokenInfo(Struct, frozen=True):
@@ -135,7 +174,7 @@ class JoinTokenMade(Struct, frozen=True):
         return redacted_repr(self, "token")
 
 
-class ClusterInfo(Struct, frozen=True):
+class ClusterInfo(Struct, frozen=True, omit_defaults=True):
     """The shape of the cluster as it is and as it is wanted."""
 
     cluster: str
@@ -156,3 +195,5 @@ class ClusterInfo(Struct, frozen=True):
     """The join tokens that are valid."""
     warnings: list[str]
     """The weaknesses of the present shape."""
+    pools: list[PoolInfo] = []
+    """All pools, if there are several."""

@@ -22,7 +22,7 @@ from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.tenants import DEFAULT_PLAN, ApiKey, KeyRole, Tenant
 
 from .backup import BackupRequest
-from .cluster import ClusterInfo, ClusterRequest, JoinTokenMade, ShowCluster
+from .cluster import ClusterInfo, ClusterRequest, JoinTokenMade, ListPools, PoolList, ShowCluster
 
 NonNegativeInt = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 """A non-negative integer that the wire format can carry. Each handler checks its own, narrower range."""
@@ -36,7 +36,9 @@ class CreateTenant(Struct, frozen=True, tag="tenant.create", forbid_unknown_fiel
     plan: str = DEFAULT_PLAN
     weight: NonNegativeInt | None = None
     quotas: dict[str, NonNegativeInt] = {}
-    pool: str | None = None
+    pool: Annotated[str, Meta(description="The tenant's pool for life, instead of the one for new tenants.")] | None = (
+        None
+    )
 
 
 class ListTenants(Struct, frozen=True, tag="tenant.list", forbid_unknown_fields=True):
@@ -285,6 +287,7 @@ READ_REQUESTS = (
     ListSessions,
     ShowStatus,
     ShowCluster,
+    ListPools,
     ListAudit,
     ListUsage,
     ListKeyUsage,
@@ -314,7 +317,7 @@ class KeyInfo(Struct, frozen=True):
     """Whether the key has been rotated with an overlap, which ends at ``expires_ms``."""
 
 
-class TenantInfo(Struct, frozen=True):
+class TenantInfo(Struct, frozen=True, omit_defaults=True):
     """A tenant with its quotas and keys."""
 
     id: str
@@ -339,6 +342,8 @@ class TenantInfo(Struct, frozen=True):
     """The time of the last change in Unix milliseconds."""
     version: int
     """A number that increases with every change, for conditional updates."""
+    pool: str = ""
+    """The name of the tenant's pool. ``default`` is named only to the operator of a cluster with several pools."""
 
 
 class TenantPage(Struct, frozen=True):
@@ -765,6 +770,7 @@ AdminResult = (
     | ClusterHealth
     | ClusterLevel
     | ClusterInfo
+    | PoolList
     | JoinTokenMade
     | UsageList
     | KeyUsageList
@@ -789,7 +795,9 @@ def decode_result(body: bytes, kind: type[Any]) -> Any:
     return msgspec.msgpack.decode(body, type=kind)
 
 
-def tenant_info(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY) -> TenantInfo:
+def tenant_info(
+    tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY, pool: str = ""
+) -> TenantInfo:
     return TenantInfo(
         id=tenant.id,
         number=tenant.number,
@@ -802,6 +810,7 @@ def tenant_info(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _
         created_ms=tenant.created_ms,
         changed_ms=tenant.changed_ms,
         version=tenant.version,
+        pool=pool,
     )
 
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.changes import RevokeJoinToken
+from holdfast.protocol.changes import CreatePool, RevokeJoinToken
 from holdfast.protocol.errors import InvalidArgument, NotFound
-from holdfast.protocol.limits import TOKEN_MAX
+from holdfast.protocol.limits import POOL_NAME_CHARS_MAX, TOKEN_MAX
 from holdfast.protocol.redact import contains_api_key, quoted, without_secrets
 from holdfast.protocol.security.api_keys import parse_key_id
 from holdfast.protocol.security.join_tokens import parse_join_token_id
@@ -37,8 +38,9 @@ AUDIT_ACTIONS: Final = (
     *("lock.break", "lock.steal", "lock.unmark", "lock.flush", "session.end"),
     *("cluster.upgrade", "cluster.set", "cluster.backup", "cluster.restore"),
     *("node.join", "node.remove", "node.token", "node.token.revoke"),
+    "pool.create",
 )
-_TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
+_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 
 
 def normalize_request(request: AdminRequest) -> AdminRequest:
@@ -68,6 +70,9 @@ def normalize_request(request: AdminRequest) -> AdminRequest:
         if isinstance(request, ListAudit):
             raise
         raise NotFound(str(error)) from None
+    for name in ("name",) if isinstance(request, CreatePool) else ("pool", "new_tenant_pool"):
+        if fields.get(name) is not None:
+            normalized[name] = normalize_pool_name(fields[name])
     if isinstance(request, BreakLock | EndSession | UnmarkLock):
         normalized["reason"] = without_secrets(request.reason)
     return msgspec.structs.replace(request, **normalized)
@@ -97,12 +102,23 @@ def _check_encodable(name: str, value: Any) -> None:
             ) from None
 
 
-def _normalize_tenant_id(text: str) -> str:
-    tenant = clean_input(text)
-    if _TENANT_ID.fullmatch(tenant):
-        return tenant
-    hint = f": did you mean {quoted(tenant.lower())}?" if _TENANT_ID.fullmatch(tenant.lower()) else ""
-    raise InvalidArgument(f"a tenant id must consist of a-z, 0-9 and hyphens, got {quoted(text)}{hint}")
+def normalize_pool_name(text: str) -> str:
+    """Return a pool's name in its normal form, or raise :class:`InvalidArgument`."""
+    name = _normalize_id("a pool's name", text)
+    if len(name) > POOL_NAME_CHARS_MAX:
+        raise InvalidArgument(f"a pool's name must be at most {POOL_NAME_CHARS_MAX} characters, got {len(name)}")
+    return name
+
+
+def _normalize_id(subject: str, text: str) -> str:
+    cleaned = clean_input(text)
+    if _ID.fullmatch(cleaned):
+        return cleaned
+    if cleaned.startswith("-"):
+        hint = ": remove the leading hyphen"
+    else:
+        hint = f": did you mean {quoted(cleaned.lower())}?" if _ID.fullmatch(cleaned.lower()) else ""
+    raise InvalidArgument(f"{subject} must consist of a-z, 0-9 and hyphens, got {quoted(text)}{hint}")
 
 
 def _normalize_target(text: str) -> str:
@@ -118,7 +134,7 @@ def _normalize_word(text: str) -> str:
 
 _NORMALIZERS: Final[dict[str, Callable[[str], str]]] = {
     "id": clean_input,
-    "tenant": _normalize_tenant_id,
+    "tenant": partial(_normalize_id, "a tenant id"),
     "key": parse_key_id,
     "target": _normalize_target,
     "session": _normalize_word,
