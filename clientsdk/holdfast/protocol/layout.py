@@ -34,7 +34,7 @@ class NodeLayout(Struct, frozen=True):
     """The zone that the node has last reported. A node without one counts as a zone of its own."""
 
 
-class Origin(Struct, frozen=True):
+class Origin(Struct, frozen=True, omit_defaults=True):
     """The genesis of a group that was added to a running cluster. ``Layout.first_slots`` has its slots."""
 
     founders: dict[Number, str]
@@ -44,6 +44,8 @@ class Origin(Struct, frozen=True):
     level: Number
     stamp: Number
     """The meta group's timestamp at that time."""
+    restore_guards: tuple[int, int, int] | None = None
+    """In a restored cluster, how long the group stays closed, and its gate and window floors."""
 
 
 class GroupLayout(Struct, frozen=True):

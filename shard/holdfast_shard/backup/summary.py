@@ -11,6 +11,7 @@ from holdfast.protocol.tenants import OPERATOR
 from holdfast_shard.machine.snapshots.format import SessionRow
 from holdfast_shard.machine.table.timers import NEVER
 
+from ..machine import META_GROUP
 from ..machine.snapshots.format import LOCKS, SESSIONS
 from .contents import BackupIndex
 from .decoding import decode_chunk, decode_locks, decoding, read_meta
@@ -60,7 +61,7 @@ def summarize(backup: Backup) -> Summary:
         # While a restored group is closed, holders of the cluster before it may still rely on their leases.
         longest_ms = max(longest_ms, lease_ms, head.restored.closed_until - head.clock_ms)
     marks = redis_keys = 0
-    groups = (contents.marks_of(group) for contents in index.pools for group in set(contents.owners))
+    groups = (contents.marks_of(group) for contents in index.pools for group in set(contents.owners) - {META_GROUP})
     for row in (row for group in groups for _, rows in group for row in rows):
         marks += len(row.marks)
         redis_keys += len(row.holders)

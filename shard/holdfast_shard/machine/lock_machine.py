@@ -81,6 +81,7 @@ class LockMachine(BaseMachine):
         collector must free that state."""
         self._set_table(LockTable(level=genesis.level, stamp=genesis.stamp))
         self._lock_table.owned_slots = bytes(owned)
+        self._lock_table.restore_guards = genesis.restore_guards
         for quota_share in genesis.quota_shares:
             self._lock_table.tenant(quota_share.tenant).set_quota_share(quota_share)
 

@@ -40,22 +40,6 @@ class EntryResult(msgspec.Struct):
     """Whether the log entry was ignored because it was malformed, was already applied, or was built in another term."""
 
 
-@dataclass(frozen=True, slots=True)
-class Genesis:
-    """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group
-    owns."""
-
-    cluster: str
-    group: int
-    slots: tuple[int, ...]
-    quota_shares: tuple[QuotaShare, ...] = ()
-    level: int = NEWEST
-    """The level at which the group's log starts."""
-    stamp: int = 0
-    """The timestamp with which a group starts that is added later. Its client numbers are then above those of a cluster
-    from which this one was restored, whatever the clock of its first leader says."""
-
-
 class Restored(msgspec.Struct, array_like=True, frozen=True):
     """The limits that protect a restored group from the old cluster's later activity (level 5 and later).
 
@@ -72,6 +56,23 @@ class Restored(msgspec.Struct, array_like=True, frozen=True):
 
 
 NEVER_RESTORED: Final = Restored()
+
+
+@dataclass(frozen=True, slots=True)
+class Genesis:
+    """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group
+    owns."""
+
+    cluster: str
+    group: int
+    slots: tuple[int, ...]
+    quota_shares: tuple[QuotaShare, ...] = ()
+    level: int = NEWEST
+    """The level at which the group's log starts."""
+    stamp: int = 0
+    """The timestamp with which a group starts that is added later. Its client numbers are then above those of a cluster
+    from which this one was restored, whatever the clock of its first leader says."""
+    restore_guards: Restored = NEVER_RESTORED
 
 
 class MetaHead(msgspec.Struct, array_like=True):

@@ -22,6 +22,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
 from tests.shard.node.processes import Caller, until_leads
 from tests.support.ports import free_addresses
+from tests.system.released.samples import serving
 
 from . import running
 
@@ -54,6 +55,35 @@ def test_dash_writes_only_the_backup_to_standard_output(settings: dict[str, str]
     assert not list(tmp_path.iterdir())
     (tmp_path / "file").write_bytes(done.stdout)
     assert verify_backup(tmp_path / "file").groups == 2
+
+
+@pytest.mark.long
+async def test_backup_with_two_pools_is_restored_and_gets_a_third(tmp_path: Path) -> None:
+    names = [f"gate/{number}" for number in range(20)]
+    with LocalCluster(tmp_path / "data", shape=Shape(1, 2, 1)) as cluster:
+        async with cluster.admin() as admin:
+            await admin.create_pool("east", groups=2)
+            await admin.wait_until_settled()
+            gates = {cluster.api_key: 5, (await admin.create_tenant("shop", pool="east")).api_key: 7}
+        for key, value in gates.items():
+            async with holdfast.connect(cluster.url, key) as client:
+                await asyncio.gather(*(client.gate(name, value) for name in names))
+        online = back_up(tmp_path / "file", **cluster.environment)
+        operator_key = cluster.operator_key
+    for found in (online, back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-1"))):
+        assert (found["groups"], found["marks"], found["slots_missing"]) == (4, 40, 0)
+    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "1s", "--yes", "--json"]
+    done = running.holdfast("restore", str(tmp_path / "file"), "--out", str(tmp_path / "new"), *options)
+    with serving(tmp_path / "new") as url:
+        async with holdfast.admin.connect(url, operator_key) as admin:
+            await admin.create_pool("west", groups=1)
+            await admin.wait_until_settled()
+            gates[(await admin.create_tenant("later", pool="west")).api_key] = None
+        for key, value in gates.items():
+            async with holdfast.connect(url, key) as client, client.lock("a") as lock:
+                assert lock.token > json.loads(done.stdout)["token_floor"]
+                marks = [mark.value for name in names for mark in (await client.get(name)).marks]
+                assert marks == ([value] * len(names) if value else [])
 
 
 @pytest.mark.long

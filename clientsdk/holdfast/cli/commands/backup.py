@@ -161,9 +161,10 @@ def _verify_and_finish(writer: BackupWriter, file: Path, *, yes: bool) -> Summar
     """Read the new backup as a restore would, and only then let it replace ``file``."""
     note("checking the backup")
     summary = verify_backup(writer.seal())
-    if summary.slots_missing:
+    if missing := summary.slots_missing:
+        count = f"{missing} of {SLOTS}" if missing <= SLOTS else missing  # Each pool has all slots.
         _confirm(
-            f"{summary.slots_missing} of {SLOTS} slots are missing, so their marks and Redis keys are lost",
+            f"{count} slots are missing, so their marks and Redis keys are lost",
             "add the directory of another node with --data or an earlier backup with --fill, or accept that with --yes",
             yes=yes,
         )

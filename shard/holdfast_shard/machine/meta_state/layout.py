@@ -39,6 +39,7 @@ from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, NODES_MAX, SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast.protocol.zones import is_zone, nodes_in_zone, zone_rule
+from holdfast_shard.machine.records import NEVER_RESTORED, Restored
 
 from .audit import AuditFields
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
@@ -101,10 +102,11 @@ class Arrangement(msgspec.Struct, array_like=True, frozen=True):
 
 decode_arrangement: Final = decoder(Arrangement)
 _decode_time: Final = decoder(int)
+_decode_guards: Final = decoder(Restored)
 
 
 class LayoutState:
-    """The layout, the join tokens, the open move and the time of the last backup.
+    """The layout, the join tokens, the open move, the time of the last backup and the guards of a restore.
 
     A method that changes the layout gives it the ``version`` that it receives.
     """
@@ -114,6 +116,8 @@ class LayoutState:
         self.tokens = JoinTokens()
         self.moves = MoveLog()
         self.backed_up_ms = 0
+        self.restore_guards = NEVER_RESTORED
+        """The guards that added groups get, because the first groups of a pool import their slots from no other."""
 
     def for_restored_cluster(self, record: MetaRecord) -> LayoutState:
         """Return the state of a restored cluster. It keeps the pools and the settings for slots, but no zones."""
@@ -244,8 +248,8 @@ class LayoutState:
 
     # The controller's records.
 
-    def arrange(self, arrangement: Arrangement, version: int, level: int, stamp: int) -> Status:
-        """Apply the records. An added group begins with the meta group's ``level`` and ``stamp``."""
+    def arrange(self, arrangement: Arrangement, version: int, level: int, stamp: int, clock_ms: int = 0) -> Status:
+        """Apply the records. ``level``, ``stamp`` and ``clock_ms`` are the meta group's, and concern added groups."""
         layout = self.current
         if arrangement.planned_on != layout.version:
             return Status.STALE
@@ -254,7 +258,8 @@ class LayoutState:
             if isinstance(record, Joined | Zoned):
                 is_valid = _apply_node_record(nodes, record)
             elif isinstance(record, Added):
-                grown = _add_group(groups, layout, record, Origin(record.founders, version, level, stamp))
+                origin = Origin(record.founders, version, level, stamp, self._guards_at(clock_ms))
+                grown = _add_group(groups, layout, record, origin)
                 layout, is_valid = grown or layout, grown is not None
             else:
                 is_valid = _apply_group_record(groups, nodes, record, version)
@@ -262,6 +267,13 @@ class LayoutState:
                 return Status.INVALID
         self._set_layout(replace(layout, nodes=tuple(nodes.values()), groups=tuple(groups.values())), version)
         return Status.OK
+
+    def _guards_at(self, clock_ms: int) -> tuple[int, int, int] | None:
+        """Return the guards of a restore for a group whose own clock starts now."""
+        guards = self.restore_guards
+        if guards == NEVER_RESTORED:
+            return None
+        return max(guards.closed_until - clock_ms, 0), guards.gate_floor, guards.window_floor
 
     def _set_layout(self, layout: Layout, version: int) -> None:
         """Make this the current layout, without the nodes that have finished leaving."""
@@ -287,6 +299,8 @@ class LayoutState:
         """Return the snapshot rows. There are none while the state follows from the cluster record."""
         tokens = self.tokens.all
         rows = [_stored_fields(self.current), tokens, self.moves, self.backed_up_ms]
+        if self.restore_guards != NEVER_RESTORED:
+            return [*rows, self.restore_guards]
         return rows if self.current.version or tokens or self.backed_up_ms else []
 
     @classmethod
@@ -294,7 +308,8 @@ class LayoutState:
         """Rebuild the state from the encoded results of :meth:`rows`. Raise ``ValueError`` if they are malformed."""
         state = cls(record)
         if rows:
-            layout, tokens, moves, backed_up_ms = rows
+            layout, tokens, moves, backed_up_ms, *guards = rows
+            state.restore_guards = _decode_guards(guards[0]) if guards else NEVER_RESTORED
             state.moves, state.backed_up_ms = decode_move_log(moves), _decode_time(backed_up_ms)
             state.current, state.tokens = decode_layout(layout), JoinTokens(decode_join_tokens(tokens))
             if state.current.version > record.version:

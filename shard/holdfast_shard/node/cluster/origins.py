@@ -5,8 +5,16 @@ from __future__ import annotations
 from holdfast.protocol.layout import Origin
 from holdfast_shard.machine import Genesis, LockMachine
 from holdfast_shard.machine.meta_state.layout import ORIGIN_INDEX
+from holdfast_shard.machine.records import Restored
 from holdfast_shard.raft.snapshots import SnapshotStore
 from holdfast_shard.raft.voters import VoterList
+
+
+def first_state(cluster: str, group: int, origin: Origin, slots: tuple[int, ...]) -> LockMachine:
+    guards = Restored(*origin.restore_guards or ())
+    machine = LockMachine(Genesis(cluster, group, slots, (), origin.level, origin.stamp, guards))
+    machine.applied_index = machine.digest_index = ORIGIN_INDEX
+    return machine
 
 
 def write_first_snapshot(store: SnapshotStore, cluster: str, origin: Origin, slots: tuple[int, ...] = ()) -> None:
@@ -15,9 +23,7 @@ def write_first_snapshot(store: SnapshotStore, cluster: str, origin: Origin, slo
     The group's log then never depends on a genesis, which a node that has lost its layout would not know. The term is
     0, which is below that of every leader.
     """
-    machine = LockMachine(Genesis(cluster, store.group, slots, level=origin.level, stamp=origin.stamp))
-    machine.applied_index = machine.digest_index = ORIGIN_INDEX
     writer = store.begin(ORIGIN_INDEX, 0, VoterList(tuple(sorted(origin.founders)), ORIGIN_INDEX, origin.version))
-    for chunk in machine.export():
+    for chunk in first_state(cluster, store.group, origin, slots).export():
         writer.write(chunk)
     writer.finish()
