@@ -179,7 +179,12 @@ class Router:
         self._groups.start(self._node_connections.live, self._requests.deliver)
         self._isolation = Isolation(self.peers, lambda: self._groups.leaders)
         self._status: ClusterStatus = ClusterStatus(
-            self._node_connections, self.peers, self._own_status, lambda: self.directory.routers
+            self._node_connections,
+            self.peers,
+            self._own_status,
+            lambda: self.directory.routers,
+            pools=lambda status: self._cluster_shape.pools_in(status),  # noqa: PLW0108 - created below
+            groups_seen_by=lambda tenant: self._cluster_shape.groups_seen_by(tenant),  # noqa: PLW0108 - created below
         )
         self._cluster_shape: Shape = Shape(
             self.directory, self._node_connections, self._groups, self._status.full_status

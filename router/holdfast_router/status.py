@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from holdfast.protocol.admin.cluster import PoolInfo
 from holdfast.protocol.admin.requests import ClusterHealth, ServerHealth
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
@@ -40,6 +42,7 @@ class ClusterStatus:
     has seen. Collections overlap while a server is slow to respond.
 
     ``router`` returns this router's status, and ``routers`` the number of routers that the meta group's leader counts.
+    ``pools`` describes the pools in a status, and ``groups_seen_by`` returns the groups that a tenant may see.
     """
 
     def __init__(
@@ -48,7 +51,11 @@ class ClusterStatus:
         peers: Peers,
         router: Callable[[], dict[str, object]],
         routers: Callable[[], int],
+        pools: Callable[[dict[str, Any]], list[PoolInfo]] = lambda _: [],
+        groups_seen_by: Callable[[int], frozenset[int] | None] = lambda _: None,
     ) -> None:
+        self._pools = pools
+        self._groups_seen_by = groups_seen_by
         self._node_connections = node_connections
         self._peers = peers
         self._router_count = routers
@@ -73,7 +80,9 @@ class ClusterStatus:
     async def health(self, tenant: int) -> ClusterHealth:
         """Return the servers and the problems of the cluster, as far as the tenant may see them."""
         status = await self.full_status()
-        cluster = msgspec.convert(status if tenant == OPERATOR else redact_for_tenants(status), Report)
+        cluster = msgspec.convert(
+            status if tenant == OPERATOR else self._redact(status, self._groups_seen_by(tenant)), Report
+        )
         return ClusterHealth(
             [ServerHealth(router.name, router.address, router.up) for router in cluster.routers],
             [ServerHealth(str(node.node), node.address, node.up) for node in cluster.nodes],
@@ -127,12 +136,29 @@ class ClusterStatus:
         self._next_task, self._next_collection_at = None, self._loop.time() + STATUS_INTERVAL_S
         requesters, self._requesters = self._requesters, []
         status = await self._collect()
-        full, reduced = encode(status), encode(redact_for_tenants(status))
+        full, reduced = encode(status), cache(lambda groups: encode(self._redact(status, groups)))
         for caller, request_id in requesters:
             caller.finish_request()
-            is_operator = caller.principal is not None and caller.principal.tenant == OPERATOR
-            caller.connection.send(Msg.STATUS, 0, request_id, full if is_operator else reduced)
+            if caller.principal is not None:
+                tenant = caller.principal.tenant
+                body = full if tenant == OPERATOR else reduced(self._groups_seen_by(tenant))
+                caller.connection.send(Msg.STATUS, 0, request_id, body)
         return status
+
+    def _redact(self, status: dict[str, Any], groups: Collection[int] | None) -> dict[str, Any]:
+        """Return a tenant's view. With ``groups``, it has only those groups and the nodes that they include."""
+        layout = self._node_connections.layout
+        if groups is not None and layout is not None:
+            members = {
+                node for each in layout.groups if each.group in groups for node in (*each.voters, *each.newcomers)
+            }
+            nodes = [
+                {**node, "groups": [each for each in node["groups"] if each["group"] in groups]}
+                for node in status["nodes"]
+                if node["node"] in members
+            ]
+            status = {**status, "nodes": nodes}
+        return redact_for_tenants(status)
 
     async def _collect(self) -> dict[str, Any]:
         """Query all nodes and routers for their status. ``whole`` marks the result as not redacted for tenants."""
@@ -151,7 +177,7 @@ class ClusterStatus:
             for (node, address), status in zip(addresses.items(), node_statuses, strict=True)
         ]
         layout = self._node_connections.layout
-        return {
+        status = {
             "whole": True,
             "router": routers[0],
             "routers": routers,
@@ -159,6 +185,7 @@ class ClusterStatus:
             "nodes": nodes,
             "zone_warnings": zone_warnings(layout) if layout is not None else [],
         }
+        return {**status, "pools": msgspec.to_builtins(pools)} if (pools := self._pools(status)) else status
 
     def close(self) -> None:
         for collection in self._collections:

@@ -10,9 +10,13 @@ import typer
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")]
 
 
+def has_terminal() -> bool:
+    return bool(sys.stdin and sys.stdin.isatty())
+
+
 def require_terminal() -> None:
     """Raise a usage error if nobody can be asked, so that a script fails at once instead of waiting."""
-    if not (sys.stdin and sys.stdin.isatty()):
+    if not has_terminal():
         raise typer.BadParameter("standard input is not a terminal: confirm with --yes")
 
 

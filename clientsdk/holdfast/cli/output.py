@@ -111,3 +111,7 @@ def format_duration(ms: float) -> str:
         if ms >= size_ms:
             return f"{ms / size_ms:.1f} {unit}"
     return f"{ms:g} ms"
+
+
+def pluralize(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -22,6 +22,7 @@ from .commands.certs import certs
 from .commands.cluster import cluster
 from .commands.deadlocks import deadlocks
 from .commands.lock import lock
+from .commands.pools import pool
 from .commands.restore import restore
 from .commands.status import status
 from .commands.up import up
@@ -71,6 +72,7 @@ program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
 program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
 program.command(rich_help_panel=SERVERS)(status)
 program.add_typer(cluster, name="cluster", rich_help_panel=SERVERS)
+program.add_typer(pool, name="pool", rich_help_panel=SERVERS)
 program.command(rich_help_panel=SERVERS)(bench)
 servers.node.command()(nodes.token)
 servers.node.command()(nodes.remove)

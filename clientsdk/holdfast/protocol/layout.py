@@ -169,18 +169,12 @@ class Layout(Struct, frozen=True):
         return self.pools[DEFAULT_POOL].size
 
     def wanted_slots(self, slots: Mapping[int, int], pool: PoolLayout | None = None) -> dict[int, int]:
-        """Return how many slots each group of ``pool`` or of all pools should have, given how many it has.
-
-        The remainder of the division goes to the groups that have most, so that no slot moves needlessly.
-        """
+        """Return how many slots each group of ``pool`` or of all pools should have, given how many it has."""
         if pool is None:
             return {group: count for each in self.pools for group, count in self.wanted_slots(slots, each).items()}
         if not pool.wanted_groups:
             return {group: slots.get(group, 0) for group in pool.groups}
-        share, extra = divmod(SLOTS, pool.wanted_groups)
-        ranked = sorted(self.planned_groups(pool), key=lambda group: -min(slots.get(group, 0), share + 1))
-        drained = dict.fromkeys(pool.drained_groups, 0)
-        return {group: share + (rank < extra) for rank, group in enumerate(ranked)} | drained
+        return even_slots(self.planned_groups(pool), slots) | dict.fromkeys(pool.drained_groups, 0)
 
     @property
     def remaining_nodes(self) -> list[int]:
@@ -199,6 +193,13 @@ class Layout(Struct, frozen=True):
 
     def group(self, number: int) -> GroupLayout | None:
         return next((each for each in self.groups if each.group == number), None)
+
+
+def even_slots(groups: Sequence[int], slots: Mapping[int, int]) -> dict[int, int]:
+    """Divide all slots among the groups. The remainder goes to those that have most, so that none moves needlessly."""
+    share, extra = divmod(SLOTS, len(groups))
+    ranked = sorted(groups, key=lambda group: -min(slots.get(group, 0), share + 1))
+    return {group: share + (rank < extra) for rank, group in enumerate(ranked)}
 
 
 def check_replica_count(replicas: int) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from .admin.cluster import PoolInfo
+
 Percentiles = tuple[float, float] | None
 """The median and 99th percentile of recent measurements, or None if there are none or the server omits them."""
 
@@ -147,6 +149,12 @@ class ClusterStatus(msgspec.Struct):
     """The number of routers that are missing from ``routers``, because the nodes run a release that lists none."""
     zone_warnings: list[str] = []
     """The ways in which the replicas are badly spread over zones. The list is empty in a tenant's view."""
+    pools: list[PoolInfo] = []
+    """All pools, if there are several. The list is empty in a tenant's view, which has only its own pool's groups."""
+
+    def pool_names(self) -> dict[int, str]:
+        """Return the name of each lock group's pool, if there are several pools."""
+        return {group: pool.name for pool in self.pools for group in pool.groups}
 
     def leaders(self) -> dict[int, int]:
         """Return the ready leader's node number for each group. If two nodes claim to lead, the higher term wins."""

@@ -44,8 +44,10 @@ def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
     replicas = replicas_of(cluster)
     # The router also knows about groups in which no replica responds.
     groups = {group for group, _ in replicas} | set(map(int, cluster.router.leaders))
+    pools = cluster.pool_names()
     for group in sorted(groups - cluster.leaders().keys()):
-        yield Finding("leaderless", f"group {group} has no ready leader", group=group)
+        pool = f" of pool {pools[group]}" if group in pools else ""
+        yield Finding("leaderless", f"group {group}{pool} has no ready leader", group=group)
     for (group, *nodes), text in cluster.disagreements().items():
         yield Finding("differs", text, tuple(nodes), group)
     for (group, _), replica in replicas.items():

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -87,6 +87,19 @@ class Shape:
             await asyncio.sleep(RETRY_S)
         return await self._describe(view)
 
+    def pools_in(self, status: dict[str, Any]) -> list[PoolInfo]:
+        """Describe the pools as the full status of the cluster shows them, if there are several."""
+        if len(self._directory.pools) < 2:
+            return []
+        sent = next((node["view"] for node in status["nodes"] if node.get("view")), None)
+        view = self._view_without_controller(status) if sent is None else msgspec.convert(sent, ControllerView)
+        return describe_pools(view, self._directory.tenants.values())
+
+    def groups_seen_by(self, tenant: int) -> frozenset[int] | None:
+        """Return the meta group and the groups of a tenant's pool, or None if the cluster has no others."""
+        pools = self._directory.pools
+        return frozenset((META_GROUP, *self._directory.pool_of(tenant).groups)) if len(pools) > 1 else None
+
     async def await_zone(self, zone: str) -> None:
         """Wait up to ``NOTICE_S`` for a node in this zone. The controller records a zone soon after a node starts."""
         for _ in range(round(NOTICE_S / RETRY_S)):
@@ -124,9 +137,12 @@ class Shape:
 
     async def _derive_view(self) -> ControllerView:
         """Build a view of the cluster from the nodes' status, for use while the controller provides none."""
-        report, record = msgspec.convert(await self._status(), ClusterStatus), self._record
+        return self._view_without_controller(await self._status())
+
+    def _view_without_controller(self, status: object) -> ControllerView:
+        record = self._record
         layout = self._node_connections.layout or genesis_layout(record.nodes, record.groups)
-        return view_without_controller(report, layout, record)
+        return view_without_controller(msgspec.convert(status, ClusterStatus), layout, record)
 
 
 def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaRecord) -> ControllerView:

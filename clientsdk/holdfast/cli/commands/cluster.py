@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Annotated, Final
 
 import typer
@@ -15,15 +15,20 @@ from holdfast.cli.confirmation import Yes, confirm, require_terminal
 from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import CommandError, Exit
 from holdfast.cli.integers import integer
-from holdfast.cli.output import Json, format_duration, format_time, note, print_json, print_rows, printable
-from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, Waiting
+from holdfast.cli.output import Json, format_duration, format_time, note, pluralize, print_json, print_rows, printable
+from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, PoolInfo, SetCluster, Waiting
+from holdfast.protocol.admin.validation import normalize_pool_name
+from holdfast.protocol.errors import Conflict, NotFound
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.redact import quoted
+from holdfast.protocol.tenants import DEFAULT_POOL_NAME
 from holdfast.protocol.text.values import clean_input
 from holdfast.protocol.zones import check_zone
 
+from ._consequences import describe_change, describe_moves
+from ._goals import SETTLED, Goal, pool_of, settings_applied
 from .admin import ask
 
 TIMEOUT: Final = "10m"
@@ -32,7 +37,7 @@ UPDATE_S: Final = 2.0
 OBSTACLES_NAMED_MAX: Final = 3
 CONTINUES_HINT: Final = "the cluster continues by itself: follow it with 'holdfast cluster wait'"
 
-Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the cluster to settle.")]
+Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the change to finish.")]
 NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the change is recorded.")]
 
 cluster = typer.Typer(no_args_is_help=True, help="Show or change the shape of a running cluster.")
@@ -51,7 +56,13 @@ def show(as_json: Json = False) -> int:
     print(_summary(state), end="\n\n")
     print_rows(("node", "address", "zone", "state", "health", "replicas", "leads"), map(_node_row, state.nodes))
     print()
-    print_rows(("group", "leader", "voters", "learners", "slots"), map(_group_row, state.groups))
+    columns = ("group", "leader", "voters", "learners", "slots")
+    if state.pools:
+        print_pools(state.pools)
+        print()
+        print_rows((*columns, "pool"), ((*_group_row(each), each.pool or "-") for each in state.groups))
+    else:
+        print_rows(columns, map(_group_row, state.groups))
     if state.join_tokens:
         print()
         rows = [
@@ -71,7 +82,7 @@ def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
 
     The exit code is 75 if the cluster has not settled in time.
     """
-    _wait_until_settled(_parse_timeout_s(timeout), _ProgressPrinter(), as_json=as_json)
+    _wait_for(SETTLED, _parse_timeout_s(timeout), None, as_json=as_json)
     return Exit.OK
 
 
@@ -101,6 +112,13 @@ def set_(
     end_old_claims: Annotated[
         bool, typer.Option("--end-old-claims", help="Move slots even if that cancels waiting claims of SDK 0.4.0.")
     ] = False,
+    pool: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Pool to which --groups and --leader-zone apply, if not 'default'."),
+    ] = None,
+    new_tenant_pool: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Pool for tenants that are created without --pool.")
+    ] = None,
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = TIMEOUT,
@@ -108,18 +126,35 @@ def set_(
 ) -> int:
     """Change the shape of the cluster while it serves, and wait until the change is complete.
 
-    This requires the operator key. The change continues if this command is interrupted. The exit code is 1 if the
-    change is refused, and 75 if the cluster has not settled in time.
+    With --groups, the command first says how many slots must move, and how many are pinned by locks. It does not wait
+    for other changes, and its own continues if it is interrupted. This requires the operator key. The exit code is 1
+    if the change is refused, and 75 if it is not complete in time.
     """
     pause_s = None if pause is None else parse_seconds(pause, "--pause")
     zone, pause_ms = leader_zone and clean_input(leader_zone), None if pause_s is None else pause_ms_of(pause_s)
-    wanted = SetCluster(replicas, zone, groups, pause_ms, end_old_claims or None)
+    pool, new_tenant_pool = (None if name is None else normalize_pool_name(name) for name in (pool, new_tenant_pool))
+    wanted = SetCluster(replicas, zone, groups, pause_ms, end_old_claims or None, pool, new_tenant_pool)
     _check_change(wanted)
+
+    async def request(admin: Admin) -> ClusterInfo:
+        if yes and groups is not None:
+            for line in describe_moves(await _fetch_before(admin, wanted), pool or DEFAULT_POOL_NAME, groups):
+                note(line)
+        return await admin.set_cluster(
+            groups=groups,
+            replicas=replicas,
+            leader_zone=zone,
+            pause=pause_s,
+            end_old_claims=wanted.end_old_claims,
+            pool=pool,
+            new_tenant_pool=new_tenant_pool,
+        )
+
     apply_change(
-        lambda admin: admin.set_cluster(
-            groups=groups, replicas=replicas, leader_zone=zone, pause=pause_s, end_old_claims=wanted.end_old_claims
-        ),
-        None if yes else lambda state: "\n".join(_describe_change(state, wanted)),
+        request,
+        None if yes else lambda state: "\n".join(describe_change(state, wanted)),
+        fetch=lambda admin: _fetch_before(admin, wanted),
+        goal=settings_applied(wanted),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
@@ -132,92 +167,80 @@ def _check_change(wanted: SetCluster) -> None:
         raise typer.BadParameter(
             "nothing to change: pass --groups, --replicas, --leader-zone, --pause or --end-old-claims"
         )
+    if wanted.pool is not None and wanted.replicas is not None:
+        raise typer.BadParameter("--replicas applies to all pools: set it in a command without --pool")
+    if wanted.pool is not None and wanted.groups is None and wanted.leader_zone is None:
+        raise typer.BadParameter("--pool must be combined with --groups or --leader-zone")
     check_zone(wanted.leader_zone or "", "--leader-zone")
 
 
-def _describe_change(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
-    if wanted.groups is not None:
-        yield _describe_group_change(state, wanted.groups)
-    if wanted.replicas is not None:
-        yield _describe_replica_change(state, wanted.replicas)
-    if wanted.leader_zone is not None:
-        place = f"move to {wanted.leader_zone}" if wanted.leader_zone else "spread over all zones"
-        yield f"The leaders of cluster {state.cluster} will {place}."
-    if wanted.pause_ms is not None:
-        yield f"An acquire in a moving slot will be postponed by up to {format_duration(wanted.pause_ms)}."
-    if wanted.end_old_claims:
-        yield "Waiting claims of SDK 0.4.0 will be cancelled after each move, and raise Rejected."
-
-
-def _describe_group_change(state: ClusterInfo, groups: int) -> str:
-    text = f"Cluster {state.cluster} will spread its slots over {_pluralize(groups, 'lock group')}"
-    if groups == state.wanted.groups:
-        return f"{text}, as before."
-    added = groups - (len(state.groups) - 1)
-    caveat = (
-        f"\nThis adds {_pluralize(added, 'group')}, which can later be drained but not deleted." if added > 0 else ""
-    )
-    return f"{text} instead of {state.wanted.groups}. A slot moves only while none of its locks is in use.{caveat}"
-
-
-def _describe_replica_change(state: ClusterInfo, replicas: int) -> str:
-    text = f"Each lock group of cluster {state.cluster} will have {_pluralize(replicas, 'replica')}"
-    if replicas == state.wanted.replicas:
-        return f"{text}, as before."
-    tolerance = f"keeps serving without {replicas // 2} of its nodes"
-    risk = "stops when its node is down, and is lost with that node's disk"
-    return f"{text} instead of {state.wanted.replicas}.\nA group then {tolerance if replicas > 1 else risk}."
+async def _fetch_before(admin: Admin, wanted: SetCluster) -> ClusterInfo:
+    """Return the state that a change starts from, with the pinned slots if they matter and the router counts them."""
+    if names := {wanted.pool, wanted.new_tenant_pool} - {None}:
+        for name in names - {each.name for each in await admin.pools()}:
+            raise NotFound(f"there is no pool {name}: 'holdfast pool list' lists the pools")
+    try:
+        return await admin.cluster(count_pinned=wanted.groups is not None)
+    except Conflict:
+        return await admin.cluster()
 
 
 def apply_change(
     request: Callable[[Admin], Awaitable[ClusterInfo]],
     consequences: Callable[[ClusterInfo], str] | None,
     *,
+    fetch: Callable[[Admin], Awaitable[ClusterInfo]] = Admin.cluster,
+    goal: Goal = SETTLED,
     no_wait: bool,
     timeout: str,
     as_json: bool,
 ) -> ClusterInfo:
-    """Make a change, wait until the cluster has settled, and print and return its last state.
+    """Make a change, wait until it has reached ``goal``, and print and return the cluster's last state.
 
-    ``consequences`` returns the text that the user must confirm first. With None, nobody is asked.
+    ``consequences`` turns the result of ``fetch`` into the text that the user must confirm. With None, there is no
+    prompt.
     """
     timeout_s = _parse_timeout_s(timeout)
     if consequences is not None:
         require_terminal()
-        confirm(consequences(ask(lambda admin: admin.cluster())))
+        confirm(consequences(ask(fetch)))
     state = ask(request)
     if no_wait:
         _print_result(state, as_json=as_json)
         return state
-    return _wait_until_settled(timeout_s, _ProgressPrinter(state), as_json=as_json)
+    return _wait_for(goal, timeout_s, state, as_json=as_json)
 
 
 def _parse_timeout_s(text: str) -> float:
     return max(parse_seconds(text, "--timeout"), 0.001)  # With 0, the cluster is checked once.
 
 
-def _wait_until_settled(timeout_s: float, progress: _ProgressPrinter, *, as_json: bool) -> ClusterInfo:
+def _wait_for(goal: Goal, timeout_s: float, initial: ClusterInfo | None, *, as_json: bool) -> ClusterInfo:
+    progress = _ProgressPrinter(goal, initial)
     try:
-        state = ask(lambda admin: admin.wait_until_settled(timeout_s, on_progress=progress.show))
+        state = ask(lambda admin: admin.wait_until(goal.is_reached, timeout_s, on_progress=progress.show))
     except KeyboardInterrupt:
         note(CONTINUES_HINT)
         raise
     _print_result(state, as_json=as_json)
-    if not state.settled:
-        worst_first = sorted(state.waiting, key=lambda each: each.reason == "catching_up")
+    if not goal.is_reached(state):
+        worst_first = sorted(goal.obstacles(state) or state.waiting, key=lambda each: each.reason == "catching_up")
         obstacles = "".join(f"{_format_obstacle(each)}; " for each in worst_first[:OBSTACLES_NAMED_MAX])
         if len(worst_first) > OBSTACLES_NAMED_MAX:
             obstacles += f"'holdfast cluster show' lists {len(worst_first) - OBSTACLES_NAMED_MAX} more; "
         raise CommandError(
             Exit.TIMED_OUT, f"not settled after {format_duration(timeout_s * 1000)}: {obstacles}{CONTINUES_HINT}"
         )
+    if not state.settled:
+        note("this change is complete: 'holdfast cluster show' lists what else the cluster is waiting for")
     return state
 
 
 class _ProgressPrinter:
     """Prints on standard error what has changed since the previous state of the cluster."""
 
-    def __init__(self, initial: ClusterInfo | None = None) -> None:
+    def __init__(self, goal: Goal, initial: ClusterInfo | None) -> None:
+        self._goal = goal
         self._voters = {group.group: group.voters for group in initial.groups} if initial else {}
         self._last_lines: dict[object, tuple[float, str]] = {}
         """The last line about each subject, with the time at which it was printed."""
@@ -228,11 +251,12 @@ class _ProgressPrinter:
             if group.voters != self._voters.get(group.group, group.voters):
                 note(f"{_group_name(group.group)} now has the voters {_format_nodes(group.voters)}")
             self._voters[group.group] = group.voters
-        if slots_left := sum(max(group.slots - group.wanted_slots, 0) for group in state.groups):
-            self._print_if_changed("slots", f"{_pluralize(slots_left, 'slot')} left to move")
+        groups = [group for group in state.groups if self._goal.moves_slots(pool_of(group))]
+        if slots_left := sum(max(group.slots - group.wanted_slots, 0) for group in groups):
+            self._print_if_changed("slots", f"{pluralize(slots_left, 'slot')} left to move")
         # That count already covers the groups that merely wait for their next move.
         moving = {group.group for group in state.groups if group.slots != group.wanted_slots and not group.learners}
-        for obstacle in state.waiting:
+        for obstacle in self._goal.obstacles(state):
             if obstacle.reason != "catching_up" or obstacle.group not in moving:
                 self._print_if_changed((obstacle.group, obstacle.reason), _format_obstacle(obstacle))
 
@@ -263,12 +287,23 @@ def _print_warnings(state: ClusterInfo) -> None:
 
 def _summary(state: ClusterInfo) -> str:
     wanted = state.wanted
-    shape = f"{_pluralize(wanted.groups, 'lock group')} with {_pluralize(wanted.replicas, 'replica')}"
-    leaders = f", leaders in {printable(wanted.leader_zone)}" if wanted.leader_zone else ""
+    groups = pluralize(sum(each.wanted_groups for each in state.pools) or wanted.groups, "lock group")
+    pools = f" in {len(state.pools)} pools" if state.pools else ""
+    shape = f"{groups}{pools} with {pluralize(wanted.replicas, 'replica')}"
+    leaders = f", leaders in {printable(wanted.leader_zone)}" if wanted.leader_zone and not state.pools else ""
     return (
         f"cluster {state.cluster} {'is settled' if state.settled else 'is not settled yet'}: "
-        f"{_pluralize(len(state.nodes), 'node')}, {shape}{leaders}, level {state.level}"
+        f"{pluralize(len(state.nodes), 'node')}, {shape}{leaders}, level {state.level}"
     )
+
+
+def print_pools(pools: Iterable[PoolInfo]) -> None:
+    print_rows(("pool", "groups", "tenants", "zone", "ready", "settled", "new tenants"), map(_pool_row, pools))
+
+
+def _pool_row(pool: PoolInfo) -> tuple[object, ...]:
+    flags = ("yes" if flag else "no" for flag in (pool.ready, pool.settled, pool.for_new_tenants))
+    return pool.name, pool.wanted_groups, pool.tenants, pool.leader_zone or "-", *flags
 
 
 def _node_row(node: NodeInfo) -> tuple[object, ...]:
@@ -285,7 +320,7 @@ def _group_row(group: GroupInfo) -> tuple[object, ...]:
 
 def _format_obstacle(obstacle: Waiting) -> str:
     """Return the text of one reason why the cluster has not settled yet."""
-    return printable(obstacle.detail)
+    return printable(f"pool {obstacle.pool}: {obstacle.detail}" if obstacle.pool else obstacle.detail)
 
 
 def _group_name(group: int) -> str:
@@ -294,7 +329,3 @@ def _group_name(group: int) -> str:
 
 def _format_nodes(nodes: Iterable[int]) -> str:
     return ",".join(map(str, nodes)) or "-"
-
-
-def _pluralize(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -16,6 +16,7 @@ from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
 from holdfast.protocol.text.values import clean_input
 
+from ._goals import node_decided
 from .admin import ask
 from .cluster import TIMEOUT, NoWait, Timeout, apply_change
 
@@ -33,11 +34,12 @@ def remove(
     """Move all replicas off a node, and remove it from the cluster for good.
 
     The node may be running or down. This requires the operator key. The removal continues if this command is
-    interrupted. The exit code is 1 if it is refused, and 75 if the cluster has not settled in time.
+    interrupted. The exit code is 1 if it is refused, and 75 if the node has not left in time.
     """
     state = apply_change(
         lambda admin: admin.remove_node(node, cancel=cancel),
         None if yes else partial(_describe_removal, node, cancel=cancel),
+        goal=node_decided(node),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,

@@ -30,6 +30,8 @@ from holdfast.servers.health import (
     replicas_of,
 )
 
+from .cluster import print_pools
+
 LOOK_AGAIN_S = 0.15
 """The delay between status polls. It must exceed the 100 ms for which routers before 0.5.0 cache the status."""
 COLUMNS = (
@@ -70,7 +72,8 @@ def status(
     problems = [each.text for each in (*find_problems(cluster), *_find_lagging_replicas(cluster, fetch))]
     warnings = [each.text for each in find_warnings(cluster)]
     if as_json:
-        print_json({**msgspec.to_builtins(cluster), "troubles": problems, "warnings": warnings})
+        fields = {name: value for name, value in msgspec.to_builtins(cluster).items() if name != "pools" or value}
+        print_json({**fields, "troubles": problems, "warnings": warnings})
     else:
         # Scripts that read piped output treat every line as a replica.
         _print_status(cluster, details=details or sys.stdout.isatty())
@@ -102,7 +105,14 @@ def _print_status(cluster: ClusterStatus, *, details: bool) -> None:
     console.print(heading, highlight=False, soft_wrap=True)
     rows = [(group, node) for node in cluster.nodes for group in node.groups]
     rows.sort(key=lambda row: (row[0].group, row[1].node))
-    console.print(_table(COLUMNS, (_replica_row(cluster, group, node) for group, node in rows)))
+    if pools := cluster.pool_names():
+        cells = ((*_replica_row(cluster, group, node), pools.get(group.group, "-")) for group, node in rows)
+        console.print(_table((*COLUMNS, "pool"), cells))
+    else:
+        console.print(_table(COLUMNS, (_replica_row(cluster, group, node) for group, node in rows)))
+    if cluster.pools and details:
+        print()
+        print_pools(cluster.pools)
     if cluster.whole and details:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
@@ -130,7 +140,9 @@ def _router_summary(router: RouterStatus) -> str:
 def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        table.add_column(column, justify="left" if column in ("role", "digest", "server") else "right", no_wrap=True)
+        table.add_column(
+            column, justify="left" if column in ("role", "digest", "server", "pool") else "right", no_wrap=True
+        )
     for row in rows:
         table.add_row(*row)
     return table

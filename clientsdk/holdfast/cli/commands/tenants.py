@@ -53,12 +53,15 @@ def create_tenant(
     weight: Weight = None,
     quota: QuotaValues = None,
     as_json: Json = False,
+    pool: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Pool that stores the tenant's locks for life. It must be ready.")
+    ] = None,
 ) -> int:
     """Create a tenant and its first API key, which has the admin role. The key is shown only once."""
     quotas = _parse_quotas(quota)
     created = ask(
         lambda admin: admin.create_tenant(
-            name, display=display or "", plan=plan or DEFAULT_PLAN, weight=weight, pool=None, **quotas
+            name, display=display or "", plan=plan or DEFAULT_PLAN, weight=weight, pool=pool, **quotas
         )
     )
     if as_json:
@@ -75,8 +78,20 @@ def list_tenants(as_json: Json = False) -> int:
     if as_json:
         print_json(tenants)
     else:
-        rows = [(each.id, each.state, each.plan, each.weight, len(each.keys), each.display) for each in tenants]
-        print_rows(("tenant", "state", "plan", "weight", "keys", "name"), rows)
+        pool = ("pool",) if any(each.pool for each in tenants) else ()
+        rows = [
+            (
+                each.id,
+                each.state,
+                each.plan,
+                each.weight,
+                len(each.keys),
+                *([each.pool or "-"] if pool else []),
+                each.display,
+            )
+            for each in tenants
+        ]
+        print_rows(("tenant", "state", "plan", "weight", "keys", *pool, "name"), rows)
     return Exit.OK
 
 
@@ -291,6 +306,7 @@ def _print_tenant(info: TenantInfo, usage_by_key: dict[str, KeyUsage], *, as_jso
         return
     head = (("tenant", info.id), ("name", info.display), ("state", info.state), ("plan", info.plan))
     rest = (
+        *([("pool", info.pool)] if info.pool else []),
         ("weight", info.weight),
         ("created", format_time(info.created_ms)),
         ("changed", format_time(info.changed_ms)),
