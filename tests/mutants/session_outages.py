@@ -38,8 +38,8 @@ def _distrusts_any_two(self: PartsSurvey, group: int) -> bool:
     return group in self.missing and len(self.missing) > 1
 
 
-def _formed_like_the_table(self: SessionParts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
-    _INIT(self, core, key, leaders)
+def _formed_like_the_table(self: SessionParts, core: Any, key: Any, leaders: Any, *groups: Any) -> None:
+    _INIT(self, core, key, leaders, 0, *groups[1:])
 
 
 _INIT = SessionParts.__init__

@@ -62,6 +62,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HoldSecrets, ResumableHolding, ResumableHolds
+from .session_groups import ALL_GROUPS, GroupsOf
 from .session_parts import SessionParts, is_part_missing, session_error
 from .sessions import check_not_superseded, renew_part
 from .signed_text import CURSOR_PREFIX, SESSION_PREFIX, Cursor, SessionKey, TextSigner
@@ -91,9 +92,11 @@ class LockOperations:
         formed_groups: int = 0,
         conversions: Conversions | None = None,
         has_alternative: Callable[[], bool] = lambda: False,
+        groups_of: GroupsOf = lambda _: ALL_GROUPS,
     ) -> None:
         self._conversions = conversions or Conversions()
         self._formed_groups = formed_groups
+        self._groups_of = groups_of
         self._leaders = leaders
         self._core_of = tenant_core
         self._holding_core_of = holding_core_for
@@ -120,7 +123,7 @@ class LockOperations:
             parts, hold = None, new_hold()
             until_ms = await acquire_for_caller(hold)
         else:
-            parts = SessionParts(core, session, self._leaders, self._formed_groups)
+            parts = SessionParts(core, session, self._leaders, self._formed_groups, self._groups_of(caller.tenant))
             hold, until_ms = await _acquire_in_session(parts, new_hold)
         with after_a_change() if request.steal else nullcontext():
             return await self._build_grant(caller, hold, until_ms, parts, request.session)
@@ -333,10 +336,11 @@ async def _acquire_in_session(parts: SessionParts, new_hold: Callable[[], Hold])
             return hold, await acquire_for_caller(hold)
         except SessionLost:
             # The name may move to yet another group meanwhile.
-            if hold.group.number in opened or not parts.keeps_note_about(hold.group.number):
+            group = parts.groups.find(hold.group).number
+            if group in opened or not parts.keeps_note_about(group):
                 raise
-        opened.add(hold.group.number)
-        await parts.reopen([hold.group.number])
+        opened.add(group)
+        await parts.reopen([group])
 
 
 def _disown(hold: Hold) -> float:
@@ -360,7 +364,8 @@ async def _hand_over(parts: SessionParts, hold: Hold) -> float:
     The session's other parts must first record that this part holds locks, in case its group goes down. The move's
     ``detail`` is True once that has been announced.
     """
-    group = hold.group.number
+    target = parts.groups.find(hold.group)
+    group = target.number
     move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.reference(group)))
     answer = await move()
     if is_part_missing(answer) and parts.keeps_note_about(group) and not parts.key.is_sealed:
@@ -369,9 +374,9 @@ async def _hand_over(parts: SessionParts, hold: Hold) -> float:
     for _ in range(ANNOUNCEMENTS_MAX if parts.keeps_note_about(group) else 0):
         if answer.status != Status.OK or answer.detail is True:
             break
-        notes = await parts.announce(hold.group)
+        notes = await parts.announce(target)
         # The move confirms that the part that was extended still has the hold. Its detail proves that it came second.
-        extended, answer = await asyncio.gather(parts.renew(hold.group, notes=notes), move())
+        extended, answer = await asyncio.gather(parts.renew(target, notes=notes), move())
         if extended.status not in (Status.OK, Status.CHANGED):
             raise session_error(extended)
         if answer.detail is not True:

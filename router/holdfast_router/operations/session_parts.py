@@ -11,10 +11,11 @@ that, and the other parts therefore keep notes about it (``docs/internals/router
 - An excused part is opened again only if it held no lock. The new part is usable only once it is sealed, so an OPEN
   that arrives late cannot replace a part whose locks were lost.
 
-A session's groups are numbered from 1 without gaps, and it never leaves one, even if that group is drained. It starts
-out excused from the groups that are added later. Its part in such a group is sealed only after every other part has a
-note about that group. Whichever part a router reaches therefore names all groups that may hold a lock, however old the
-router's slot table is. A session from below level 5 always needs its first parts, and uses notes only for later ones.
+A session's groups are numbered from 1 without gaps (:mod:`.session_groups`), and it never leaves one, even if that
+group is drained. It starts out excused from the groups that are added later. Its part in such a group is sealed only
+after every other part has a note about that group. Whichever part a router reaches therefore names all groups that may
+hold a lock, however old the router's slot table is. A session from below level 5 always needs its first parts, and uses
+notes only for later ones.
 
 A single part may have the only note about a lock, and excuses do not show that it is safe to ignore that part. If two
 parts are missing, either of them may therefore have held locks. The exception is a pair of later parts, which are all
@@ -24,14 +25,14 @@ missing until they are sealed. For that reason, one of the session's first parts
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 import msgspec
 
 from holdfast.core.client import ClientCore
-from holdfast.core.lease import GroupClient, reason_of
+from holdfast.core.lease import reason_of
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import PROCESS_SEPARATOR, Kind, Options, Reason, Status
@@ -46,6 +47,7 @@ from holdfast.protocol.session_notes import (
 )
 
 from .local_transport import Answer, Leaders, ask
+from .session_groups import ALL_GROUPS, PoolGroup, PoolGroups, serving_groups
 from .signed_text import SessionKey
 
 OPENING_MS: Final = 5_000
@@ -60,11 +62,11 @@ PATIENCE_MS_MAX: Final = 1_000
 """After the first group has responded, the others get ``1 / STRAGGLER_WAIT_DIVISOR`` of the session's TTL, within these
 limits."""
 
-_Call = Callable[[GroupClient], Awaitable[Answer]]
+_Call = Callable[[PoolGroup], Awaitable[Answer]]
 
 
 class Responses:
-    """The outcome of one operation in several groups, by group number."""
+    """The outcome of one operation in several groups, by position."""
 
     def __init__(self) -> None:
         self.answers: dict[int, Answer] = {}
@@ -94,10 +96,12 @@ class Responses:
 class PartsSurvey:
     """The state of all parts of a session, as reported by the parts that could be reached."""
 
-    def __init__(self, key: SessionKey, original_group_count: int, reads: Responses) -> None:
+    def __init__(
+        self, key: SessionKey, original_group_count: int, reads: Responses, name_of: Callable[[int], str] = str
+    ) -> None:
         """Merge the notes in which each reachable part of a session records whether the other parts hold locks.
 
-        A note *excuses* a part if the session may continue without that part.
+        A note *excuses* a part if the session may continue without that part. ``name_of`` names a group in errors.
         """
         self._key = key
         self._original_group_count = original_group_count
@@ -113,7 +117,7 @@ class PartsSurvey:
         for group_id, note in self._notes.items():
             if note.holds and group_id not in self.parts and group_id not in self.missing:
                 # The session has gained this part since the other parts were extended.
-                self.unreachable.setdefault(group_id, _no_response_error(group_id))
+                self.unreachable.setdefault(group_id, _no_response_error(name_of(group_id)))
 
     def note(self, group: int) -> Note:
         """Return what the session's other parts have recorded about its part in a group.
@@ -183,14 +187,22 @@ class SessionParts:
     """Sends operations to the parts of one session.
 
     ``formed_groups`` is the number of lock groups with which the cluster was formed, in which a session without notes
-    has its first parts. With 0, those are the groups in the slot table.
+    has its first parts. With 0, those are the groups in the slot table. ``numbers`` lists the groups of the tenant's
+    pool. All other group numbers are positions in that list.
     """
 
-    def __init__(self, core: ClientCore, key: SessionKey, leaders: Leaders, formed_groups: int = 0) -> None:
+    def __init__(
+        self,
+        core: ClientCore,
+        key: SessionKey,
+        leaders: Leaders,
+        formed_groups: int = 0,
+        numbers: Sequence[int] = ALL_GROUPS,
+    ) -> None:
         self.core = core
+        self.groups = PoolGroups(core, leaders, numbers)
         self.key = key
-        self.formed_groups = formed_groups or max(group.number for group in core.all_groups())
-        self._leaders = leaders
+        self.formed_groups = formed_groups or max(group.number for group in self.groups.all_groups())
         self._highest_seen_group = 0
         self.straggler_wait_s = (
             min(max(key.ttl_ms / STRAGGLER_WAIT_DIVISOR, STRAGGLER_WAIT_MS_MIN), PATIENCE_MS_MAX) / 1000
@@ -209,7 +221,7 @@ class SessionParts:
     @property
     def highest_known_group(self) -> int:
         """The highest group that this router has heard of, or 0."""
-        return max(self._leaders(), default=0)
+        return self.groups.highest_known
 
     @property
     def may_have_new_groups(self) -> bool:
@@ -225,7 +237,7 @@ class SessionParts:
         return self.key.sealed_reference if self.keeps_note_about(group) else self.key.reference
 
     def is_down(self, group: int) -> bool:
-        return self._leaders().get(group) == 0
+        return self.groups.is_down(group)
 
     async def call_all_groups(
         self, call: _Call, highest_noted: Callable[[Answer], int] = lambda _: 0, *, wait_longer: bool = False
@@ -236,7 +248,7 @@ class SessionParts:
         """
         while True:
             # The slot table is only a guess, which usually saves a second round.
-            last_queried = max(self.last_group, len(serving_groups(self.core)))
+            last_queried = max(self.last_group, len(serving_groups(self.groups)))
             responses = await self.call_groups(call, range(1, last_queried + 1), wait_longer=wait_longer)
             noted = (
                 highest_noted(answer)
@@ -258,7 +270,11 @@ class SessionParts:
         ``wait_longer``, a group without a leader is waited for briefly, and any other group until its operation times
         out.
         """
-        tasks = {group_id: asyncio.ensure_future(call(self.core.group(group_id))) for group_id in groups}
+
+        async def run(group_id: int) -> Answer:
+            return await call(self.groups.group(group_id))
+
+        tasks = {group_id: asyncio.ensure_future(run(group_id)) for group_id in groups}
         try:
             await self._wait(tasks, wait_longer=wait_longer)
         finally:
@@ -266,7 +282,7 @@ class SessionParts:
             failures = {group_id: task.exception() for group_id, task in tasks.items() if group_id not in late}
         responses = Responses()
         for group_id, task in tasks.items():
-            error = _no_response_error(group_id) if group_id in late else failures[group_id]
+            error = _no_response_error(self.groups.name(group_id)) if group_id in late else failures[group_id]
             if isinstance(error, HoldfastError):
                 responses.unreachable[group_id] = error
             elif is_part_missing(task.result()):
@@ -279,8 +295,11 @@ class SessionParts:
         """Wait for the first group's response, and then for the other groups as :meth:`call_groups` describes."""
 
         def pending(*, with_leader: bool = False) -> list[asyncio.Future[Answer]]:
-            leaders = self._leaders() if with_leader else {}
-            return [task for group_id, task in tasks.items() if not task.done() and leaders.get(group_id) != 0]
+            return [
+                task
+                for group_id, task in tasks.items()
+                if not task.done() and not (with_leader and self.is_down(group_id))
+            ]
 
         def has_responded(group_id: int) -> bool:
             task = tasks[group_id]
@@ -305,15 +324,15 @@ class SessionParts:
         The two round trips of a keepalive count against the patience, so that its caller gets a response in time. A
         group that is farther away than those that have responded gets at least the difference.
         """
-        round_trips_s = {group_id: self.core.group(group_id).writes.round_trip_s for group_id in tasks}
+        round_trips_s = {group_id: self.groups.round_trip_s(group_id) for group_id in tasks}
         spent_s = max(round_trips_s[group_id] for group_id, task in tasks.items() if task.done())
         minimum_s = STRAGGLER_WAIT_MS_MIN / 1000 + max(round_trips_s.values()) - spent_s
         return min(max(self.straggler_wait_s - 2 * spent_s, minimum_s), PATIENCE_MS_MAX / 1000)
 
-    async def renew(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
+    async def renew(self, group: PoolGroup, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
         """Extend the part in one group, acknowledge its losses up to ``change``, and store notes in it."""
         options = Options(session=self.reference(group.number), metadata=_pack_notes_for(group, notes))
-        return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=self.key.ttl_ms)
+        return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group.client, ttl_ms=self.key.ttl_ms)
 
     async def renew_all(self, seen_changes: Mapping[int, int], *, wait_longer: bool) -> Responses:
         """Extend every part, and acknowledge its losses up to its change number in ``seen_changes``."""
@@ -323,37 +342,41 @@ class SessionParts:
             wait_longer=wait_longer,
         )
 
-    async def open(self, group: GroupClient, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
+    async def open(self, group: PoolGroup, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
         """Create the session's lease in one group. The ``change`` option carries the description of the process."""
         options = Options(
             session=self.key.session, metadata=metadata, change=process and PROCESS_SEPARATOR.encode() + process
         )
-        return await ask(self.core, Kind.OPEN, options=options, group=group, ttl_ms=ttl_ms)
+        return await ask(self.core, Kind.OPEN, options=options, group=group.client, ttl_ms=ttl_ms)
 
-    async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
+    async def seal(self, group: PoolGroup, part: PartView, notes: Mapping[int, Note]) -> Answer:
         """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it.
 
         The token and lease fields carry the client and the sequence number of the OPEN that created the part.
         """
         client, lease = part.opened_by
         options = Options(session=self.reference(group.number), metadata=_pack_notes_for(group, notes))
-        return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
+        return await ask(
+            self.core, Kind.SEAL, "", client, options, group=group.client, ttl_ms=self.key.ttl_ms, lease=lease
+        )
 
-    async def read(self, group: GroupClient) -> Answer:
+    async def read(self, group: PoolGroup) -> Answer:
         return await self._read(group, self.reference(group.number))
 
-    async def read_by_id(self, group: GroupClient) -> Answer:
+    async def read_by_id(self, group: PoolGroup) -> Answer:
         """Read the part that has the session's id in this group, whether or not it is sealed."""
         return await self._read(group, self.key.session)
 
-    async def _read(self, group: GroupClient, session: bytes) -> Answer:
+    async def _read(self, group: PoolGroup, session: bytes) -> Answer:
         """Read a part. A group that was down while the others reached level 5 counts as down until it is upgraded."""
-        answer = await ask(self.core, Kind.HOLDS, "", PART_VIEW_FLAG, Options(session=session), group=group)
+        answer = await ask(self.core, Kind.HOLDS, "", PART_VIEW_FLAG, Options(session=session), group=group.client)
         if answer.status == Status.OK:
             try:
                 msgspec.convert(answer.detail, PartView)
             except msgspec.ValidationError:
-                raise Unavailable(f"shard group {group.number} is below level 5: run 'holdfast upgrade'") from None
+                raise Unavailable(
+                    f"{self.groups.name(group.number)} is below level 5: run 'holdfast upgrade'"
+                ) from None
         return answer
 
     async def survey(self, previous: Responses | None = None, *, wait_longer: bool = False) -> PartsSurvey:
@@ -368,7 +391,7 @@ class SessionParts:
             reads.missing |= previous.missing
             reads.unreachable |= previous.unreachable
         reads.raise_unless_status(Status.OK)
-        survey = PartsSurvey(self.key, self.original_group_count, reads)
+        survey = PartsSurvey(self.key, self.original_group_count, reads, self.groups.name)
         survey.check_alive()
         return survey
 
@@ -376,7 +399,7 @@ class SessionParts:
         """Store notes about the session's other parts in these groups, by sending keepalives that carry them."""
         return await self.call_groups(lambda group: self.renew(group, notes=notes), groups)
 
-    async def announce(self, group: GroupClient) -> dict[int, Note]:
+    async def announce(self, group: PoolGroup) -> dict[int, Note]:
         """Note in the other parts that the part in ``group`` holds locks, and return the notes for that part.
 
         The caller must then extend the part with these notes. A keepalive that missed the announcement arrived before
@@ -392,7 +415,7 @@ class SessionParts:
         written = await self.write_notes({group.number: note}, survey.parts.keys() - {group.number})
         written.raise_unless_status(Status.OK, Status.CHANGED)
         if not self._is_noted_in_original_group(group.number, written):
-            raise _note_failed_error(home or 1)
+            raise _note_failed_error(self.groups.name(home or 1))
         notes = {OWN_PART: note}
         if home not in (0, group.number):
             # From now on the home part grants nothing without a note. Copy what it has granted so far.
@@ -401,12 +424,12 @@ class SessionParts:
             )
             reads.raise_unless_status(Status.OK)
             if home not in reads.answers:
-                raise _note_failed_error(home)
+                raise _note_failed_error(self.groups.name(home))
             view = msgspec.convert(reads.answers[home].detail, PartView)
             notes[home] = Note(view.change, view.holds)
         elif not written.answers and (others := survey.groups - {group.number}):
             if not home or any(survey.note(group_id).holds for group_id in others):
-                raise _note_failed_error(min(others))
+                raise _note_failed_error(self.groups.name(min(others)))
             notes = {}
         return notes
 
@@ -459,7 +482,7 @@ class SessionParts:
         if not any(
             n in groups and answer.status in (Status.OK, Status.CHANGED) for n, answer in sealed.answers.items()
         ):
-            raise Unavailable(f"the session could not be opened in shard group {min(groups)}: try again")
+            raise Unavailable(f"the session could not be opened in {self.groups.name(min(groups))}: try again")
 
     async def _note_new_group(self, group: int, survey: PartsSurvey) -> None:
         """Give every part a note about a group that was added later.
@@ -474,7 +497,7 @@ class SessionParts:
         options = Options(session=self.key.session, metadata=pack_notes(notes))
         ttl_ms = min(self.key.ttl_ms, OPENING_MS)
         unsealed = await self.call_groups(
-            lambda target: ask(self.core, Kind.KEEPALIVE, options=options, group=target, ttl_ms=ttl_ms),
+            lambda target: ask(self.core, Kind.KEEPALIVE, options=options, group=target.client, ttl_ms=ttl_ms),
             [group_id for group_id in range(1, group) if group_id not in written.answers],
             wait_longer=True,
         )
@@ -513,7 +536,7 @@ class RenewalRequests:
         for request in self._requests.values():
             request.cancel()
 
-    async def _extend(self, group: GroupClient) -> Answer:
+    async def _extend(self, group: PoolGroup) -> Answer:
         request = self._requests.get(group.number)
         if request is None or _has_failed(request):
             request = asyncio.create_task(self._parts.renew(group, self._seen_changes.get(group.number, 0)))
@@ -528,12 +551,6 @@ def _has_failed(request: asyncio.Task[Answer]) -> bool:
     return request.exception() is not None or request.result().status not in (Status.OK, Status.CHANGED)
 
 
-def serving_groups(core: ClientCore) -> range:
-    """Return the groups in which a session should have parts: those with slots, up to the first that has none."""
-    owners = core.all_groups()
-    return range(1, 1 + sum(group.number == index for index, group in enumerate(owners, 1)))
-
-
 def _highest_noted_in_keepalive(answer: Answer) -> int:
     """Return the highest group of the session that the renewed part knows about, or 0."""
     return int(answer.detail[1]) if answer.detail else 0
@@ -544,7 +561,7 @@ def _highest_noted_in_view(answer: Answer) -> int:
     return max(unpack_notes(msgspec.convert(answer.detail, PartView).notes), default=0)
 
 
-def _pack_notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
+def _pack_notes_for(group: PoolGroup, notes: Mapping[int, Note] | None) -> bytes:
     """Encode the last known states of the session's other parts, for storing them in this group's part."""
     others = {group_id: note for group_id, note in (notes or {}).items() if group_id != group.number}
     return pack_notes(others) if others else b""
@@ -555,16 +572,16 @@ def is_part_missing(answer: Answer) -> bool:
     return answer.status == Status.LEASE_ENDED and not answer.detail[0]
 
 
-def _no_response_error(group: int) -> HoldfastError:
-    error = Unavailable(f"shard group {group} does not respond: try again")
+def _no_response_error(group: str) -> HoldfastError:
+    error = Unavailable(f"{group} does not respond: try again")
     error.definite = False  # The operation may still be applied.
     return error
 
 
-def _note_failed_error(group: int) -> HoldfastError:
+def _note_failed_error(group: str) -> HoldfastError:
     """Return the error for an unavailable group that must record that the session holds locks in another group."""
     return Unavailable(
-        f"this session needs shard group {group} for its first lock in another group: try again, or use a new session"
+        f"this session needs {group} for its first lock in another group: try again, or use a new session"
     )
 
 

@@ -44,13 +44,13 @@ from .requests import (
     SessionList,
     session_state,
 )
+from .session_groups import ALL_GROUPS, GroupsOf, PoolGroup, serving_groups
 from .session_parts import (
     OPENING_MS,
     PartsSurvey,
     RenewalRequests,
     Responses,
     SessionParts,
-    serving_groups,
     session_ended_error,
     session_error,
 )
@@ -75,6 +75,7 @@ class SessionOperations:
         quotas_of: Callable[[int], Quotas],
         leaders: Leaders = dict,
         formed_groups: int = 0,
+        groups_of: GroupsOf = lambda _: ALL_GROUPS,
     ) -> None:
         """Create the operations. ``quotas_of`` returns a tenant's quotas, as last known to this router."""
         self._core_of = tenant_core
@@ -82,6 +83,7 @@ class SessionOperations:
         self._quotas_of = quotas_of
         self._leaders = leaders
         self._formed_groups = formed_groups
+        self._groups_of = groups_of
 
     async def create(self, caller: Caller, request: CreateSession) -> SessionGrant:
         """Create a session in all serving groups, or from level 5 on in all of them but one.
@@ -89,10 +91,9 @@ class SessionOperations:
         Raises ``QuotaExceeded``, or ``Unavailable`` if too few groups responded. In both cases no session is created.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
-        core = self._core_of(caller.tenant)
-        session_id = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
-        parts = SessionParts(core, SessionKey(session_id, request.ttl_ms), self._leaders, self._formed_groups)
-        groups = serving_groups(core)
+        session_id = caller.request or self._core_of(caller.tenant).rng.randbytes(SESSION_ID_BYTES)
+        parts = self._parts_of(caller.tenant, SessionKey(session_id, request.ttl_ms))
+        groups = serving_groups(parts.groups)
         metadata = metadata_of(request.metadata)
         if caller.request:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
@@ -103,9 +104,9 @@ class SessionOperations:
             try:
                 until_ms = await _open(parts, groups, metadata, caller.process, is_idempotent=False)
             except BaseException:
-                _undo_create(core, groups, session_id)
+                _undo_create(parts, groups)
                 raise
-            caller.undo_callbacks.append(partial(_undo_create, core, groups, session_id))
+            caller.undo_callbacks.append(partial(_undo_create, parts, groups))
         return SessionGrant(
             session=self._signer.sign(caller.tenant, SESSION_PREFIX, parts.key),
             id=session_id.hex(),
@@ -190,7 +191,7 @@ class SessionOperations:
         if survey is not None and len(survey.unreachable) == 1 and not survey.missing:
             empty_groups = {group_id for group_id in survey.unreachable if not survey.may_hold_locks(group_id, None)}
         responses = await parts.call_all_groups(
-            lambda group: ask(core, Kind.END, options=_end_options(parts.reference(group.number)), group=group),
+            lambda group: ask(core, Kind.END, options=_end_options(parts.reference(group.number)), group=group.client),
             wait_longer=not empty_groups,
         )
         errors = [error for group_id, error in responses.unreachable.items() if group_id not in empty_groups]
@@ -227,19 +228,21 @@ class SessionOperations:
         return SessionList(sessions=[session_state(view, group) for group, view in views], cursor=cursor)
 
     def _parts(self, caller: Caller, handle: str) -> SessionParts:
-        key = self._signer.verify(caller.tenant, SESSION_PREFIX, handle, SessionKey)
-        return SessionParts(self._core_of(caller.tenant), key, self._leaders, self._formed_groups)
+        return self._parts_of(caller.tenant, self._signer.verify(caller.tenant, SESSION_PREFIX, handle, SessionKey))
+
+    def _parts_of(self, tenant: int, key: SessionKey) -> SessionParts:
+        return SessionParts(self._core_of(tenant), key, self._leaders, self._formed_groups, self._groups_of(tenant))
 
 
 def _end_options(session: bytes) -> Options:
     return Options(session=session, now=True)
 
 
-def _undo_create(core: ClientCore, groups: range, session_id: bytes) -> None:
+def _undo_create(parts: SessionParts, groups: range) -> None:
     """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
     expire."""
     for group in groups:
-        core.group(group).writes.call(NO_CALLER, int(Kind.END), options=_end_options(session_id))
+        parts.groups.group(group).client.writes.call(NO_CALLER, int(Kind.END), options=_end_options(parts.key.session))
 
 
 async def _open(parts: SessionParts, groups: range, metadata: bytes, process: bytes, *, is_idempotent: bool) -> float:
@@ -284,7 +287,7 @@ async def _open(parts: SessionParts, groups: range, metadata: bytes, process: by
 def _can_seal(parts: SessionParts, groups: range, opened: Responses) -> bool:
     """Return whether the parts are at level 5. They must be if the groups have changed, even before they say so."""
     return len(groups) != parts.formed_groups or all(
-        parts.core.group(group_id).level >= HARDENED_LEVEL for group_id in opened.answers
+        parts.groups.group(group_id).client.level >= HARDENED_LEVEL for group_id in opened.answers
     )
 
 
@@ -316,10 +319,10 @@ async def _seal(parts: SessionParts, last_group: int, opened: Responses, *, is_i
 
 async def _opened_parts(parts: SessionParts, opened: Responses) -> dict[int, PartView]:
     """Return the opener and incarnation of each part. They need no read if this attempt has opened all of them."""
-    answers = {parts.core.group(group_id): answer for group_id, answer in sorted(opened.answers.items())}
-    if all(answer.status == Status.OK and group.level >= HARDENED_LEVEL for group, answer in answers.items()):
+    answers = {parts.groups.group(group_id): answer for group_id, answer in sorted(opened.answers.items())}
+    if all(answer.status == Status.OK and group.client.level >= HARDENED_LEVEL for group, answer in answers.items()):
         return {
-            group.number: PartView(0, False, (group.writes.client, answer.seq), b"", b"", b"", False)
+            group.number: PartView(0, False, (group.client.writes.client, answer.seq), b"", b"", b"", False)
             for group, answer in answers.items()
         }
     reads = _require_all(await parts.call_groups(parts.read_by_id, opened.answers, wait_longer=True))
@@ -445,7 +448,7 @@ async def _reopen(
 
     Return whether any was opened by ``respond_at``.
     """
-    group_ids = [*serving_groups(parts.core)[parts.last_group :]]
+    group_ids = [*serving_groups(parts.groups)[parts.last_group :]]
     if survey is not None:
         group_ids += [group_id for group_id in survey.missing if not survey.may_hold_locks(group_id, seen)]
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
@@ -463,7 +466,8 @@ class PartRenewal(Struct, frozen=True):
 async def renew_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> PartRenewal:
     """Extend a session by its TTL in one group. ``change`` is the last change number that the session's owner has
     seen."""
-    answer = await SessionParts(core, key, dict).renew(group, change)
+    parts = SessionParts(core, key, dict)  # A renewal without notes does not depend on the group's position.
+    answer = await parts.renew(parts.groups.find(group), change)
     if answer.status not in (Status.OK, Status.CHANGED):
         raise session_error(answer)
     return PartRenewal(answer.until_ms, answer.status == Status.CHANGED)
@@ -477,12 +481,12 @@ async def _read_initial_views(parts: SessionParts) -> dict[int, HoldsView]:
 async def _read_views(
     parts: SessionParts, groups: Iterable[int], token: int, listings: Responses
 ) -> dict[int, HoldsView]:
-    """Return the session's state in these groups, by group number. Read it unless ``listings`` has it.
+    """Return the session's state in these groups, by position. Read it unless ``listings`` has it.
 
     If any read fails, the first error is raised after all have finished.
     """
     reads = (
-        _read_holds(parts, parts.core.group(group_id), token, listings.answers.get(group_id)) for group_id in groups
+        _read_holds(parts, parts.groups.group(group_id), token, listings.answers.get(group_id)) for group_id in groups
     )
     views: dict[int, HoldsView] = {}
     for result in await asyncio.gather(*reads, return_exceptions=True):
@@ -514,15 +518,16 @@ def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
         raise SessionLost(Reason.EXPIRED, (), "a retry of the request that created it has opened a new session")
 
 
-async def _list_locks(parts: SessionParts, token: int, group: GroupClient) -> Answer:
+async def _list_locks(parts: SessionParts, token: int, group: PoolGroup) -> Answer:
     """Request the session's held and lost locks from one group. ``token`` carries flags, such as ``WITHOUT_ROWS``."""
-    return await ask(parts.core, Kind.HOLDS, "", token, Options(session=parts.reference(group.number)), group=group)
+    options = Options(session=parts.reference(group.number))
+    return await ask(parts.core, Kind.HOLDS, "", token, options, group=group.client)
 
 
 async def _read_holds(
-    parts: SessionParts, group: GroupClient, token: int, listings: Answer | None
+    parts: SessionParts, group: PoolGroup, token: int, listings: Answer | None
 ) -> tuple[int, HoldsView]:
-    """Return the group's number and the session's locks there, and read them unless ``listings`` has the response.
+    """Return the group's position and the session's locks there, and read them unless ``listings`` has the response.
 
     ``token`` carries the flags of the read. Raises ``SessionLost`` if the session has ended.
     """

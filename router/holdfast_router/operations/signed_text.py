@@ -30,7 +30,8 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     """True if the groups have stored the session's incarnation and check it themselves. This requires level 5 or
     later."""
     last_group: int = 0
-    """The highest group number when the session was created, or 0 if the session's parts keep no notes."""
+    """The number of groups when the session was created, or 0 if the session's parts keep no notes. Like the other
+    groups in a handle, it is a position in the tenant's pool."""
     absent_group: int = 0
     """The group that was down when the session was created, or 0."""
 
