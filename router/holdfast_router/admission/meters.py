@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from heapq import nlargest
 from operator import itemgetter, sub
@@ -175,14 +175,24 @@ class Meters:
             tenant_number, rate, [tenant.keys[key].take_unreported(key, unix_s - now) for key in used_keys], refusals
         )
 
-    def tick(self, is_valid: Callable[[str], object], existing: Container[int] = ()) -> None:
-        """Start the next interval for measuring rates, and drop the meters of revoked API keys once all their usage has
-        been reported. A tenant without meters is dropped unless it is in ``existing``."""
+    def tick(
+        self, is_valid: Callable[[str], object], existing: Container[int] = (), tenants: Iterable[int] | None = None
+    ) -> list[int]:
+        """Start the next interval for measuring rates, and return those of ``tenants`` that have usage to report.
+
+        The meters of revoked API keys are dropped once all their usage has been reported. A tenant without meters is
+        dropped unless it is in ``existing``. By default, ``tenants`` are all that have meters.
+        """
         now = self._clock()
-        for tenant_number, tenant in list(self.tenants.items()):
+        unreported: list[int] = []
+        for tenant_number in list(self.tenants) if tenants is None else tenants:
+            tenant = self.tenants[tenant_number]
             tenant.samples = (tenant.samples[1], (now, tenant.operations))
             for key in [key for key, meter in tenant.keys.items() if not meter.addresses and not is_valid(key)]:
                 meter = tenant.keys.pop(key)
                 tenant.dropped_key_operations += meter.reads + meter.writes
             if not tenant.keys and tenant_number not in existing:
                 del self.tenants[tenant_number]
+            elif any(meter.addresses for meter in tenant.keys.values()) or any(tenant.refusals.unreported.values()):
+                unreported.append(tenant_number)
+        return unreported

@@ -42,6 +42,8 @@ class Groups:
         self._dispatches: dict[int, GroupDispatch] = {}
         self.of_locks: dict[int, GroupDispatch] = {}
         """The lock groups, that is, all groups except the meta group. Callers may send batches only to these."""
+        self.leaders: dict[int, int] = {}
+        """The leader node of each group, or 0 for a group whose leader is unknown."""
         self._roles: dict[int, GroupRole] = {}
         """The leader of each group, as last announced to callers."""
         self._reported_roles: dict[int, dict[int, GroupRole]] = {}
@@ -73,11 +75,6 @@ class Groups:
         """Whether at least one group is known and every group has a leader."""
         dispatches = self._dispatches.values()
         return bool(dispatches) and all(dispatch.leader for dispatch in dispatches)
-
-    @property
-    def leaders(self) -> dict[int, int]:
-        """The leader node of each group, or 0 for a group whose leader is unknown."""
-        return {group: dispatch.leader for group, dispatch in self._dispatches.items()}
 
     @property
     def dispatches(self) -> list[GroupDispatch]:
@@ -140,6 +137,7 @@ class Groups:
         dispatch = self._dispatches.get(group)
         if dispatch is None:
             dispatch = self._dispatches[group] = GroupDispatch(group)
+            self.leaders[group] = 0
             if group != META_GROUP:
                 self.of_locks[group] = dispatch
                 self._update_stalled(dispatch)
@@ -157,6 +155,7 @@ class Groups:
             dispatch = self._ensure_dispatch(role.group)
             before = (dispatch.leader, dispatch.term, dispatch.level)
             dispatch.on_role(node, role)
+            self.leaders[role.group] = dispatch.leader
             if dispatch.leader and (dispatch.leader, dispatch.term, dispatch.level) != before:
                 changed.append(role.group)
         return changed
@@ -176,6 +175,7 @@ class Groups:
         self._reported_roles.pop(node, None)
         for dispatch in self._dispatches.values():
             dispatch.on_disconnect(node)
+            self.leaders[dispatch.group] = dispatch.leader
 
     def on_times(self, group: int, request_id: int, body: bytes) -> None:
         """Pass the leader's timings of a traced group request to that group's dispatcher."""
@@ -198,6 +198,7 @@ class Groups:
         dispatch = self._dispatches.get(group)
         if dispatch is not None:
             dispatch.on_refusal(request_id, refusal, self._loop.time())
+            self.leaders[group] = dispatch.leader
             self._wake(dispatch)
 
     # Scheduling.

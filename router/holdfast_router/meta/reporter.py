@@ -21,6 +21,8 @@ from .directory import Directory
 
 LAST_REPORT_S: Final = 1.0
 """The timeout for each final report when the router shuts down."""
+TENANTS_PER_TURN: Final = 256
+"""The most tenants whose meters are checked before the event loop does other work."""
 
 log = logging.getLogger("holdfast.router")
 
@@ -53,10 +55,14 @@ class KeyReporter:
             # Reported rates expire, so slow reports must not lengthen the interval.
             await asyncio.sleep(started_at + REPORT_EVERY_MS / 1000 - clock())
             started_at = clock()
-            self._meters.tick(self._directory.key, self._directory.tenants)
+            tenants, unreported = list(self._meters.tenants), []
+            for start in range(0, len(tenants), TENANTS_PER_TURN):
+                part = tenants[start : start + TENANTS_PER_TURN]
+                unreported += self._meters.tick(self._directory.key, self._directory.tenants, part)
+                await asyncio.sleep(0)
             # A failed report is resent in the next round, and the watchdog logs that the meta group is unreachable.
             with contextlib.suppress(HoldfastError):
-                await self.report(self._meters.tenants, ATTEMPT_TIMEOUT_S)
+                await self.report(unreported, ATTEMPT_TIMEOUT_S)
 
     async def report(self, tenants: Iterable[int], wait_s: float) -> None:
         """Report the usage of ``tenants`` and wait until the meta group has stored it. Raise an error if that fails.

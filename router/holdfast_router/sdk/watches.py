@@ -7,7 +7,7 @@ caller stops reading. The watcher then receives a *fresh* notification and reads
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -65,7 +65,8 @@ class Watches:
         self._charge = charge
         self._call_later = call_later
         self._timer: asyncio.TimerHandle | None = None
-        self._watches: dict[tuple[int, int, str, bool], _Watch] = {}
+        self._watches: defaultdict[int, dict[tuple[int, str, bool], _Watch]] = defaultdict(dict)
+        """The watches of each group, by tenant, target and whether that is a prefix."""
         self._by_request: dict[int, _Watch] = {}
         self._by_subscription: dict[Subscription, _Watch] = {}
         self._ids_by_watcher: dict[Watcher, set[int]] = {}
@@ -84,12 +85,12 @@ class Watches:
         if self._count_by_tenant[tenant] >= WATCHES_PER_TENANT_MAX:
             text = f"a tenant may have at most {WATCHES_PER_TENANT_MAX} watches per router: watch a prefix instead"
             raise Overloaded(text, CROWDED_RETRY_MS)
-        key = (group, tenant, message.name, message.prefix)
-        watch = self._watches.get(key)
+        key = (tenant, message.name, message.prefix)
+        watch = self._watches[group].get(key)
         if watch is None:
             self._next_request = self._next_request % 0xFFFFFFFF + 1
             watch = _Watch(group, tenant, message.name, message.prefix, self._next_request)
-            self._watches[key] = self._by_request[watch.request] = watch
+            self._watches[group][key] = self._by_request[watch.request] = watch
             self._register(watch)
         subscription = (watcher, request_id)
         watch.subscriptions[subscription] = None
@@ -113,7 +114,7 @@ class Watches:
         if not self._count_by_tenant[watch.tenant]:
             del self._count_by_tenant[watch.tenant]
         if not watch.subscriptions:
-            del self._watches[watch.group, watch.tenant, watch.target, watch.prefix]
+            del self._watches[watch.group][watch.tenant, watch.target, watch.prefix]
             del self._by_request[watch.request]
             if watch.node:
                 self._send_request(watch, watch.node, on=False)
@@ -147,9 +148,8 @@ class Watches:
     def set_leader(self, group: int, node: int) -> None:
         """Move the watches of a group to its new leader. ``node`` is 0 if no leader is known."""
         self._leaders[group] = node
-        for watch in self._watches.values():
-            if watch.group == group:
-                self._register(watch)
+        for watch in self._watches[group].values():
+            self._register(watch)
 
     def on_disconnect(self, node: int) -> None:
         for group, leader in self._leaders.items():
