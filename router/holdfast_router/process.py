@@ -127,7 +127,10 @@ class Router:
         self.limiter = RateLimiter(self.directory.quotas, local, redis)
         self._rate_sharing = Sharing(self.directory.quotas, local, self.peers, self._loop.time, self._loop.call_later)
         self._priority_budgets = PriorityBudgets(
-            self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
+            self.directory.quotas,
+            lambda: max(len(pool.groups) for pool in self.directory.pools),
+            self._loop.time,
+            self._loop.call_later,
         )
         self._announced_pools: dict[int, PoolRecord] = {}
         """Each pool as it was last announced to its clients."""
@@ -157,7 +160,7 @@ class Router:
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             snapshots=lambda: Snapshots(self._node_connections, self._groups),
             roles=self._groups.roles,
-            handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
+            handovers=lambda tenants, groups: self._status.handovers(tenants, groups),  # noqa: PLW0108 - created below
             health=lambda tenant: self._status.health(tenant),  # noqa: PLW0108 - created below
             shape=lambda: self._cluster_shape,
             peers=self.peers,
@@ -177,7 +180,7 @@ class Router:
         )
         self._node_connections = self._create_node_connections(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
-        self._isolation = Isolation(self.peers, lambda: self._groups.leaders)
+        self._isolation = Isolation(self.peers, lambda: self._groups.leaders, lambda: self._node_connections.responsive)
         self._status: ClusterStatus = ClusterStatus(
             self._node_connections,
             self.peers,
@@ -268,9 +271,9 @@ class Router:
 
     def _observe_by_tenant(self, value_of: Callable[[int], int]) -> Iterator[Observation]:
         """Observe a value for each tenant that has sent requests to this router or has a value other than 0."""
-        for tenant_number, tenant in list(self.directory.tenants.items()):
-            if (value := value_of(tenant_number)) or tenant_number in self.limiter.counts:
-                yield Observation(value, {"tenant": tenant.id})
+        for tenant in {*self.limiter.counts, *self.deadlocks.tenants()}:
+            if (name := self._tenant_id(tenant)) and ((value := value_of(tenant)) or tenant in self.limiter.counts):
+                yield Observation(value, {"tenant": name})
 
     def _tenant_id(self, tenant_number: int) -> str:
         """Return the id of the tenant with the given number, or an empty string if the tenant was deleted."""

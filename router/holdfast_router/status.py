@@ -108,12 +108,14 @@ class ClusterStatus:
             return {}
         return {tenant: _sum_group_stats(tenant, [newest[group] for group in groups]) for tenant in tenants}
 
-    async def handovers(self, tenants: Sequence[int]) -> tuple[dict[int, list[list[int]]], bool]:
+    async def handovers(
+        self, tenants: Sequence[int], groups: Collection[int]
+    ) -> tuple[dict[int, list[list[int]]], bool]:
         """Return the hand-over latency histograms that each replica recorded as a leader, by tenant.
 
-        The second value says whether all nodes have responded.
+        Only the nodes of ``groups`` are asked. The second value says whether all of them have responded.
         """
-        nodes = self._node_connections.addresses
+        nodes = self._node_connections.hosts_of(groups)
         queries = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
         histograms: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
         statuses = await asyncio.gather(*queries)

@@ -25,6 +25,7 @@ from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
 
 from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, key_visibility_filter, router_refusals
+from .admission._pool_slots import PoolSlots
 from .admission.limiter import ADMITTED, OUTCOMES
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.nodes import NodeConnections
@@ -34,7 +35,7 @@ from .peers import Peers, Query
 
 SCRAPES_MAX: Final = 256
 SCRAPES_PER_TENANT_MAX: Final = 8
-"""The number of scrapes that may be in flight on one router, in total and for one tenant."""
+"""The number of scrapes that may be in flight on one router, for one pool and for one tenant."""
 NODE_TIMEOUT_S: Final = 2.0
 
 _USAGE_QUOTAS: Final = ("held", "waiters", "sessions")
@@ -113,6 +114,7 @@ class TenantMetrics:
         self._deadlocks = deadlocks
         self._scraping_tenants: list[int] = []
         """The tenant of each scrape in flight."""
+        self._scrape_slots = PoolSlots()
         peers.serve(_METRICS_QUERY, self._local_metrics)
 
     def _local_metrics(self, tenant: int) -> _RouterMetrics:
@@ -129,19 +131,20 @@ class TenantMetrics:
             if principal.prefix:
                 raise Forbidden("metrics cover all lock names of a tenant: use an API key without a name prefix")
             if (
-                len(self._scraping_tenants) >= SCRAPES_MAX
+                self._scrape_slots.room(principal.pool, SCRAPES_MAX) <= 0
                 or self._scraping_tenants.count(tenant_number) >= SCRAPES_PER_TENANT_MAX
             ):
                 raise Overloaded("too many scrapes are in flight, in total or for this tenant", BUSY_RETRY_MS)
             self._scraping_tenants.append(tenant_number)
             try:
-                return await self._build_page(self._directory.tenants[tenant_number], principal)
+                with self._scrape_slots.use(principal.pool):
+                    return await self._build_page(self._directory.tenants[tenant_number], principal)
             finally:
                 self._scraping_tenants.remove(tenant_number)
 
     async def _build_page(self, tenant: Tenant, principal: Principal) -> bytes:
-        """Collect a tenant's metrics from all groups, routers and nodes, and render them in Prometheus text format."""
-        tenant_number, nodes = tenant.number, list(self._nodes.addresses)
+        """Collect a tenant's metrics from its groups and nodes and from all routers, in Prometheus text format."""
+        tenant_number, nodes = tenant.number, self._nodes.hosts_of(self._directory.groups_of(tenant.number))
         (router_usage, groups, all_reported), routers, statuses = await asyncio.gather(
             self._usage.read_available(tenant_number),
             self._peers.gather(_METRICS_QUERY, tenant_number),

@@ -149,6 +149,8 @@ class Principal(Struct, frozen=True):
     prefix: str = ""
     origin: str = ""
     """The id of the key from which this key descends through overlapping rotations, if there is one."""
+    pool: int = DEFAULT_POOL
+    """The number of the tenant's pool."""
 
     @property
     def request_scope(self) -> str:

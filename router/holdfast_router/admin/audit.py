@@ -25,6 +25,7 @@ from holdfast.protocol.security.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
+from ..admission._pool_slots import PoolSlots
 from ..admission.limiter import AdminLimiter
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
@@ -40,7 +41,7 @@ from .service import Administration
 from .usage import Handovers, UsageAdmin
 
 TASKS_MAX: Final = 1024
-"""The limit on concurrent administrative requests and audited batches. Audited batches above it are rejected."""
+"""The limit on a pool's concurrent administrative requests and audited batches. It rejects only audited batches."""
 SHOWN_MAX: Final = 8
 """The maximum number of operations that an audit record lists for one batch. Further operations are only counted."""
 AUDIT_TIMEOUT_S: Final = 5.0
@@ -129,6 +130,7 @@ class Auditor:
         )
         self._backups = BackupAdmin(directory, self._metadata, snapshots)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._task_slots = PoolSlots()
 
     async def close(self) -> None:
         self._metadata.close()
@@ -141,7 +143,7 @@ class Auditor:
         """Start handling an ADMIN message in a background task."""
         caller.asked()
         assert caller.principal is not None, "requests are accepted only after the handshake"
-        self._start_task(self._handle_call(caller, request_id, body))
+        self._start_task(caller.principal.pool, self._handle_call(caller, request_id, body))
 
     async def _handle_call(self, caller: SdkCaller, request_id: int, body: bytes) -> None:
         """Decode and execute an administrative request, and send its result or error to the client."""
@@ -197,7 +199,7 @@ class Auditor:
         The batch is rejected if the audit log cannot be written.
         """
         assert caller.principal is not None
-        if len(self._tasks) >= TASKS_MAX:
+        if self._task_slots.room(caller.principal.pool, TASKS_MAX) <= 0:
             self._deliver(group, Outcome(batch, None, BUSY))
             return
         try:
@@ -205,7 +207,8 @@ class Auditor:
         except Throttled as error:
             self._deliver(group, Outcome(batch, None, refusal_of(error)))
         else:
-            self._start_task(self._audit_and_submit(group, batch, caller, caller.principal, operations, wait_s))
+            coroutine = self._audit_and_submit(group, batch, caller, caller.principal, operations, wait_s)
+            self._start_task(caller.principal.pool, coroutine)
 
     async def _audit_and_submit(
         self,
@@ -247,10 +250,12 @@ class Auditor:
                 states[target] = self._prior_state_reader.lock(tenant, operations.names[index])
         return merge_states(dict(zip(states, await asyncio.gather(*states.values()), strict=True)))
 
-    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, pool: int, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine, name="control")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        self._task_slots.add(pool, 1)
+        task.add_done_callback(lambda _: self._task_slots.add(pool, -1))
 
 
 def audited_indexes(operations: OperationBatch) -> list[int]:

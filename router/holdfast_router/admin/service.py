@@ -35,6 +35,7 @@ from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 
+from ..admission._pool_slots import PoolSlots
 from ..admission.limiter import AdminLimiter
 from ..meta.client import MetadataClient
 from ..meta.directory import Directory
@@ -46,7 +47,7 @@ FIRST_KEY_NAME: Final = "first"
 BURST_PER_RATE: Final = 2
 """The ratio of burst to rate in every plan."""
 REQUESTS_MAX: Final = 1024
-"""The limit on concurrent administrative requests per router. The operator's requests are exempt."""
+"""The limit on concurrent administrative requests per router and pool. The operator's requests are exempt."""
 
 
 class _CallContext(msgspec.Struct, frozen=True):
@@ -80,7 +81,7 @@ class Administration:
         self._health = health
         self._cluster_admin = cluster_admin
         self.meters = directory.meters
-        self._in_flight = 0
+        self._in_flight = PoolSlots()
         self._handlers: dict[type, Callable[[Any, _CallContext], Awaitable[AdminResult]]] = {
             admin.CreateTenant: self._create_tenant,
             admin.ListTenants: self._list_tenants,
@@ -120,7 +121,7 @@ class Administration:
         Raises :class:`Forbidden`, :class:`NotFound`, :class:`Conflict`, :class:`InvalidArgument`, :class:`Throttled`,
         :class:`Overloaded`, :class:`Unavailable` or :class:`OutcomeUnknown`.
         """
-        if self._in_flight >= REQUESTS_MAX and principal.tenant != OPERATOR:
+        if self._in_flight.room(principal.pool, REQUESTS_MAX) <= 0 and principal.tenant != OPERATOR:
             raise Overloaded(
                 f"too many concurrent administrative requests (limit: {REQUESTS_MAX}): try again", BUSY_RETRY_MS
             )
@@ -131,11 +132,8 @@ class Administration:
         # These requests are needed most while the meta group is down.
         if not isinstance(request, admin.ShowStatus | ShowCluster | ListPools):
             self._directory.check_fresh()
-        self._in_flight += 1
-        try:
+        with self._in_flight.use(principal.pool):
             return await self._handlers[type(request)](request, _CallContext(principal, address, request_id))
-        finally:
-            self._in_flight -= 1
 
     # Tenants.
 

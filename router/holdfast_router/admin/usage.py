@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from itertools import accumulate, zip_longest
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -40,7 +40,7 @@ _HANDOVER_BOUNDS_MS: Final = [1000 * bound for bound in BOUNDS_S]
 _ROUTER_FIELDS: Final = ("reads", "rate", "refusals")
 _LEVEL_5_FIELDS: Final = ("timeouts", "failed", "wait")
 
-Handovers = Callable[[Sequence[int]], Awaitable[tuple[dict[int, list[list[int]]], bool]]]
+Handovers = Callable[[Sequence[int], Collection[int]], Awaitable[tuple[dict[int, list[list[int]]], bool]]]
 T = TypeVar("T")
 
 _REPORT: Final = Query("report usage", list[int], bool)
@@ -60,8 +60,8 @@ class GroupSums(NamedTuple):
 class UsageAdmin:
     """Executes administrative requests for usage statistics.
 
-    ``groups_of(tenant)`` returns a tenant's groups. ``handovers(tenants)`` fetches the tenants' hand-over latency
-    histograms from the nodes, and says whether all nodes have responded.
+    ``groups_of(tenant)`` returns a tenant's groups. ``handovers(tenants, groups)`` fetches the tenants' hand-over
+    latency histograms from the nodes of these groups, and says whether all of them have responded.
     """
 
     def __init__(
@@ -106,10 +106,14 @@ class UsageAdmin:
         if not tenants:
             return []
         numbers = [tenant.number for tenant in tenants]
+        tenants_by_group: dict[int, list[int]] = {}
+        for number in numbers:
+            for group in self._groups_of(number):
+                tenants_by_group.setdefault(group, []).append(number)
         (reported, routers), groups, (handovers, has_all_nodes) = await asyncio.gather(
             self._read_router_usage(numbers),
-            self._read_groups(numbers),
-            self._handovers(numbers),
+            self._read_groups(tenants_by_group),
+            self._handovers(numbers, tenants_by_group),
         )
         incomplete = [*(() if _have_reported(routers) else _ROUTER_FIELDS), *(() if has_all_nodes else ("handover",))]
         if any(role.level < HARDENED_LEVEL for role in self._roles()):
@@ -119,17 +123,13 @@ class UsageAdmin:
             for index, tenant in enumerate(tenants)
         ]
 
-    async def _read_groups(self, tenants: list[int]) -> dict[int, list[GroupUsage]]:
+    async def _read_groups(self, tenants_by_group: dict[int, list[int]]) -> dict[int, list[GroupUsage]]:
         """Return each tenant's usage in each of its groups."""
-        tenants_by_group: dict[int, list[int]] = {}
-        for tenant in tenants:
-            for group in self._groups_of(tenant):
-                tenants_by_group.setdefault(group, []).append(tenant)
         results = await asyncio.gather(*(self._read(*each, GroupUsage) for each in tenants_by_group.items()))
-        usage: dict[int, list[GroupUsage]] = {tenant: [] for tenant in tenants}
+        usage: dict[int, list[GroupUsage]] = {}
         for numbers, result in zip(tenants_by_group.values(), results, strict=True):
             for tenant, each in zip(numbers, result, strict=True):
-                usage[tenant].append(each)
+                usage.setdefault(tenant, []).append(each)
         return usage
 
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:

@@ -273,7 +273,7 @@ class PriorityBudgets:
 
     Call :meth:`admit_unseen` first. If it returns False, build a :class:`PriorityRequest` and call :meth:`admit`, and
     then :meth:`wait` if the request was not admitted. Call :meth:`on_response` or :meth:`on_no_response` once for every
-    :class:`PriorityRequest`. ``groups`` returns the number of groups.
+    :class:`PriorityRequest`. ``groups`` returns the number of groups in the largest pool.
     """
 
     def __init__(

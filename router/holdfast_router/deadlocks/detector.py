@@ -114,6 +114,10 @@ class Deadlocks:
         """Return the tenant's current and recent deadlocks, without anything outside ``prefix``."""
         return self._records[tenant].recent(prefix, self._clock()) if tenant in self._records else []
 
+    def tenants(self) -> list[int]:
+        """Return the tenants that have had a deadlock. Any thread may call this."""
+        return list(self._records)
+
     def detected(self, tenant: int) -> int:
         """Return the number of the tenant's deadlocks that this router has counted. Any thread may call this."""
         records = self._records.get(tenant)

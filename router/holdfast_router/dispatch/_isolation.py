@@ -20,18 +20,22 @@ log = logging.getLogger("holdfast.router")
 
 
 class Isolation:
-    """Compares this router with the others while it lacks a leader. ``leaders`` returns each group's leader, or 0."""
+    """Compares this router with the others while it lacks a leader.
 
-    def __init__(self, peers: Peers, leaders: Callable[[], dict[int, int]]) -> None:
+    ``leaders`` returns each group's leader, or 0. ``responsive`` returns the nodes whose responses are not overdue.
+    """
+
+    def __init__(self, peers: Peers, leaders: Callable[[], dict[int, int]], responsive: Callable[[], set[int]]) -> None:
         self.is_cut_off = False
         """Whether another router serves all groups that this one serves, and more. It cannot be true of all."""
         self._peers = peers
         self._leaders = leaders
+        self._responsive = responsive
         self._loop = asyncio.get_running_loop()
         self._had_other_routers = False
         """Whether there has been another router since this one last reached all groups."""
         self._shared_outage_until = self._loop.time()
-        peers.serve(REACHED_GROUPS, lambda _: self._reached_groups())
+        peers.serve(REACHED_GROUPS, lambda _: self._responding_groups())
         self._task = asyncio.create_task(self._compare(), name="compare routers")
 
     def has_alternative(self) -> bool:
@@ -41,6 +45,11 @@ class Isolation:
 
     def _reached_groups(self) -> list[int]:
         return [group for group, leader in self._leaders().items() if leader]
+
+    def _responding_groups(self) -> list[int]:
+        """Return the groups to show to other routers, which may give up on a hung leader seconds before this one."""
+        responsive = self._responsive()
+        return [group for group, leader in self._leaders().items() if leader in responsive]
 
     async def _compare(self) -> None:
         """Check periodically whether other routers reach group leaders that this router cannot reach."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -19,6 +19,7 @@ from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
+    META_GROUP,
     GroupRole,
     Hello,
     MetaDelta,
@@ -167,6 +168,13 @@ class NodeConnections:
         if self.layout is None:
             return self._initial_members
         return {each.group: (*each.voters, *each.newcomers, *each.withdrawing) for each in self.layout.groups}
+
+    def hosts_of(self, groups: Collection[int]) -> list[int]:
+        """Return the nodes that have a replica of one of these groups, or all nodes if there is no other group."""
+        members = self._members()
+        if members.keys() <= {META_GROUP, *groups}:
+            return list(self.addresses)
+        return sorted(self.addresses.keys() & {node for group in groups for node in members.get(group, ())})
 
     @property
     def responsive(self) -> set[int]:

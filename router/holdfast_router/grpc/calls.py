@@ -223,7 +223,9 @@ class CallRunner:
             recent_caller = self._operations.recent_callers.record("gRPC", caller)
             with (
                 recent_caller,
-                self._call_limit.acquire_slot(caller.tenant, priority=priority, is_stream=is_stream) as slot,
+                self._call_limit.acquire_slot(
+                    caller.tenant, caller.principal.pool, priority=priority, is_stream=is_stream
+                ) as slot,
             ):
                 yield task, slot
         except asyncio.CancelledError:

@@ -244,7 +244,7 @@ class Application:
         operation = read_query(request, Watch)
         with (
             self._operations.recent_callers.record("HTTP", caller),
-            self._call_limit.acquire_slot(caller.tenant, priority=False),
+            self._call_limit.acquire_slot(caller.tenant, caller.principal.pool, priority=False),
         ):
             return self._watch_response(request, caller, await self._operations.watch(caller, operation))
 
@@ -253,7 +253,7 @@ class Application:
         operation = read_query(request, Observe)
         with (
             self._operations.recent_callers.record("HTTP", caller),
-            self._call_limit.acquire_slot(caller.tenant, priority=False),
+            self._call_limit.acquire_slot(caller.tenant, caller.principal.pool, priority=False),
         ):
             return self._watch_response(request, caller, await self._operations.observe(caller, operation))
 
@@ -295,7 +295,10 @@ class Application:
         try:
             self._operations.caller(api_key_of(request))  # The API key may have been revoked in the meantime.
             recent_caller = self._operations.recent_callers.record("HTTP", caller, is_new_request=False)
-            with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=priority, is_stream=True):
+            with (
+                recent_caller,
+                self._call_limit.acquire_slot(caller.tenant, caller.principal.pool, priority=priority, is_stream=True),
+            ):
                 async with aclosing(events) as chunks:
                     async for chunk in chunks:
                         yield chunk
@@ -327,7 +330,10 @@ class Application:
         trace, status = self._start_trace(endpoint, request, caller) if should_trace else None, 500
         try:
             recent_caller = self._operations.recent_callers.record("HTTP", caller)
-            with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=endpoint.priority) as slot:
+            with (
+                recent_caller,
+                self._call_limit.acquire_slot(caller.tenant, caller.principal.pool, priority=endpoint.priority) as slot,
+            ):
                 response = await self._run_endpoint(endpoint, request, slot.restrict(caller), task)
             response.add_headers(responses.rate_limit(self._operations.rate_limit_status(caller)))
             status = response.status_code

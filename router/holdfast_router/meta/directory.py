@@ -327,7 +327,7 @@ class Directory:
         if tenant.state != TenantState.ACTIVE:
             self.meters.count_refusal(tenant.number, "forbidden")
             raise _suspended_error(tenant)
-        return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix, expiry.origin)
+        return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix, expiry.origin, tenant.pool)
 
     def visible_tenant(self, viewer: int, tenant_id: str) -> Tenant:
         """Return the tenant with the id ``tenant_id`` as seen by a caller of tenant ``viewer``. An empty id means

@@ -23,7 +23,6 @@ from holdfast.errors import Unavailable
 from holdfast.protocol.frames import Kind, Options, Status
 from holdfast.protocol.limits import CLIENT_IDLE_MS, UNSENT_BYTES_MAX
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_router.traces.tracer import TRACEPARENT
 
@@ -117,7 +116,7 @@ class LocalTransport:
         self.core = ClientCore(self, boottime_ms, timeout_ms, SystemRandom())
         self.core.sessions_verified = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
-        messages = listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
+        messages = listener.admit(self._connection, tenant)
         self.core.set_router_time(int(time.time() * 1000))
         self.core.start(tenant)
         for kind, body in messages:

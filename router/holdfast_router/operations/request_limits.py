@@ -18,7 +18,9 @@ from holdfast.protocol.errors import HoldfastError, OutcomeUnknown, Overloaded, 
 from holdfast.protocol.frames import FIRST_READ_KIND, Kind
 from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.protocol.operations import PRIORITY, is_priority
+from holdfast.protocol.tenants import DEFAULT_POOL
 
+from ..admission._pool_slots import PoolSlots
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import NO_GROUP, RateLimiter
 from .callers import Caller
@@ -212,29 +214,30 @@ RESERVE_DIVISOR: Final = 8
 ``holdfast.protocol.operations``)."""
 
 
-class _CallSlotPool:
-    """A pool of slots for concurrent calls, which tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
+class _CallSlots:
+    """Slots for concurrent calls, which tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
 
-    A tenant may take a slot only while it uses fewer slots than are free. A single tenant can therefore take half of
-    the pool, and the next tenant half of the rest.
+    A tenant may take a slot only while it uses fewer slots than are free for its pool. A single tenant can therefore
+    take half of them, and the next tenant half of the rest.
     """
 
     def __init__(self, slots: int) -> None:
-        self._free = slots
+        self._limit = slots
+        self._by_pool = PoolSlots()
         self._used_by_tenant: dict[int, int] = {}
         """The number of slots in use, by tenant."""
 
-    def enter(self, tenant: int) -> bool:
+    def enter(self, tenant: int, pool: int) -> bool:
         """Take a slot until :meth:`leave` is called. Return False if the tenant may not take another one."""
         used = self._used_by_tenant.get(tenant, 0)
-        if used >= self._free:
+        if used >= self._by_pool.room(pool, self._limit):
             return False
-        self._free -= 1
+        self._by_pool.add(pool, 1)
         self._used_by_tenant[tenant] = used + 1
         return True
 
-    def leave(self, tenant: int) -> None:
-        self._free += 1
+    def leave(self, tenant: int, pool: int) -> None:
+        self._by_pool.add(pool, -1)
         used = self._used_by_tenant[tenant] - 1
         if used:
             self._used_by_tenant[tenant] = used
@@ -246,29 +249,31 @@ class CallLimit:
     """Limits the number of concurrent calls on one interface, so that a tenant can starve neither other tenants nor
     priority operations.
 
-    ``total_max`` is the limit across all tenants. Calls that wait or watch count for their whole duration.
+    ``total_max`` is the limit across a pool's tenants. Calls that wait or watch count for their whole duration.
     ``on_refused`` is called with the tenant of each call that is rejected.
     """
 
     def __init__(self, total_max: int, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
         self._on_refused = on_refused
         reserved = total_max // RESERVE_DIVISOR
-        self._general_pool = _CallSlotPool(total_max - reserved)
-        self._reserve = _CallSlotPool(reserved)
-        self._stream_reserve = _CallSlotPool(reserved)
+        self._general = _CallSlots(total_max - reserved)
+        self._reserve = _CallSlots(reserved)
+        self._stream_reserve = _CallSlots(reserved)
         """Additional slots for holders' streams, which would occupy the reserve for as long as their locks are held."""
 
-    def acquire_slot(self, tenant: int, *, priority: bool, is_stream: bool = False) -> CallSlot:
+    def acquire_slot(
+        self, tenant: int, pool: int = DEFAULT_POOL, *, priority: bool, is_stream: bool = False
+    ) -> CallSlot:
         """Take a slot for one call, and return a context manager that frees it. The result must be entered immediately.
 
         A call that may consist of priority operations may use the reserve. Raises :class:`Overloaded` if no slot is
         available.
         """
-        if self._general_pool.enter(tenant):
-            return CallSlot(self._general_pool, tenant)
+        if self._general.enter(tenant, pool):
+            return CallSlot(self._general, tenant, pool)
         reserve = self._stream_reserve if is_stream else self._reserve
-        if priority and reserve.enter(tenant):
-            return CallSlot(reserve, tenant, is_reserved=True)
+        if priority and reserve.enter(tenant, pool):
+            return CallSlot(reserve, tenant, pool, is_reserved=True)
         self._on_refused(tenant)
         raise too_many_calls()
 
@@ -280,10 +285,11 @@ def too_many_calls() -> Overloaded:
 class CallSlot:
     """A context manager that frees a call's slot. It is a class because ``@contextmanager`` is three times as slow."""
 
-    __slots__ = ("_is_reserved", "_pool", "_tenant")
+    __slots__ = ("_is_reserved", "_pool", "_slots", "_tenant")
 
-    def __init__(self, slots: _CallSlotPool, tenant: int, *, is_reserved: bool = False) -> None:
-        self._pool = slots
+    def __init__(self, slots: _CallSlots, tenant: int, pool: int, *, is_reserved: bool = False) -> None:
+        self._slots = slots
+        self._pool = pool
         self._tenant = tenant
         self._is_reserved = is_reserved
 
@@ -295,4 +301,4 @@ class CallSlot:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._pool.leave(self._tenant)
+        self._slots.leave(self._tenant, self._pool)

@@ -102,7 +102,10 @@ class RespServer:
             raise Unavailable(f"the command has waited {START_MS_MAX} ms for earlier commands on its connection")
         recent_caller = self._operations.recent_callers.record("Redis", caller)
         priority = work.key is not None or work.command in _HOLDER_COMMANDS
-        with recent_caller, self._call_limit.acquire_slot(caller.tenant, priority=priority) as slot:
+        with (
+            recent_caller,
+            self._call_limit.acquire_slot(caller.tenant, caller.principal.pool, priority=priority) as slot,
+        ):
             return await work.run(slot.restrict(caller))
 
     def on_keys_invalid(self, invalid_keys: InvalidKeys) -> None:

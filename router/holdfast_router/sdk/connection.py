@@ -107,7 +107,7 @@ class ClientConnection:
         """
 
     def set_principal(self, principal: Principal) -> None:
-        self.principal = principal
+        self.principal, self.pool = principal, principal.pool
         self.kinds_allowed = kinds_allowed(principal)
 
     def finish_request(self) -> None:

@@ -46,7 +46,7 @@ from holdfast.protocol.operations import PRIORITY, has_new_work
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tenants import OPERATOR, Principal
+from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
 from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnections, host_of
 
@@ -181,16 +181,16 @@ class ClientListener:
 
     # The router's internal connections (``operations.local_transport``).
 
-    def admit(self, connection: Connection, principal: Principal) -> list[tuple[Msg, bytes]]:
+    def admit(self, connection: Connection, tenant: int) -> list[tuple[Msg, bytes]]:
         """Register an in-process connection, which the router uses on behalf of HTTP, gRPC and Redis callers.
 
-        Return the messages that its client needs before the first request.
+        It has admin permissions. Return the messages that its client needs before the first request.
         """
         self._own[connection] = caller = ClientConnection(connection)
         caller.is_router = True
         caller.attribution = CALLER_PER_OPERATION
-        caller.set_principal(principal)
-        return self._subscribe(caller, principal.tenant)
+        caller.set_principal(Principal(tenant, "", KeyRole.ADMIN, pool=self._directory.pool_of(tenant).number))
+        return self._routing_messages(caller.pool)
 
     def dismiss(self, connection: Connection) -> None:
         """Unregister one of the router's in-process connections, and clean up as after a disconnect."""
@@ -350,15 +350,13 @@ class ClientListener:
             counts_refusals=True,
         )
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
-        for kind, body in self._subscribe(caller, principal.tenant):
+        for kind, body in self._routing_messages(caller.pool):
             connection.send(kind, 0, 0, body)
 
-    def _subscribe(self, caller: ClientConnection, tenant: int) -> list[tuple[Msg, bytes]]:
-        """Make a caller receive the announcements of its tenant's pool, and return the pool's table and leaders."""
-        pool = self._directory.pool_of(tenant)
-        caller.pool = pool.number
-        roles = [role for role in self._roles() if self._is_visible(role.group, pool.number)]
-        return [(Msg.TABLE, encode(pool.table)), (Msg.ROLES, encode(roles))]
+    def _routing_messages(self, pool: int) -> list[tuple[Msg, bytes]]:
+        """Return the messages that give a new client its pool's slot table and leaders."""
+        roles = [role for role in self._roles() if self._is_visible(role.group, pool)]
+        return [(Msg.TABLE, encode(self._directory.pools[pool].table)), (Msg.ROLES, encode(roles))]
 
     def _set_batch_handler(self, caller: ClientConnection, handler: _OnBatch) -> None:
         for kind in _BATCH_KINDS:
