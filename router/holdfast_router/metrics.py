@@ -104,6 +104,11 @@ class Metrics:
             "Whether the router is connected directly to the `node`",
         )
         counter(
+            "group.requests",
+            self._group_observer(lambda dispatch: dispatch.requests_sent),
+            "Group requests sent to the leader; each combines the batches that were waiting",
+        )
+        counter(
             "group.refused",
             self._observe_group_refusals,
             "Operations that failed because of overload, a timeout or a missing leader, by error `code`",
@@ -208,7 +213,7 @@ class Metrics:
 
         return observe
 
-    def _group_observer(self, value: Callable[[GroupDispatch], bool]) -> Observe:
+    def _group_observer(self, value: Callable[[GroupDispatch], int]) -> Observe:
         return lambda: (Observation(int(value(dispatch)), {"group": dispatch.group}) for dispatch in self._dispatches())
 
     def _redis_observer(self, name: str) -> Observe:

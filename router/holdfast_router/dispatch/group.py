@@ -63,7 +63,8 @@ class GroupDispatch:
         self._resend_budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
         self._unstable_message = f"group {group} keeps losing its leader"
-        self._next_request_id = 1
+        self.requests_sent = 0
+        """The number of group requests since the router started, from which their ids are derived."""
         self._retry_at = 0.0
         self._is_probing_leader = False
         """Whether the last known leader has denied being the leader, and no node has named a new leader since."""
@@ -266,8 +267,8 @@ class GroupDispatch:
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
         """Encode the batches as one group request for the leader, and record it as in flight."""
-        request_id = self._next_request_id
-        self._next_request_id = request_id % 0xFFFFFFFF + 1
+        request_id = self.requests_sent % 0xFFFFFFFF + 1
+        self.requests_sent += 1
         operations = 0
         first_sends = 0
         traceparent = ""

@@ -45,6 +45,8 @@ async def test_operations_are_counted_by_tenant_and_outcome(cluster: LocalCluste
     group = frozenset({"group": "1"}.items())
     assert (after["holdfast_group_led", group], after["holdfast_group_breaker_open", group]) == (1, 0)
     assert after["holdfast_meta_fresh", frozenset()] == 1
+    requests = sum(count - before[key] for key, count in after.items() if key[0] == "holdfast_group_requests_total")
+    assert requests >= 1
 
 
 async def test_quota_usage_and_limit_are_reported_per_tenant(cluster: LocalCluster) -> None:
