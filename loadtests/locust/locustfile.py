@@ -51,6 +51,7 @@ def _options(parser: LocustArgumentParser) -> None:
     hidden("--api-key", help="deprecated, because other programs can read a command line: set HOLDFAST_API_KEY")
     hidden("--operator-key", help="deprecated for the same reason: set HOLDFAST_OPERATOR_KEY")
     add("--tenants", type=int, default=0, help="number of temporary tenants to create and spread the users over")
+    add("--pools", default="", help="comma-separated existing pools to spread the temporary tenants over")
     add("--plan", default="unlimited", help="plan of the temporary tenants: free, standard or unlimited")
     add(
         "--tenant-rate",
@@ -115,7 +116,8 @@ class Recording:
         try:
             if options.tenants:
                 host = self._environment.host or ""
-                self._administration.make(host, options.tenants, options.plan, options.tenant_rate)
+                pools = options.pools.split(",") if options.pools else []
+                self._administration.make(host, options.tenants, options.plan, options.tenant_rate, pools)
                 if options.noisy_rate:
                     self._administration.limit(NOISY_TENANT, options.noisy_rate)
                 options.api_keys = [made.api_key for made in self._administration.made[: options.tenants]]

@@ -32,7 +32,8 @@ ROOT = Path(__file__).parents[2]
 LOCUSTFILE = Path(__file__).with_name("locustfile.py")
 FINISH_S = 15
 """The time that users get to finish their current step, so that they leave no locks held."""
-SLACK_S = 60.0
+SLACK_S = 240.0
+"""The time that Locust gets to start, and to delete its tenants at the end."""
 POLL_S = 0.1
 LOG_TAIL_LINES = 15
 

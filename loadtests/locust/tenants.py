@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -30,15 +31,18 @@ class Administration:
         self._is_open = False
         self.made: list[CreatedTenant] = []
 
-    def make(self, host: str, count: int, plan: str, rate: int) -> None:
-        """Create tenants until there are ``count``. ``rate`` sets both the rate limit and the burst of each, and 0
-        keeps those of the plan."""
+    def make(self, host: str, count: int, plan: str, rate: int, pools: Sequence[str]) -> None:
+        """Create tenants until there are ``count``, in each of ``pools`` in turn if there are any.
+
+        ``rate`` sets both the rate limit and the burst of each, and 0 keeps those of the plan.
+        """
         self._connect(host)
         run = secrets.token_hex(4)
         quotas = {"rate": rate, "burst": rate} if rate else {}
         for number in range(len(self.made) + 1, count + 1):
             tenant = f"load-{run}-{number}"
-            result = self._post({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas})
+            pool = {"pool": pools[number % len(pools)]} if pools else {}
+            result = self._post({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas, **pool})
             self.made.append(CreatedTenant(tenant, result["api_key"]))
 
     def limit(self, index: int, rate: int) -> None:

@@ -6,6 +6,7 @@ The exit code is 0 if the soak has passed, 1 if it has failed, and 2 if it could
 from __future__ import annotations
 
 import argparse
+import asyncio
 import shutil
 import sys
 import time
@@ -13,13 +14,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
-from rich.console import Console
 
 from holdfast.cluster import ClusterError
 from holdfast.errors import HoldfastError
 from loadtests.harness.local_agent import local_agent
+from loadtests.harness.pools import add_pools, pool_names
 from loadtests.harness.servers import PeerFailed
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import numbers, show, table_of
 from loadtests.locust import report
 from loadtests.locust.figures import Figures
 from loadtests.locust.monitor import Monitor, Watched
@@ -39,6 +40,7 @@ def run(options: argparse.Namespace, out: Path) -> None:
     """Run the soak, and write its results and the servers' logs to ``out``."""
     course = Course(options.operations)
     with SoakCluster(options.segment_mib * MIB) as cluster, local_agent(cluster) as (agent, agent_url):
+        asyncio.run(add_pools(cluster, plan.POOLS))
 
         def replace_node(monitor: Monitor) -> None:
             time.sleep(plan.REPLACED_AT * options.seconds)
@@ -69,6 +71,7 @@ def run(options: argparse.Namespace, out: Path) -> None:
 def _locust_options(options: argparse.Namespace) -> list[str]:
     words = ["-f", f"{LOCUSTFILE},{USERS_FILE}", "--scenario", "mixed users", "--shape", "soak"]
     words += ["--tenants", str(plan.TENANTS), "--plan", "standard", "--noisy-rate", str(plan.NOISY_RATE)]
+    words += ["--pools", ",".join(pool_names(plan.POOLS))]
     return [*words, "--rate", str(options.rate), "-u", str(sum(plan.USERS.values())), *plan.USERS]
 
 
@@ -82,11 +85,15 @@ def judge(out: Path) -> bool:
         resource = growth.resource
         levels = (f"{level:,.1f}" for level in (growth.first, growth.middle, growth.last, resource.allowed))
         table.add_row(growth.process, f"{resource.field} {resource.unit}", *levels)
-    Console(width=120).print(table)
+    show(table)
     print(f"{report.make(out, Bounds()).verdict} Report: {out / 'report.md'}")
     found = checks(figures, course)
     passed = all(check.passed for check in found)
-    print(*found, f"The soak has {'passed' if passed else 'failed'}.", sep="\n")
+    table = table_of(f"Checks of a soak with {plan.TENANTS:,} tenants in {plan.POOLS} pools", ["result", "check"])
+    for check in found:
+        table.add_row("ok" if check.passed else "FAIL", check.text)
+    show(table)
+    print(f"The soak has {'passed' if passed else 'failed'}.")
     return passed
 
 
@@ -95,7 +102,7 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     add = parser.add_argument
     add("--seconds", type=int, default=plan.SECONDS, help="duration of the load (default: %(default)s)")
     add("--operations", type=int, default=plan.OPERATIONS, help="fewest operations that pass (default: %(default)s)")
-    add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 2,400 operations per second")
+    add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 3,400 operations per second")
     add("--segment-mib", type=int, default=plan.SEGMENT_MIB, help="size of a journal segment (default: %(default)s)")
     add("--out", type=Path, help="directory for the results (default: a new one in load-reports/)")
     add("--again", type=Path, metavar="DIRECTORY", help="run nothing, and judge the results of an earlier soak")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 SECONDS: Final = 1800
-TENANTS: Final = 100
+TENANTS: Final = 1000
+POOLS: Final = 4
 OPERATIONS: Final = 3_000_000
 USERS: Final = {
     "NewNames": TENANTS - 1,

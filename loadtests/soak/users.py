@@ -5,11 +5,16 @@ The comment beside ``pace`` gives the operations per second of all users of the 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
+import random
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
+import gevent
+
+from holdfast.locust import RequestFailed
 from holdfast.locust._connection import host_connection
 from holdfast.locust._messages import CLOSE
 from loadtests.locust import scenarios
@@ -20,6 +25,7 @@ from loadtests.soak.plan import AGENT_VARIABLE, JOBS_LABEL, USERS
 CROWDED_TENANT: Final = 0
 """The tenant of all users who contend for locks."""
 REUSED_NAMES: Final = 8
+NAMES_AT_ONCE: Final = 20
 
 
 class _Quiet(TenantUser):
@@ -48,17 +54,34 @@ class _ThroughAgent(_Quiet):
 
 
 class NewNames(_Quiet):
-    """A user who locks each name only once, so that anything that a process keeps for a name adds up."""
+    """A user who locks each name only once, so that anything that a process keeps for a name adds up.
 
-    pace = 0.5  # 990
+    It locks several names at once, because two cores cannot serve a message for each operation of so many tenants.
+    """
+
+    pace = 0.005  # 1,998
 
     def prepare(self) -> None:
         self._names = (f"{self.own}/order/{number}" for number in itertools.count())
+        gevent.sleep(self.wait_time() / 2)
+        self.get(self.own)  # Connect once, before several greenlets use the client.
+
+    def wait_time(self) -> float:
+        # With a constant wait, all tenants would call in the same second.
+        return random.uniform(0, 2 / (self.pace * self.options.rate))
 
     def step(self) -> None:
-        grant = self.acquire(next(self._names))
-        self.release(grant)
-        self.checker.forget(grant.name)
+        cycles = [gevent.spawn(self._cycle) for _ in range(NAMES_AT_ONCE)]
+        try:
+            gevent.joinall(cycles, raise_error=True)
+        finally:
+            gevent.joinall(cycles)  # The client is closed as soon as a stopped user has ended.
+
+    def _cycle(self) -> None:
+        with contextlib.suppress(RequestFailed):  # It has been counted.
+            grant = self.acquire(next(self._names))
+            self.release(grant)
+            self.checker.forget(grant.name)
 
 
 class ShortLivedClients(_Quiet):

@@ -42,9 +42,6 @@ class Check(NamedTuple):
     passed: bool
     text: str
 
-    def __str__(self) -> str:
-        return f"{'ok  ' if self.passed else 'FAIL'} {self.text}"
-
 
 def checks(figures: Figures, course: Course) -> list[Check]:
     """Return the conditions of a soak. It has passed if all of them have."""
