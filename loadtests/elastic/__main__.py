@@ -90,7 +90,7 @@ async def measure(
             load.problems.append(f"{lost} offers were lost")
     diverged = (await asyncio.to_thread(cluster.status, TIMEOUT_S)).diverged()
     moves = Moves(cluster.directory / "logs")
-    return [*load.problems, *diverged, *add_rows(tables, name, load, moves, usual, stage.changes)]
+    return [*load.problems, *stage.problems, *diverged, *add_rows(tables, name, load, moves, usual, stage.changes)]
 
 
 def run(name: str, options: argparse.Namespace, tables: Tables) -> list[str]:

@@ -8,9 +8,12 @@ from functools import partial
 from itertools import cycle, zip_longest
 from typing import Any, Literal, NamedTuple
 
+import holdfast
 from holdfast.cluster import Shape
 from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast_shard.machine import META_GROUP
+from loadtests.harness.mixed_load import HELD
+from loadtests.scale.holders import Holders
 
 from .stage import TIMEOUT_S, Stage
 
@@ -33,6 +36,9 @@ REMOVING = ("changing the voters", "recorded the voters", "deleted a replica")
 MOVING = ("moving slots", "paused slots", "exported slots", "imported slots", "moved slots")
 DOWN_S = 2.0
 """The time for which a killed node stays down. It is long enough for the others to elect new leaders."""
+POOL_HELD = 50_000
+"""The number of locks that are held while a pool is added. They pin every slot."""
+POOL_S_MAX = 10.0
 
 
 class Step(NamedTuple):
@@ -56,6 +62,25 @@ async def change_groups(stage: Stage) -> None:
     for before, after in ((2, 8), (8, 4)):
         async with stage.change(f"{before} to {after} groups"):
             await stage.admin.set_cluster(groups=after)
+
+
+async def add_pool(stage: Stage) -> None:
+    """Add a pool while many locks are held, and acquire a lock as its first tenant."""
+    holders = Holders(stage.cluster, POOL_HELD, ttl_s=15.0, per_session=100, first=HELD)
+    await asyncio.to_thread(holders.__enter__)
+    try:
+        async with stage.change(f"add a pool while {POOL_HELD:,} locks are held"):
+            await stage.admin.create_pool("added", groups=2)
+            await stage.settled()
+            key = (await stage.admin.create_tenant("first", pool="added")).api_key
+            async with holdfast.connect(stage.cluster.url, key) as client, client.lock("first"):
+                pass
+    finally:
+        lost = POOL_HELD - await asyncio.to_thread(holders.release)
+    if lost:
+        stage.problems.append(f"{lost:,} of the held locks were lost")
+    if (took_s := stage.changes[-1].seconds) > POOL_S_MAX:
+        stage.problems.append(f"a pool must be added within {POOL_S_MAX:g} s, got {took_s:.1f} s")
 
 
 async def replace_dead_node(stage: Stage) -> None:
@@ -144,6 +169,7 @@ CASES = {
     "remove": Case(Shape(nodes=4, groups=4), remove_node),
     "replicas": Case(Shape(nodes=5, groups=4), change_replicas),
     "groups": Case(Shape(nodes=3, groups=2), change_groups),
+    "pool": Case(Shape(nodes=3, groups=2), add_pool),
     "kill-controller": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "controller")),
     "kill-source": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "source")),
     "kill-target": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "target")),

@@ -15,6 +15,7 @@ from typing import Any
 from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster
 from holdfast.protocol.admin.cluster import ClusterInfo
+from holdfast.protocol.tenants import DEFAULT_POOL_NAME
 
 PAUSING_NODE = Path(__file__).parents[1] / "harness" / "pausing_node.py"
 TIMEOUT_S = 120.0
@@ -66,6 +67,7 @@ class Stage:
     window_s: float
     """The shortest time over which a p99 is taken."""
     changes: list[Change] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
 
     @asynccontextmanager
     async def change(self, title: str, *, is_planned: bool = True, nodes: int | None = None) -> AsyncIterator[None]:
@@ -90,7 +92,7 @@ class Stage:
         """Wait until the cluster has settled, and check that every lock group has the wanted voters and slots."""
         state = await self.admin.wait_until_settled(TIMEOUT_S)
         groups, wanted = state.groups[1:], state.wanted
-        shares = [each.slots for each in groups if each.slots]
+        shares = [each.slots for each in groups if each.slots and each.pool in ("", DEFAULT_POOL_NAME)]
         is_even = len(shares) == wanted.groups and max(shares) - min(shares) <= 1
         if not (state.settled and is_even and all(len(each.voters) == wanted.replicas for each in groups)):
             raise CaseFailed(f"the cluster has not settled as wanted: {state}")

@@ -18,5 +18,6 @@ IN_CI = ("replace", "replicas", "groups")
 )
 def test_change_under_load_fails_no_call_and_loses_no_lock(case, tmp_path, monkeypatch):
     monkeypatch.setattr(elastic, "RATIO_MAX", float("inf"))
+    monkeypatch.setattr("loadtests.elastic.cases.POOL_S_MAX", float("inf"))
     sdks = [f"--sdk={check_out(revision, tmp_path / revision)}/clientsdk" for revision in RELEASES]
     assert elastic.main([case, "--marks", "100", "--rate", "5", "--seconds", "1", *sdks]) == 0
