@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+import psutil
+
 _SCHEDULER_CLOCK = 2
 
 
@@ -31,6 +33,22 @@ class CpuMeter:
     def cores(self) -> float:
         """Return the mean number of cores that the processes have kept busy."""
         return self.seconds() / (time.monotonic() - self._started)
+
+
+class MachineMeter:
+    """The CPU time that all programs on the machine have used since the meter was created."""
+
+    def __init__(self) -> None:
+        self._started, self._before_s = time.monotonic(), _busy_s()
+
+    def cores(self) -> float:
+        """Return the mean number of busy cores."""
+        return (_busy_s() - self._before_s) / (time.monotonic() - self._started)
+
+
+def _busy_s() -> float:
+    times = psutil.cpu_times()
+    return float(sum(times) - times.idle - times.iowait)
 
 
 def _read(pids: Iterable[int]) -> dict[int, float]:

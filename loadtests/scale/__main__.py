@@ -20,23 +20,26 @@ from .agent import behind_agent
 from .cycle_cost import by_groups, by_locks
 from .expiring import expiring
 from .growth import growth
+from .links import links
 from .million import million
 from .names import names
 from .nodes import by_nodes
+from .pools import by_pools
 from .reuse import reuse
 from .rows import memory
 from .sessions import sessions
 from .sharding import sharding
+from .tenants import tenants
 from .waiters import waiters
 
 OPTION_HELP = {
-    "count": "number of names, sessions or locks",
+    "count": "number of names, sessions, locks or tenants",
     "few": "the smaller number of waiters",
     "many": "the larger number of waiters",
     "long": "number of clients in the fairness run",
     "long_seconds": "duration of the fairness run in seconds",
     "repetitions": "number of times to repeat each measurement",
-    "rounds": "number of times to let the leases expire",
+    "rounds": "number of times to let the leases expire, or the tenants make their calls",
     "seconds": "duration of each measurement in seconds",
     "processes": "number of client processes",
     "locks": "number of locks per process",
@@ -51,6 +54,8 @@ OPTION_HELP = {
     "few_groups": "the smaller number of groups",
     "many_groups": "the larger number of groups",
     "even": "longest wait for even leaders, in seconds",
+    "active": "number of tenants that make calls",
+    "wave": "number of names that each active tenant locks in a round",
     "pairs": "number of pairs of turns for each load",
 }
 
@@ -116,6 +121,15 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     )
     nodes = what("nodes", "measure each node's share of the work while nodes join", groups=24, seconds=20.0, even=150.0)
     nodes.add_argument("--levels", type=int, nargs="+", default=[3, 6, 12], help="numbers of nodes, at least 3")
+    pools = what("pools", "compare several pools with one pool of the same totals", seconds=10.0, even=20.0)
+    pools.add_argument("--levels", type=int, nargs="+", default=[1, 2, 4], help="numbers of pools")
+    idle = what("links", "measure an idle cluster as its numbers of nodes and routers grow", seconds=10.0)
+    idle.add_argument("--nodes", type=int, nargs="+", default=[3, 24], help="numbers of nodes, at least 3")
+    idle.add_argument("--routers", type=int, nargs="+", default=[1, 8, 16], help="numbers of routers")
+    what(
+        "tenants", "measure the memory and the idle CPU usage of servers with unused and with active tenants",
+        count=9990, active=1000, groups=16, rounds=5, wave=200, seconds=6.0,
+    )  # fmt: skip
     return parser.parse_args(words)
 
 
@@ -130,6 +144,13 @@ def measured(options: argparse.Namespace) -> Figures:
         return by_groups(options.levels, options.repetitions, options.seconds, options.idle, options.nodes)
     if options.what == "nodes":
         return uvloop.run(by_nodes(sorted(options.levels), options.groups, options.seconds, options.even))
+    if options.what == "pools":
+        return by_pools(options.levels, options.seconds, options.even)
+    if options.what == "links":
+        return links(options.nodes, options.routers, options.seconds)
+    if options.what == "tenants":
+        sizes = options.count, options.active, options.groups, options.rounds, options.wave
+        return uvloop.run(tenants(*sizes, options.seconds))
     with LocalCluster() as cluster:
         return IN_ONE_CLUSTER[options.what](cluster, options)
 

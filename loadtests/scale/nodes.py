@@ -12,6 +12,7 @@ import math
 import statistics
 import time
 from collections import Counter
+from collections.abc import Iterator
 
 import msgspec
 from rich.table import Table
@@ -91,13 +92,18 @@ async def leaders_once_even(admin: Admin, limit_s: float) -> list[int]:
         await asyncio.sleep(LOOK_S)
 
 
+async def run_wave(client: holdfast.Client, names: Iterator[str], size: int) -> None:
+    """Acquire the next ``size`` names at once, and then release them."""
+    locks = await asyncio.gather(*(client.lock(next(names), ttl=60).acquire() for _ in range(size)))
+    await asyncio.gather(*(lock.release() for lock in locks))
+
+
 async def run_waves(client: holdfast.Client, size: int, seconds: float) -> int:
     """Acquire and release ``size`` new names at a time, and return the number of operations."""
     names, deadline = map(f"wave/{time.monotonic_ns():x}/{{}}".format, itertools.count()), time.monotonic() + seconds
     operations = 0
     while not operations or time.monotonic() < deadline:
-        locks = await asyncio.gather(*(client.lock(next(names), ttl=60).acquire() for _ in range(size)))
-        await asyncio.gather(*(lock.release() for lock in locks))
+        await run_wave(client, names, size)
         operations += OPERATIONS_PER_CYCLE * size
     return operations
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
+from typing import ClassVar
 
 import msgspec
 import psutil
 
 from holdfast.cluster import LocalCluster
-from loadtests.harness.cpu import CpuMeter
+from holdfast_shard.machine import META_GROUP
+from loadtests.harness.cpu import CpuMeter, MachineMeter
+from loadtests.harness.leaders import leader_of
 
 
 class Cores(msgspec.Struct, frozen=True):
@@ -37,6 +41,30 @@ class Usage:
     def us_per(self, count: int) -> float:
         """Return the CPU microseconds of all the processes, divided by ``count``."""
         return round(1e6 * sum(meter.seconds() for meter in self._meters) / count, 1) if count else 0.0
+
+
+class Idle(msgspec.Struct, frozen=True):
+    """The cores that the meta group's leader, the mean other node, the mean router and the whole machine use."""
+
+    meta_leader: float
+    node: float
+    router: float
+    machine: float
+
+    COLUMNS: ClassVar = ("% of a core: meta leader", "other node", "router", "busy cores")
+
+    @classmethod
+    def measure(cls, cluster: LocalCluster, routers: list[int], seconds: float) -> Idle:
+        nodes = {number: node.pid for number, node in cluster.nodes.items()}
+        tiers = [nodes.pop(leader_of(cluster, META_GROUP))], list(nodes.values()), routers
+        meters, machine = [CpuMeter(pids) for pids in tiers], MachineMeter()
+        time.sleep(seconds)
+        leader, node, router = (meter.cores() / len(pids) for meter, pids in zip(meters, tiers, strict=True))
+        return cls(leader, node, router, machine.cores())
+
+    @property
+    def cells(self) -> list[str]:
+        return [f"{each:.2f}" for each in (100 * self.meta_leader, 100 * self.node, 100 * self.router, self.machine)]
 
 
 def memory_mib(cluster: LocalCluster) -> dict[str, float]:

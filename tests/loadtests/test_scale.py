@@ -18,11 +18,13 @@ from loadtests.scale.agent import behind_agent
 from loadtests.scale.cycle_cost import CostByLevel, Level, by_locks
 from loadtests.scale.expiring import expiring
 from loadtests.scale.holders import Holders, HoldersFailed
+from loadtests.scale.links import links
 from loadtests.scale.names import names
 from loadtests.scale.probe import Probe
 from loadtests.scale.reuse import reuse
 from loadtests.scale.rows import memory
 from loadtests.scale.sessions import sessions
+from loadtests.scale.tenants import tenants
 from loadtests.scale.waiters import waiters
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("cold")]
@@ -199,3 +201,27 @@ def test_cpu_is_measured_for_each_node_as_nodes_join(capsys: pytest.CaptureFixtu
     levels = json.loads(capsys.readouterr().out)["levels"]
     assert [len(level["cpu_us"]) for level in levels] == [3, 4]
     assert all(level["operations_per_s"] > 0 and level["operations_per_entry"] > 1 for level in levels)
+
+
+@pytest.mark.timeout(300)
+def test_pools_need_fewer_group_requests_than_one_pool_of_the_same_size(capsys: pytest.CaptureFixture[str]) -> None:
+    scale.main(["pools", "--levels", "2", "--seconds", "0.2", "--even", "0"])
+    rows = {(row["load"], row["pools"]): row for row in json.loads(capsys.readouterr().out)["rows"]}
+    assert len(rows) == 6
+    assert all(min(row["requests"], row["entries"], *row["cpu_us"]) > 0 for row in rows.values())
+    assert rows["fixed rate", 2]["requests"] < rows["fixed rate", 1]["requests"]
+
+
+def test_idle_servers_receive_messages_and_use_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("loadtests.scale.links.SETTLE_S", 0.5)
+    seen = links([3], [2], seconds=1.0)
+    [row] = seen.rows
+    assert min(*row.messages_per_s, row.idle.meta_leader, row.idle.node, row.idle.router) > 0
+    assert "\n| 3 | 2 |" in shown(seen)
+
+
+async def test_memory_is_measured_with_unused_and_with_active_tenants() -> None:
+    seen = await tenants(count=4, active=2, groups=1, rounds=2, wave=3, seconds=0.1)
+    assert [row.operations for row in seen.rows] == [0, 0, 12, 24]
+    assert all(min(row.memory_mb) > 10 for row in seen.rows)
+    assert "| 4 unused | 0 |" in shown(seen)

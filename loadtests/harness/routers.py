@@ -1,0 +1,47 @@
+"""Start further routers for a local cluster, and read their metrics."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import httpx
+
+from holdfast.cluster import LocalCluster
+from holdfast.cluster.server_process import ServerProcess
+
+TIMEOUT_S = 60.0
+
+
+class Router(NamedTuple):
+    pid: int
+    url: str
+    http_url: str
+
+    def total(self, metric: str, operator_key: str) -> float:
+        """Return the sum of all series of a metric that has labels."""
+        headers = {"Authorization": f"Bearer {operator_key}"}
+        page = httpx.get(f"{self.http_url}/metrics", headers=headers, timeout=TIMEOUT_S, trust_env=False)
+        lines = page.raise_for_status().text.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"{metric}{{"))
+
+
+@contextmanager
+def routers_of(cluster: LocalCluster, count: int) -> Iterator[list[Router]]:
+    """Yield ``count`` routers, the first of which is the cluster's own. The others run during the block."""
+    routers, processes = [Router(cluster.router.pid, cluster.url, cluster.http_url)], []
+    arguments = ["holdfast_router", "--formation", str(cluster.formation)]
+    arguments += ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]
+    try:
+        for number in range(2, count + 1):
+            log = cluster.directory / "logs" / f"router-{number}.log"
+            processes.append(process := ServerProcess(f"router {number}", arguments, log, cluster.guardian))
+            process.start()
+            found = process.await_listening(time.monotonic() + TIMEOUT_S)
+            routers.append(Router(process.pid, f"holdfast://{found['address']}", f"http://{found['http']}"))
+        yield routers
+    finally:
+        for process in processes:
+            process.kill()
