@@ -1669,6 +1669,7 @@ RENAMED_IN_MODULE: Final = {
         "LayoutState.restored": "from_rows",
     },
     "holdfast_shard.machine.meta_state.quota_shares": {
+        "FLOOR_MAX": "holdfast_shard.machine.meta_state.share_rules.FLOOR_MAX",
         "NOTHING": "ZERO_AMOUNTS",
         "QuotaShares.drained": "drained_groups",
         "QuotaShares.follow": "set_empty_groups",
@@ -1677,8 +1678,11 @@ RENAMED_IN_MODULE: Final = {
         "QuotaShares.restored": "from_rows",
         "QuotaShares.shift": "transfer_moved_quota",
         "QuotaShares.unreported": "unconfirmed_shares",
-        "Share.wanted": "unmet_demand",
+        "even_split": "holdfast_shard.machine.meta_state.share_rules.even_split",
+        "is_nearly_used": "holdfast_shard.machine.meta_state.share_rules.is_nearly_used",
+        "max_min_fair": "holdfast_shard.machine.meta_state.share_rules.max_min_fair",
     },
+    "holdfast_shard.machine.meta_state.share_rules": {"Share.wanted": "unmet_demand"},
     "holdfast_shard.machine.meta_state.slot_moves": {"is_possible": "is_valid_move"},
     "holdfast_shard.machine.meta_state.tenancy": {
         "ID_SHOWN": "ID_CHARS_SHOWN_MAX",

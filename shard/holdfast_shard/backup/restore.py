@@ -20,7 +20,8 @@ from holdfast.protocol.levels import NEWEST, STAMP_MAX, TOKENS_PER_SECOND_BITS, 
 from holdfast.protocol.messages import NO_TABLE, SlotTable
 from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.servers.formation import FormationError
-from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, ZERO_AMOUNTS, ShareRow, even_split
+from holdfast_shard.machine.meta_state.quota_shares import ShareRow
+from holdfast_shard.machine.meta_state.share_rules import GENESIS_VERSION, ZERO_AMOUNTS, even_split
 from holdfast_shard.machine.snapshots.format import VERSION, Head
 from holdfast_shard.raft.disk import Disk
 from holdfast_shard.raft.disk_errors import DiskError

@@ -7,8 +7,9 @@ cluster, the quota share of each group, and the usage of each key.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
@@ -48,8 +49,8 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, REVOKING_LEVEL
-from holdfast.protocol.limits import CHANGE_BYTES_MAX
-from holdfast.protocol.messages import MetaRecord, NodeRecord, PoolRecord, SlotTable, decode_meta, slot_owners
+from holdfast.protocol.limits import CHANGE_BYTES_MAX, GROUP_POOLS_MAX
+from holdfast.protocol.messages import NO_TABLE, MetaRecord, NodeRecord, PoolRecord, SlotTable, decode_meta, slot_owners
 from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
@@ -137,9 +138,14 @@ class MetaMachine(BaseMachine):
     @property
     def record(self) -> MetaRecord:
         """The current cluster record, including the tenants. Each access builds a new one."""
-        tenants = self.tenancy.tenants
-        ordered = tuple(tenants[number] for number in sorted(tenants))
-        return replace(self._record, tenants=ordered, key_expiries=dict(self.tenancy.expiries))
+        return self.record_with(self.tenancy.tenants)
+
+    def record_with(self, numbers: Iterable[int]) -> MetaRecord:
+        """Return the cluster record with only those of these tenants that exist."""
+        known, expiries = self.tenancy.tenants, self.tenancy.expiries
+        tenants = tuple(known[number] for number in sorted(numbers) if number in known)
+        key_expiries = {key.id: expiries[key.id] for tenant in tenants for key in tenant.keys if key.id in expiries}
+        return replace(self._record, tenants=tenants, key_expiries=key_expiries)
 
     def _advance_clock(self, clock_ms: int) -> None:
         """Do nothing, because the meta machine has no deadlines."""
@@ -377,19 +383,19 @@ class MetaMachine(BaseMachine):
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *common_fields)
         if self.level >= REVOKING_LEVEL:
             head = (SNAPSHOT_VERSION, *common_fields, self.level, self.stamp)
-        layout, key_use = self._layout.rows(), self._key_usage_rows()
+        layout = self._layout.rows()
+        key_use_count, key_use = self._key_usage_rows()
         if layout:
-            head = (*head, len(key_use), len(layout))
-        elif key_use:
-            head = (*head, len(key_use))
-        shares = self.quota_shares.export()
-        parts = [shares[start : start + SHARES_PER_CHUNK] for start in range(0, len(shares), SHARES_PER_CHUNK)]
-        return map(
-            encode, chain([head, _stored_fields(self._record), len(parts)], parts, self.tenancy.rows(), layout, key_use)
-        )
+            head = (*head, key_use_count, len(layout))
+        elif key_use_count:
+            head = (*head, key_use_count)
+        share_count, shares = self.quota_shares.rows()
+        part_count = -(-share_count // SHARES_PER_CHUNK)
+        first: list[object] = [head, _stored_fields(self._record), part_count]
+        return map(encode, chain(first, _in_parts(shares, part_count), self.tenancy.rows(), layout, key_use))
 
-    def _key_usage_rows(self) -> list[object]:
-        return self._key_usage.rows() if self.level >= COORDINATING_LEVEL else []
+    def _key_usage_rows(self) -> tuple[int, Iterator[object]]:
+        return self._key_usage.rows() if self.level >= COORDINATING_LEVEL else (0, iter(()))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot from :meth:`export`.
@@ -397,22 +403,34 @@ class MetaMachine(BaseMachine):
         Raise ``ValueError`` if the snapshot is malformed and :class:`NewerRelease` if a newer release wrote it. In both
         cases the state is unchanged.
         """
+        for _ in self.load(chunks):
+            pass
+
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        """Restore a snapshot, and yield after each row or tenant. Only the last step changes the state."""
         try:
-            head_chunk, record_chunk, count_chunk, *rows = chunks
+            # The shares come before the tenants to which they belong, so all chunks are read first.
+            all_chunks: list[bytes] = []
+            for chunk in chunks:
+                all_chunks.append(chunk)
+                yield None
+            head_chunk, record_chunk, count_chunk, *rows = all_chunks
             check_version(head_chunk, SNAPSHOT_VERSION_OF_LEVEL_1, SNAPSHOT_VERSION)
             head, record = _decode_head(head_chunk), decode_meta(record_chunk)
             check_level(head.level)
             shares_end = _decode_count(count_chunk)
-            shares = [row for chunk in rows[:shares_end] for row in decode_share_rows(chunk)]
             layout_end = len(rows) - head.key_use_rows
             tenancy_end = layout_end - head.layout_rows
-            tenancy = Tenancy.from_rows(rows[shares_end:tenancy_end], head.level, self._python_version)
+            tenancy = Tenancy.from_rows([rows[shares_end]], head.level, self._python_version)
+            yield from map(tenancy.load_row, rows[shares_end + 1 : tenancy_end])
             layout = LayoutState.from_rows(record, rows[tenancy_end:layout_end])
-            key_use = KeyUse.from_rows(rows[layout_end:]) if head.level >= COORDINATING_LEVEL else KeyUse()
-            quota_shares = QuotaShares.from_rows(
-                *_quota_share_inputs(record, tenancy), shares, _membership(record, tenancy)
-            )
-            quota_shares.groups_awaiting_slots, quota_shares.drained_groups = _groups_without_slots(record, layout)
+            key_use = KeyUse()
+            if head.level >= COORDINATING_LEVEL:
+                key_use = KeyUse.from_rows([rows[layout_end]])
+                yield from map(key_use.load_row, rows[layout_end + 1 :])
+            quota_shares = QuotaShares(*_quota_share_inputs(record, tenancy), _membership(record, tenancy))
+            yield from quota_shares.load(chain.from_iterable(map(decode_share_rows, rows[:shares_end])))
+            quota_shares.restore_empty_groups(*_groups_without_slots(record, layout))
         except (*DECODE_ERRORS, ValueError, LookupError) as error:
             raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
         self.applied_index, self.term, self.term_start_ms, self.clock_ms = (
@@ -435,13 +453,11 @@ class MetaMachine(BaseMachine):
         self.quota_shares = QuotaShares.from_rows(
             *_quota_share_inputs(record, self.tenancy), shares, _membership(record, self.tenancy)
         )
-        self.quota_shares.groups_awaiting_slots, self.quota_shares.drained_groups = _groups_without_slots(
-            record, self._layout
-        )
+        self.quota_shares.restore_empty_groups(*_groups_without_slots(record, self._layout))
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(_stored_fields(self._record)), digest_size=16)
-        for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_usage_rows()):
+        for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_usage_rows()[1]):
             digest.update(encode(row))
         digest.update(encode(self.quota_shares.export()))
         return digest.digest()
@@ -455,6 +471,11 @@ def _stored_fields(record: MetaRecord) -> tuple[object, ...]:
     tenants = tuple(stored_tenant(tenant) for tenant in record.tenants)
     fields = (record.version, record.cluster, record.nodes, record.groups, record.table, tenants)
     return (*fields, {}, record.added_pools) if record.added_pools else fields
+
+
+def _in_parts(shares: Iterator[ShareRow], count: int) -> Iterator[list[ShareRow]]:
+    for _ in range(count):
+        yield list(islice(shares, SHARES_PER_CHUNK))
 
 
 def _decode_change_at(level: int, encoded: bytes) -> Change:
@@ -484,14 +505,21 @@ def _membership(record: MetaRecord, tenancy: Tenancy) -> PoolMembership:
     return PoolMembership(_pools_of_groups(record), {each.number: each.pool for each in tenancy.tenants.values()})
 
 
+def _unpack_groups(table: SlotTable) -> frozenset[int]:
+    return frozenset(slot_owners(table))
+
+
+_groups_with_slots: Final = lru_cache(maxsize=2 * GROUP_POOLS_MAX)(_unpack_groups)
+
+
 def _groups_without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
     """Return the lock groups that await their first slot, and those that have been drained."""
     layout, move = state.current, state.moves.open
     empty: set[int] = set()
     drained: set[int] = set()
     for pool, pool_record in zip(layout.pools, record.pools, strict=True):
-        if pool.wanted_groups and pool.is_founded:
-            empty.update(set(pool.groups).difference(slot_owners(pool_record.table)))
+        if pool.wanted_groups and pool_record.table != NO_TABLE:
+            empty.update(set(pool.groups).difference(_groups_with_slots(pool_record.table)))
             drained.update(empty.intersection(pool.drained_groups))
     if move is not None:
         drained.discard(move.target)

@@ -25,14 +25,8 @@ from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welco
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.servers.links import Dialer
-from holdfast_shard.machine.meta_state.quota_shares import (
-    ZERO_AMOUNTS,
-    Amounts,
-    Report,
-    Usage,
-    decode_report,
-    is_nearly_used,
-)
+from holdfast_shard.machine.meta_state.quota_shares import Report, Usage, decode_report
+from holdfast_shard.machine.meta_state.share_rules import ZERO_AMOUNTS, Amounts, is_nearly_used
 
 from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine

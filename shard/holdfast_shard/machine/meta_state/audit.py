@@ -104,7 +104,7 @@ class Audit:
         """The records of ``tail``, grouped by the tenant that they are about."""
         self._retention: Retention[AuditEntry] = Retention(AUDIT_TAIL_MAX, AUDIT_ALL_MAX)
         for entry in entries:
-            self._store(entry)
+            self.store(entry)
 
     def append(self, record: AuditRecord) -> None:
         """Append a record and assign it the next sequence number."""
@@ -114,9 +114,10 @@ class Audit:
             tenant_seq = self.tenant_seqs.get(tenant, 0) + 1
             if tenant in self.tenant_seqs:
                 self.tenant_seqs[tenant] = tenant_seq
-        self._store(AuditEntry(msgspec.structs.replace(record, seq=self.seq), tenant_seq))
+        self.store(AuditEntry(msgspec.structs.replace(record, seq=self.seq), tenant_seq))
 
-    def _store(self, entry: AuditEntry) -> None:
+    def store(self, entry: AuditEntry) -> None:
+        """Add a record that already has its numbers."""
         self.tail.append(entry)
         self._by_tenant.setdefault(entry.record.tenant, []).append(entry)
         dropped = self._retention.add(self._charged_tenant(entry.record), entry)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Final
 
@@ -95,21 +96,26 @@ class KeyUse:
         rate = sum(rate for rate, until_ms in row.rates.values() if until_ms > clock_ms)
         return ReportedUsage(row.counts, rate, row.keys if with_keys else [], row.refusals)
 
-    def rows(self) -> list[object]:
-        """Return the current state as snapshot rows."""
-        rows = (row if any(row.refusals) else msgspec.structs.astuple(row)[:-1] for row in self._rows.values())
-        return [self._last_seq_by_router.copy(), *rows]
+    def rows(self) -> tuple[int, Iterator[object]]:
+        """Return the number of snapshot rows, and the rows. They are built lazily, but show the state at this call."""
+        rows = list(self._rows.values())
+        stored = (row if any(row.refusals) else msgspec.structs.astuple(row)[:-1] for row in rows)
+        return 1 + len(rows), chain([self._last_seq_by_router.copy()], stored)
 
     @classmethod
     def from_rows(cls, chunks: Iterable[bytes]) -> KeyUse:
-        """Rebuild the state from the individually encoded results of :meth:`rows`."""
+        """Rebuild the state from the individually encoded :meth:`rows`. :meth:`load_row` can add all but the first."""
         reporters, *rows = chunks
         key_use = cls()
         key_use._last_seq_by_router = _decode_reporters(reporters)
-        key_use._rows = {row.tenant: row for row in map(_decode_row, rows)}
-        rates = (rate for row in key_use._rows.values() for rate in row.rates.values())
-        key_use.rates_until_ms = max((until_ms for _, until_ms in rates), default=0)
+        for row in rows:
+            key_use.load_row(row)
         return key_use
+
+    def load_row(self, chunk: bytes) -> None:
+        row = _decode_row(chunk)
+        self._rows[row.tenant] = row
+        self.rates_until_ms = max([self.rates_until_ms, *(until_ms for _, until_ms in row.rates.values())])
 
 
 def _sum(one: Counts, other: Counts) -> Counts:

@@ -7,28 +7,37 @@ reordered (``docs/internals/quotas.md``). This module is part of the meta machin
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import groupby, islice, repeat
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
 
 from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder
-from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.tenants import DEFAULT_POOL, Quotas
 
-GENESIS_VERSION = 1
-RESOURCES = 3
-"""The number of resources that are divided: held locks, waiters and sessions, in that order."""
-_HELD, _SESSIONS = 0, 2
-FLOOR_MAX = 1024
-"""The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
-_EXAMINED_MAX = 50
-"""The most unconfirmed shares of each group that :meth:`QuotaShares.has_initial_shares` examines."""
-_VERSIONS_PER_MOVE = 2**28
+from .share_rules import (
+    EMPTY_SHARE,
+    GENESIS_VERSION,
+    HELD,
+    SESSIONS,
+    ZERO_AMOUNTS,
+    Amounts,
+    EmptyGroups,
+    Outcome,
+    Share,
+    Shares,
+    after_new_quotas,
+    after_report,
+    even_shares,
+    make_share,
+)
 
-Amounts = tuple[int, int, int]
-ZERO_AMOUNTS: Amounts = (0, 0, 0)
+BACKLOG_STRIDE = 4
+"""One in this many of a group's unconfirmed shares comes from its backlog, so that neither kind can starve."""
+_VERSIONS_PER_MOVE = 2**28
 
 
 class Usage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -64,23 +73,6 @@ decode_report = decoder(Report)
 decode_share_rows = decoder(list[ShareRow])
 
 
-class Share:
-    """One group's share of one tenant's quotas."""
-
-    __slots__ = ("confirmed_version", "reserved", "target", "unmet_demand", "used", "version")
-
-    def __init__(self, target: Sequence[int]) -> None:
-        self.version = GENESIS_VERSION
-        self.confirmed_version = 0
-        """The latest version of the share that the group has confirmed."""
-        self.target = list(target)
-        """The amounts that the group may use under the share's current version."""
-        self.reserved = list(target)
-        """An upper bound on the group's usage. The group cannot exceed it until this reservation is raised."""
-        self.used = [0] * RESOURCES
-        self.unmet_demand = [0] * RESOURCES
-
-
 class PoolMembership(NamedTuple):
     """The pool of each group and of each tenant. Those that are not listed belong to the default pool."""
 
@@ -89,6 +81,52 @@ class PoolMembership(NamedTuple):
 
 
 ONE_POOL = PoolMembership()
+
+
+class _Tenant(NamedTuple):
+    pool: int
+    quotas: Quotas
+    shares: Shares
+    seen_changes: int
+    """The number of the pool's ``role_changes`` that ``shares`` include."""
+
+
+class _Pool:
+    def __init__(self) -> None:
+        self.groups: list[_Group] = []
+        self.tenant_bits = 0
+        """A bit for the number of each tenant."""
+        self.empty = EmptyGroups()
+        self.role_changes: list[tuple[int, bool]] = []
+        """The position of each group that has begun to await slots or has been drained, and whether it was drained.
+        A tenant's shares follow when they are next used, so that one log entry need not visit all tenants."""
+
+
+class _Group:
+    """A group's place in its pool, and the tenants whose latest share it has not confirmed. Each of those is in one of
+    ``recent``, ``backlog_bits`` and ``deletion_bits``."""
+
+    def __init__(self, number: int, pool: int, position: int) -> None:
+        self.number, self.pool, self.position = number, pool, position
+        self.recent: dict[int, None] = {}
+        """The tenants whose shares have changed one by one, oldest first."""
+        self.backlog_bits = 0
+        """A bit for each tenant whose share has not changed since the group's role did, or since the last restore."""
+        self.deletion_bits = 0
+        """A bit for each deleted tenant. Nothing else is kept about these tenants."""
+
+    def discard(self, tenant: int) -> None:
+        self.backlog_bits &= ~(1 << tenant)
+        self.recent.pop(tenant, None)
+        if not self.recent:
+            self.recent.clear()  # Only this frees the table.
+
+    def unconfirmed_tenants(self) -> Iterator[int]:
+        recent = iter(self.recent)
+        for tenant in _set_bits(self.backlog_bits):
+            yield from islice(recent, BACKLOG_STRIDE - 1)
+            yield tenant
+        yield from recent
 
 
 class QuotaShares:
@@ -103,120 +141,146 @@ class QuotaShares:
     ) -> None:
         """Start with even shares for ``tenants``, as in each group's genesis. Tenant numbers below ``next_number`` are
         already used."""
-        self.groups = tuple(sorted(groups))
-        self._group_pools = {group: pools.groups.get(group, DEFAULT_POOL) for group in self.groups}
-        self._tenant_pools: dict[int, int] = {}
         self._next_tenant_number = next_number
-        self._quotas: dict[int, Quotas] = {}
-        self._shares: dict[int, dict[int, Share]] = {}
-        self._unconfirmed_tenants: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """For each group, the tenants whose latest share the group has not confirmed yet, oldest first."""
-        self._pending_deletions: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """For each group, the deleted tenants whose deletion the group has not confirmed yet. Nothing else is kept
-        about these tenants."""
+        self._tenants: dict[int, _Tenant] = {}
+        self._pools: dict[int, _Pool] = {DEFAULT_POOL: _Pool()}
+        self._groups: dict[int, _Group] = {}
+        self._changed_groups: set[int] = set()
         self.groups_awaiting_slots: set[int] = set()
         """The groups that await their first slot. They get shares before they have any demand."""
         self.drained_groups: set[int] = set()
         """The groups that have given up all their slots. They still need a share of the sessions."""
+        self.add_groups({group: pools.groups.get(group, DEFAULT_POOL) for group in groups})
         for tenant, quotas in tenants.items():
-            self.set_quotas(tenant, quotas, pools.tenants.get(tenant, DEFAULT_POOL))
-            for group, share in self._shares[tenant].items():
-                share.confirmed_version = share.version
-                del self._unconfirmed_tenants[group][tenant]
+            self._add_tenant(tenant, quotas, pools.tenants.get(tenant, DEFAULT_POOL), GENESIS_VERSION)
+
+    @property
+    def groups(self) -> tuple[int, ...]:
+        return tuple(self._groups)
+
+    def pool_size(self, group: int) -> int:
+        """Return the number of groups in this group's pool."""
+        return len(self._pools[self._groups[group].pool].groups)
 
     # Updates and queries.
 
     def set_quotas(self, tenant: int, quotas: Quotas, pool: int = DEFAULT_POOL) -> None:
         """Add a tenant to a pool or change its quotas. Lowering a quota does not revoke anything that is in use."""
-        previous, self._quotas[tenant] = self._quotas.get(tenant), quotas
-        if previous is None:
-            self._next_tenant_number = max(self._next_tenant_number, tenant + 1)
-            self._tenant_pools[tenant] = pool
-            shares = {group: Share(ZERO_AMOUNTS) for group in self.groups if self._group_pools[group] == pool}
-            self._shares[tenant] = shares
-            for resource, total in enumerate(_totals(quotas)):
-                eligible = self._eligible_shares(shares, resource)
-                for share, amount in zip(eligible, even_split(total, len(eligible)), strict=True):
-                    share.target[resource] = share.reserved[resource] = amount
-            for group in shares:
-                self._unconfirmed_tenants[group][tenant] = None
-        elif previous != quotas:
-            self._rebalance(
-                tenant,
-                limits_changed=_per_request_limits(previous) != _per_request_limits(quotas),
-                totals_changed=_totals(previous) != _totals(quotas),
+        if tenant not in self._tenants:
+            self._add_tenant(tenant, quotas, pool, confirmed_version=0)
+            self._announce(tenant, self._pools[pool].groups)
+        elif (state := self._tenant(tenant)).quotas != quotas:
+            outcome = after_new_quotas(
+                state.shares,
+                _totals(quotas),
+                self._pools[state.pool].empty,
+                totals_changed=_totals(state.quotas) != _totals(quotas),
+                limits_changed=_per_request_limits(state.quotas) != _per_request_limits(quotas),
             )
+            self._store(tenant, state._replace(quotas=quotas), outcome)
+
+    def _add_tenant(self, tenant: int, quotas: Quotas, pool_number: int, confirmed_version: int) -> None:
+        pool = self._pools[pool_number]
+        pool.tenant_bits |= 1 << tenant
+        shares = even_shares(_totals(quotas), len(pool.groups), pool.empty.drained, confirmed_version)
+        self._tenants[tenant] = _Tenant(pool_number, quotas, shares, len(pool.role_changes))
+        self._next_tenant_number = max(self._next_tenant_number, tenant + 1)
+
+    def _tenant(self, tenant: int) -> _Tenant:
+        state = self._tenants[tenant]
+        state = self._tenants[tenant] = _caught_up(state, self._pools[state.pool].role_changes)
+        return state
+
+    def _position(self, tenant: int, group: int) -> int | None:
+        """Return the index of the tenant's share in this group, or None if it has none there."""
+        state, place = self._tenants.get(tenant), self._groups.get(group)
+        return place.position if state is not None and place is not None and place.pool == state.pool else None
+
+    def _share(self, tenant: int, group: int) -> Share | None:
+        position = self._position(tenant, group)
+        return None if position is None else self._tenant(tenant).shares[position]
+
+    def _store(self, tenant: int, state: _Tenant, outcome: Outcome) -> None:
+        self._tenants[tenant] = _Tenant(state.pool, state.quotas, outcome.shares, state.seen_changes)
+        self._announce(tenant, map(self._pools[state.pool].groups.__getitem__, outcome.changed))
+
+    def _announce(self, tenant: int, groups: Iterable[_Group]) -> None:
+        """Note that the tenant's shares in these groups have new versions."""
+        other_bits = ~(1 << tenant)
+        for group in groups:
+            group.backlog_bits &= other_bits
+            group.recent[tenant] = None
+            self._changed_groups.add(group.number)
 
     def remove(self, tenant: int) -> None:
         """Remove a deleted tenant, whose number is never reused. Each group is notified and drops the tenant once none
         of the tenant's rows remain."""
-        if self._quotas.pop(tenant, None) is not None:
-            del self._tenant_pools[tenant]
-            for group in self._shares.pop(tenant):
-                self._unconfirmed_tenants[group].pop(tenant, None)
-                self._pending_deletions[group][tenant] = None
+        state = self._tenants.pop(tenant, None)
+        if state is not None:
+            pool = self._pools[state.pool]
+            pool.tenant_bits &= ~(1 << tenant)
+            for group in pool.groups:
+                group.discard(tenant)
+                group.deletion_bits |= 1 << tenant
+                self._changed_groups.add(group.number)
 
     def report(self, report: Report, level: int = 1) -> None:
         """Apply a group's usage report by the rules of ``level``. Reports may be late, duplicated or lost."""
+        group = self._groups.get(report.group)
+        if group is None:
+            return
+        self._changed_groups.add(group.number)
+        empty = self._pools[group.pool].empty
         for usage in report.uses:
-            share = self._shares.get(usage.tenant, {}).get(report.group)
+            share = self._share(usage.tenant, group.number)
             if share is None:
-                self._track_deletion(report.group, usage)
+                self._track_deletion(group, usage)
             elif usage.version <= share.version:
-                confirms = share.confirmed_version < usage.version == share.version
-                is_hardened = level >= HARDENED_LEVEL
-                is_usage_unchanged = is_hardened and _is_same_usage(share, usage)
-                self._record_usage(share, report.group, usage)
-                redistribute = confirms and (
-                    report.group in self.drained_groups
-                    or self._is_below_ideal_share(usage.tenant, self.groups_awaiting_slots)
+                if usage.version == share.version:
+                    group.discard(usage.tenant)
+                state = self._tenants[usage.tenant]
+                totals = _totals(state.quotas)
+                outcome = after_report(
+                    state.shares, group.position, usage.version, usage.used, usage.wanted, totals, empty, level
                 )
-                self._rebalance(
-                    usage.tenant,
-                    totals_changed=redistribute,
-                    use_floors=is_hardened,
-                    is_usage_unchanged=is_usage_unchanged,
-                )
+                self._store(usage.tenant, state, outcome)
 
-    def _track_deletion(self, group: int, usage: Usage) -> None:
+    def _track_deletion(self, group: _Group, usage: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
 
         A group that reports the tenant as live is notified again, because a delayed message may have recreated the
         tenant's row.
         """
-        if not self._is_deleted(group, usage.tenant):
+        if not self._is_deleted(group.number, usage.tenant):
             return
         if usage.version == DELETED_VERSION:
-            self._pending_deletions[group].pop(usage.tenant, None)
+            group.deletion_bits &= ~(1 << usage.tenant)
         else:
-            self._pending_deletions[group][usage.tenant] = None
+            group.deletion_bits |= 1 << usage.tenant
 
     def _is_deleted(self, group: int, tenant: int) -> bool:
-        return group in self._pending_deletions and tenant not in self._quotas and 0 < tenant < self._next_tenant_number
+        return group in self._groups and tenant not in self._tenants and 0 < tenant < self._next_tenant_number
 
-    def _record_usage(self, share: Share, group: int, usage: Usage) -> None:
-        """Store a group's usage and rejected demand. If it has the latest share, free its excess reservation."""
-        share.used, share.unmet_demand = list(usage.used), list(usage.wanted)
-        if usage.version < share.version:
-            return
-        share.confirmed_version = share.version
-        self._unconfirmed_tenants[group].pop(usage.tenant, None)
-        # Since this report, the group has used at most the greater of its reported usage and its target. An older
-        # report of the same version cannot raise a reservation that a newer report has lowered.
-        share.reserved = [
-            min(reserved, max(target, used))
-            for reserved, target, used in zip(share.reserved, share.target, share.used, strict=True)
-        ]
+    def take_changed_groups(self) -> set[int]:
+        """Return the groups whose unconfirmed shares may have changed since the last call. This is not replicated."""
+        groups, self._changed_groups = self._changed_groups, set()
+        return groups
 
     def unconfirmed_shares(self, group: int) -> Iterator[QuotaShare]:
-        """Yield the quota shares that the group has not confirmed yet."""
-        for tenant in self._unconfirmed_tenants.get(group, ()):
+        """Yield the quota shares that the group has not confirmed yet, in the order in which they should be sent."""
+        if group not in self._groups:
+            return
+        for tenant in self._groups[group].unconfirmed_tenants():
             yield self.quota_share(tenant, group)
-        for tenant in self._pending_deletions.get(group, ()):
+        for tenant in _set_bits(self._groups[group].deletion_bits):
             yield QuotaShare(tenant, DELETED_VERSION, *ZERO_AMOUNTS, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
 
     def quota_share(self, tenant: int, group: int) -> QuotaShare:
-        share, quotas = self._shares[tenant][group], self._quotas[tenant]
+        """Return the tenant's latest share in a group. Raise ``KeyError`` if the group is not in the tenant's pool."""
+        share = self._share(tenant, group)
+        if share is None:
+            raise KeyError((tenant, group))
+        quotas = self._tenants[tenant].quotas
         held, waiters, sessions = share.target
         return QuotaShare(
             tenant=tenant,
@@ -231,72 +295,56 @@ class QuotaShares:
 
     def would_change(self, group: int, usage: Usage) -> bool:
         """Return whether reporting this usage would change the state."""
-        share = self._shares.get(usage.tenant, {}).get(group)
+        share = self._share(usage.tenant, group)
         if share is None:
-            return self._is_deleted(group, usage.tenant) and (usage.version == DELETED_VERSION) == (
-                usage.tenant in self._pending_deletions[group]
+            return self._is_deleted(group, usage.tenant) and (usage.version == DELETED_VERSION) == bool(
+                self._groups[group].deletion_bits >> usage.tenant & 1
             )
         if usage.version > share.version:
             return False
-        return not _is_same_usage(share, usage) or share.confirmed_version < usage.version == share.version
+        is_same_usage = (share.used, share.unmet_demand) == (usage.used, usage.wanted)
+        return not is_same_usage or share.confirmed_version < usage.version == share.version
 
     # Groups that gain and lose slots.
 
     def add_groups(self, pools: Mapping[int, int]) -> None:
         """Take note of new groups, given the pool of each group. :meth:`set_empty_groups` creates their shares."""
-        for group in sorted(pools.keys() - self._group_pools.keys()):
-            self.groups = (*self.groups, group)
-            self._group_pools[group] = pools[group]
-            self._unconfirmed_tenants[group], self._pending_deletions[group] = {}, {}
+        for number in sorted(pools.keys() - self._groups.keys()):
+            pool = self._pools.setdefault(pools[number], _Pool())
+            group = self._groups[number] = _Group(number, pools[number], len(pool.groups))
+            pool.groups.append(group)
 
     def set_empty_groups(self, filling: set[int], drained: set[int]) -> None:
-        """Take note of the groups without slots, which may include new ones.
+        """Take note of the groups without slots. Unknown ones are added to the default pool.
 
         A group whose role has changed gets a new version of each share. Its confirmation starts the redistribution, so
         that work is spread over many log entries.
         """
         changed = (filling - self.groups_awaiting_slots) | (drained - self.drained_groups)
-        self.groups_awaiting_slots, self.drained_groups = filling, drained
         self.add_groups(dict.fromkeys(changed, DEFAULT_POOL))
-        for group in sorted(changed):
-            for tenant, shares in self._shares.items():
-                if self._tenant_pools[tenant] != self._group_pools[group]:
-                    continue
-                if group in shares:
-                    shares[group].version += 1
-                else:
-                    shares[group] = Share(ZERO_AMOUNTS)
-                if group in drained:
-                    shares[group].target[:_SESSIONS] = ZERO_AMOUNTS[:_SESSIONS]
-                self._unconfirmed_tenants[group][tenant] = None
+        self.restore_empty_groups(filling, drained)
+        for number in sorted(changed):
+            group = self._groups[number]
+            pool = self._pools[group.pool]
+            pool.role_changes.append((group.position, number in drained))
+            group.recent, group.backlog_bits = {}, pool.tenant_bits
+        self._changed_groups |= changed
+
+    def restore_empty_groups(self, filling: set[int], drained: set[int]) -> None:
+        """Take note of the groups without slots, for which the shares already account."""
+        self.groups_awaiting_slots, self.drained_groups = filling, drained
+        for pool in self._pools.values():
+            pool.empty = EmptyGroups(
+                frozenset(group.position for group in pool.groups if group.number in filling),
+                frozenset(group.position for group in pool.groups if group.number in drained),
+            )
 
     def has_initial_shares(self, group: int) -> bool:
-        """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due.
+        """Return whether a group that awaits its first slot has confirmed the shares that it got for that role.
 
-        Of the shares that other groups have yet to confirm, only the oldest are examined.
+        Later versions and later tenants do not count, so no tenant can make the group wait for more than one message.
         """
-        pending = {
-            tenant for tenants in self._unconfirmed_tenants.values() for tenant in islice(tenants, _EXAMINED_MAX)
-        }
-        return not self._unconfirmed_tenants[group] and not any(
-            self._is_below_ideal_share(tenant, [group]) for tenant in pending
-        )
-
-    def _is_below_ideal_share(self, tenant: int, groups: Collection[int]) -> bool:
-        """Return whether one of these groups has less than three quarters of its ideal share of a resource."""
-        shares = self._shares[tenant]
-        groups = shares.keys() & groups
-        for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
-            eligible = self._eligible_shares(shares, resource)
-            running_low = [_is_running_low(share, resource) for share in eligible]
-            ideal = dict(zip(eligible, _ideal_split(eligible, resource, total, running_low), strict=True))
-            if any(4 * shares[group].target[resource] < 3 * ideal[shares[group]] for group in groups):
-                return True
-        return False
-
-    def _eligible_shares(self, shares: Mapping[int, Share], resource: int) -> list[Share]:
-        """Return the shares of the groups that can use a resource."""
-        return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained_groups]
+        return not self._groups[group].backlog_bits
 
     def transfer_moved_quota(self, move: int, source: int, target: int, held: Mapping[int, int]) -> None:
         """Move the shares of marks and keys that have moved. The two groups have already shifted theirs.
@@ -304,77 +352,35 @@ class QuotaShares:
         Both get new versions: a delayed ALLOT may have undone the target's shift, and the source ignores all versions
         below :func:`version_after_move`.
         """
-        for tenant in sorted(held.keys() & self._shares.keys()):
-            from_share, to_share = self._shares[tenant][source], self._shares[tenant][target]
-            amount = min(held[tenant], from_share.reserved[_HELD])
-            for from_amounts, to_amounts in (
-                (from_share.target, to_share.target),
-                (from_share.reserved, to_share.reserved),
-            ):
-                from_amounts[_HELD] = max(from_amounts[_HELD] - amount, 0)
-                to_amounts[_HELD] += amount
-            for group, share in ((source, from_share), (target, to_share)):
-                share.version = max(share.version + 1, version_after_move(move))
-                self._unconfirmed_tenants[group][tenant] = None
-
-    # Rebalancing.
-
-    def _rebalance(
-        self,
-        tenant: int,
-        *,
-        limits_changed: bool = False,
-        totals_changed: bool = False,
-        use_floors: bool = False,
-        is_usage_unchanged: bool = False,
-    ) -> None:
-        """Move a tenant's shares to the groups that need them.
-
-        ``limits_changed`` means that a per-request limit has changed, so every group needs a new version.
-        ``totals_changed`` means that a total or the groups that share it have changed. ``use_floors`` applies
-        :func:`_with_floors`. ``is_usage_unchanged`` means that no usage has changed.
-        """
-        shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
-        old_targets = {group: list(share.target) for group, share in shares.items()}
-        for resource, total in enumerate(totals):
-            in_drained = sum(
-                shares[group].reserved[resource]
-                for group in self.drained_groups.intersection(shares)
-                if resource != _SESSIONS
-            )
-            _rebalance_resource(
-                self._eligible_shares(shares, resource),
-                resource,
-                total - in_drained,
-                totals_changed,
-                use_floors,
-                is_usage_unchanged,
-            )
-        for group, share in shares.items():
-            if limits_changed or share.target != old_targets[group]:
-                share.version += 1
-                self._unconfirmed_tenants[group][tenant] = None
+        groups = self._groups[source], self._groups[target]
+        for tenant in sorted(held):
+            from_share = self._share(tenant, source)
+            if from_share is None:
+                continue
+            state, amount = self._tenants[tenant], min(held[tenant], from_share.reserved[HELD])
+            shares = list(state.shares)
+            for group, shift in zip(groups, (_take_held, _add_held), strict=True):
+                share = shares[group.position]
+                shares[group.position] = share.successor(
+                    shift(share.target, amount), shift(share.reserved, amount), version_after_move(move)
+                )
+            self._store(tenant, state, Outcome(tuple(shares), tuple(group.position for group in groups)))
 
     # Snapshots.
 
     def export(self) -> list[ShareRow]:
-        deletions = sorted((tenant, group) for group, tenants in self._pending_deletions.items() for tenant in tenants)
-        rows = [
-            ShareRow(
-                tenant=tenant,
-                group=group,
-                version=share.version,
-                reported=share.confirmed_version,
-                target=_amounts(share.target),
-                reserved=_amounts(share.reserved),
-                used=_amounts(share.used),
-                wanted=_amounts(share.unmet_demand),
-            )
-            for tenant, shares in sorted(self._shares.items())
-            for group, share in sorted(shares.items())
-        ]
-        nothing = (ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS)
-        return rows + [ShareRow(tenant, group, DELETED_VERSION, 0, *nothing) for tenant, group in deletions]
+        return list(self.rows()[1])
+
+    def rows(self) -> tuple[int, Iterator[ShareRow]]:
+        """Return the number of snapshot rows, and the rows. They are built lazily, but show the state at this call."""
+        pools = {
+            number: ([group.number for group in pool.groups], pool.role_changes.copy())
+            for number, pool in self._pools.items()
+        }
+        deletions = {number: group.deletion_bits for number, group in self._groups.items() if group.deletion_bits}
+        count = sum(pool.tenant_bits.bit_count() * len(pool.groups) for pool in self._pools.values())
+        count += sum(bits.bit_count() for bits in deletions.values())
+        return count, _build_rows(self._tenants.copy(), pools, deletions)
 
     @classmethod
     def from_rows(
@@ -388,23 +394,82 @@ class QuotaShares:
         """Rebuild the shares from snapshot rows. Raise ``ValueError`` if the rows do not match the tenants and
         groups."""
         state = cls(groups, tenants, next_number, pools)
-        missing = {(tenant, group) for tenant, shares in state._shares.items() for group in shares}
-        for row in rows:
-            if row.version == DELETED_VERSION and state._is_deleted(row.group, row.tenant):
-                state._pending_deletions[row.group][row.tenant] = None
-                continue
-            if (row.tenant, row.group) not in missing:
-                raise ValueError(f"a share of tenant {row.tenant} in group {row.group} is invalid or appears twice")
-            missing.remove((row.tenant, row.group))
-            share = state._shares[row.tenant][row.group]
-            share.version, share.confirmed_version = row.version, row.reported
-            share.target, share.reserved = list(row.target), list(row.reserved)
-            share.used, share.unmet_demand = list(row.used), list(row.wanted)
-            if share.confirmed_version < share.version:
-                state._unconfirmed_tenants[row.group][row.tenant] = None
-        if missing:
-            raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(missing)[:3]}")
+        for _ in state.load(sorted(rows, key=attrgetter("tenant"))):
+            pass
         return state
+
+    def load(self, rows: Iterable[ShareRow]) -> Iterator[None]:
+        """Replace the first shares with snapshot rows, and yield after each tenant, whose rows must be adjacent."""
+        missing = {tenant for tenant, state in self._tenants.items() if state.shares}
+        known: dict[Shares, Shares] = {}
+        for tenant, of_tenant in groupby(rows, key=attrgetter("tenant")):
+            if tenant in missing:
+                missing.remove(tenant)
+                shares = self._load_shares(tenant, sorted(of_tenant, key=attrgetter("group")))
+                self._tenants[tenant] = self._tenants[tenant]._replace(shares=known.setdefault(shares, shares))
+            else:
+                for row in of_tenant:
+                    if row.version != DELETED_VERSION or not self._is_deleted(row.group, tenant):
+                        raise ValueError(f"a share of tenant {tenant} in group {row.group} is invalid or appears twice")
+                    self._groups[row.group].deletion_bits |= 1 << tenant
+            yield
+        if missing:
+            raise ValueError(f"the snapshot has no quota shares for tenant {min(missing)}")
+
+    def _load_shares(self, tenant: int, rows: list[ShareRow]) -> Shares:
+        groups = self._pools[self._tenants[tenant].pool].groups
+        if [row.group for row in rows] != [group.number for group in groups]:
+            raise ValueError(f"tenant {tenant} must have one quota share in each group of its pool, and no other")
+        for row, group in zip(rows, groups, strict=True):
+            if row.reported < row.version:
+                group.backlog_bits |= 1 << tenant
+        return tuple(
+            make_share(row.version, row.reported, row.target, row.reserved, row.used, row.wanted) for row in rows
+        )
+
+
+def _caught_up(tenant: _Tenant, role_changes: Sequence[tuple[int, bool]]) -> _Tenant:
+    """Return the tenant with a new version of its share in each group whose role has changed since it was stored."""
+    if tenant.seen_changes == len(role_changes):
+        return tenant
+    shares = list(tenant.shares)
+    for position, is_drained in role_changes[tenant.seen_changes :]:
+        if position == len(shares):
+            shares.append(EMPTY_SHARE)
+        else:
+            share = shares[position]
+            target = (0, 0, share.target[SESSIONS]) if is_drained else share.target
+            shares[position] = share.successor(target, share.reserved)
+    return _Tenant(tenant.pool, tenant.quotas, tuple(shares), len(role_changes))
+
+
+def _build_rows(
+    tenants: dict[int, _Tenant], pools: dict[int, tuple[list[int], list[tuple[int, bool]]]], deletions: dict[int, int]
+) -> Iterator[ShareRow]:
+    for tenant in sorted(tenants):
+        groups, role_changes = pools[tenants[tenant].pool]
+        for group, share in zip(groups, _caught_up(tenants[tenant], role_changes).shares, strict=True):
+            yield ShareRow(tenant, group, *msgspec.structs.astuple(share))
+    for tenant, group in merge(*(zip(_set_bits(bits), repeat(group)) for group, bits in deletions.items())):
+        yield ShareRow(tenant, group, DELETED_VERSION, 0, ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS, ZERO_AMOUNTS)
+
+
+def _set_bits(bits: int) -> Iterator[int]:
+    """Yield the positions of the bits that are set, in ascending order."""
+    while bits:
+        lowest = bits & -bits
+        yield lowest.bit_length() - 1
+        bits ^= lowest
+
+
+def _take_held(amounts: Amounts, amount: int) -> Amounts:
+    held, waiters, sessions = amounts
+    return (max(held - amount, 0), waiters, sessions)
+
+
+def _add_held(amounts: Amounts, amount: int) -> Amounts:
+    held, waiters, sessions = amounts
+    return (held + amount, waiters, sessions)
 
 
 def version_after_move(move: int) -> int:
@@ -414,125 +479,6 @@ def version_after_move(move: int) -> int:
     quota of its exported rows. The meta group in turn ignores its reports, and does not take that quota for unused.
     """
     return min(move, DELETED_VERSION // _VERSIONS_PER_MOVE - 1) * _VERSIONS_PER_MOVE
-
-
-def _is_same_usage(share: Share, usage: Usage) -> bool:
-    return tuple(share.used) == usage.used and tuple(share.unmet_demand) == usage.wanted
-
-
-def _rebalance_resource(
-    shares: list[Share], resource: int, total: int, totals_changed: bool, use_floors: bool, is_usage_unchanged: bool
-) -> None:
-    """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
-    has reserved."""
-    free = total - sum(share.reserved[resource] for share in shares)
-    if free < 0:
-        # The total was lowered. Groups keep what they hold, so no group gets more until the reservations fit again.
-        for share in shares:
-            share.target[resource] = 0
-        return
-    running_low = [_is_running_low(share, resource) for share in shares]
-    if not (totals_changed or any(running_low)):
-        return
-    ideal = _ideal_split(shares, resource, total, running_low)
-    if use_floors:
-        ideal = _with_floors(ideal, [share.used[resource] + share.unmet_demand[resource] for share in shares], total)
-    to_raise = [
-        totals_changed or (wants_more and _is_worth_raising(share, resource, ideal_amount))
-        for share, ideal_amount, wants_more in zip(shares, ideal, running_low, strict=True)
-    ]
-    shortfall = sum(
-        max(ideal_amount - share.reserved[resource], 0)
-        for share, ideal_amount, wants_more in zip(shares, ideal, to_raise, strict=True)
-        if wants_more
-    )
-    # A group may be short only because its share was lowered. If that alone could lower another share, two groups
-    # would take the spare quota from each other for ever.
-    may_lower = totals_changed or not is_usage_unchanged or any(share.unmet_demand[resource] for share in shares)
-    for share, ideal_amount, wants_more in zip(shares, ideal, to_raise, strict=True):
-        target, reserved = share.target[resource], share.reserved[resource]
-        if share.confirmed_version < share.version and not totals_changed:
-            # Wait for the group to confirm its last change. Otherwise its reports might never match the latest version.
-            continue
-        if ideal_amount < target and shortfall > free and may_lower:
-            share.target[resource] = ideal_amount
-        elif ideal_amount > target and wants_more:
-            extra = max(min(ideal_amount - reserved, free), 0)
-            free -= extra
-            share.reserved[resource] = reserved + extra
-            share.target[resource] = max(target, min(ideal_amount, reserved + extra))
-
-
-def _is_running_low(share: Share, resource: int) -> bool:
-    """Return whether the group recently rejected requests or has nearly used up its share."""
-    return share.unmet_demand[resource] > 0 or is_nearly_used(share.used[resource], share.target[resource])
-
-
-def is_nearly_used(used: int, target: int) -> bool:
-    """Return whether more than three quarters of ``target`` is used."""
-    return 4 * used > 3 * target
-
-
-def _is_worth_raising(share: Share, resource: int, ideal_amount: int) -> bool:
-    """Return whether a share is worth raising. Small increases are skipped unless requests were rejected, because each
-    move of quota costs an entry in three Raft logs."""
-    target = share.target[resource]
-    return ideal_amount > target and (share.unmet_demand[resource] > 0 or ideal_amount - target > target // 8)
-
-
-def _ideal_split(shares: list[Share], resource: int, total: int, running_low: list[bool]) -> list[int]:
-    """Split the total by demand. Half of the surplus goes to the groups that are running out of quota, because their
-    demand may keep growing."""
-    used = [share.used[resource] for share in shares]
-    demands = [share.used[resource] + share.unmet_demand[resource] for share in shares]
-    spare = total - sum(demands)
-    if spare < 0:
-        allotted = max_min_fair(total, used)
-        rest = max_min_fair(total - sum(allotted), [share.unmet_demand[resource] for share in shares])
-        return [one + other for one, other in zip(allotted, rest, strict=True)]
-    growing = [index for index in range(len(shares)) if running_low[index]] or list(range(len(shares)))
-    even_part = spare // 2
-    split = [amount + extra for amount, extra in zip(demands, even_split(even_part, len(shares)), strict=True)]
-    for index, extra in zip(growing, even_split(spare - even_part, len(growing)), strict=True):
-        split[index] += extra
-    return split
-
-
-def _with_floors(split: list[int], demands: list[int], total: int) -> list[int]:
-    """Move spare quota back to the groups that ``split`` leaves with less than an even share.
-
-    The rate limit spreads a large set of acquires over several seconds, one group after another. The groups that are
-    served first must not take the quota that the later ones are about to need. A group that needs more than an even
-    share does keep room to grow, in proportion to its excess.
-    """
-    even = even_split(total, len(split))
-    shortfall = [max(min(fair, FLOOR_MAX) - amount, 0) for amount, fair in zip(split, even, strict=True)]
-    minimums = [
-        fair if demand <= fair else demand + 2 * (demand - fair) + fair // 8
-        for demand, fair in zip(demands, even, strict=True)
-    ]
-    cuts = max_min_fair(
-        sum(shortfall), [max(amount - minimum, 0) for amount, minimum in zip(split, minimums, strict=True)]
-    )
-    allotted = max_min_fair(sum(cuts), shortfall)
-    return [amount - cut + extra for amount, cut, extra in zip(split, cuts, allotted, strict=True)]
-
-
-def even_split(total: int, parts: int) -> list[int]:
-    """Split ``total`` as evenly as possible. Any remainder is spread over the first parts."""
-    share, rest = divmod(total, parts) if parts else (0, 0)
-    return [share + (index < rest) for index in range(parts)]
-
-
-def max_min_fair(total: int, demands: Sequence[int]) -> list[int]:
-    """Split ``total`` with max-min fairness. No part gets more than it requests, and a part gets less than another only
-    if it requests less."""
-    allotted = [0] * len(demands)
-    order = sorted(range(len(demands)), key=lambda index: (demands[index], index))
-    for position, index in enumerate(order):
-        allotted[index] = min(demands[index], total // (len(order) - position))
-        total -= allotted[index]
-    return allotted
 
 
 def first_shares(tenant: int, quotas: Quotas, groups: Iterable[int]) -> dict[int, QuotaShare]:
@@ -548,8 +494,3 @@ def _totals(quotas: Quotas) -> Amounts:
 def _per_request_limits(quotas: Quotas) -> Amounts:
     """Return the limits that are the same in every group."""
     return (quotas.waiters_per_lock, quotas.ttl_ms, quotas.metadata_bytes)
-
-
-def _amounts(values: Sequence[int]) -> Amounts:
-    held, waiters, sessions = values
-    return (held, waiters, sessions)

@@ -200,6 +200,7 @@ class Tenancy:
         self._extra_key_count = 0
         """The total number of API keys, not counting each tenant's first key."""
         self._has_changed = False
+        self._changed_tenants: set[int] = set()
         self._tenant_by_id: dict[str, int] = {}
         self._tenant_by_key: dict[str, int] = {}
         self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
@@ -233,6 +234,11 @@ class Tenancy:
 
     def ids(self) -> dict[int, str]:
         return {tenant_number: tenant_id for tenant_id, tenant_number in self._tenant_by_id.items()}
+
+    def take_changed_tenants(self) -> set[int]:
+        """Return the tenants that were added, changed or deleted since the last call. This is not replicated."""
+        tenants, self._changed_tenants = self._changed_tenants, set()
+        return tenants
 
     # Applying changes.
 
@@ -571,6 +577,7 @@ class Tenancy:
         if before is not None:
             self._remove(before)
         self._has_changed = True
+        self._changed_tenants.add(tenant.number)
         self.tenants[tenant.number] = tenant
         self._tenant_by_id[tenant.id] = tenant.number
         self._extra_key_count += max(len(tenant.keys) - 1, 0)
@@ -579,6 +586,7 @@ class Tenancy:
 
     def _remove(self, tenant: Tenant) -> None:
         self._has_changed = True
+        self._changed_tenants.add(tenant.number)
         del self.tenants[tenant.number], self._tenant_by_id[tenant.id]
         self._extra_key_count -= max(len(tenant.keys) - 1, 0)
         for key in tenant.keys:
@@ -632,36 +640,33 @@ class Tenancy:
 
     @classmethod
     def from_rows(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
-        """Rebuild the state from the individually encoded results of :meth:`rows`. Raise ``ValueError`` if they are
-        malformed."""
-        tenants: list[_TenantRow] = []
-        records: list[_AuditRow] = []
-        responses: list[_AnswerRow] = []
-        expiries = KeyExpiries()
-        head: _NextRow | None = None
-        for chunk in rows:
-            row = _decode_row(chunk)
-            if isinstance(row, _NextRow):
-                head = row
-            elif isinstance(row, _TenantRow):
-                tenants.append(row)
-            elif isinstance(row, _AuditRow):
-                records.append(row)
-            elif isinstance(row, _ExpiryRow):
-                expiries[row.key] = row.expiry
-            else:
-                responses.append(row)
-        if head is None:
+        """Rebuild the state from the individually encoded :meth:`rows`. :meth:`load_row` can add all but the first.
+        Both raise ``ValueError`` if a row is malformed."""
+        first, *others = rows
+        head = _decode_row(first)
+        if not isinstance(head, _NextRow):
             raise ValueError("the row with the tenant and audit counters is missing")
-        tenancy = cls([row.tenant for row in tenants], level, python)
-        if not expiries.keys() <= tenancy._tenant_by_key.keys():
-            raise ValueError("an expiry belongs to no API key")
-        tenancy.next_number, tenancy.expiries = head.next_number, expiries
-        entries = [AuditEntry(row.record, row.number or row.record.seq) for row in records]
-        tenancy.audit = Audit(level, head.audit_seq, entries, {row.tenant.number: row.counted for row in tenants})
-        for saved in responses:
-            tenancy._store_response(saved.id, saved.actor, saved.answer)
+        tenancy = cls([], level, python)
+        tenancy.next_number, tenancy.audit.seq = head.next_number, head.audit_seq
+        for row in others:
+            tenancy.load_row(row)
         return tenancy
+
+    def load_row(self, chunk: bytes) -> None:
+        row = _decode_row(chunk)
+        if isinstance(row, _TenantRow):
+            self._put(row.tenant)
+            self.audit.tenant_seqs[row.tenant.number] = row.counted
+        elif isinstance(row, _AuditRow):
+            self.audit.store(AuditEntry(row.record, row.number or row.record.seq))
+        elif isinstance(row, _AnswerRow):
+            self._store_response(row.id, row.actor, row.answer)
+        elif isinstance(row, _NextRow):
+            raise ValueError("the row with the tenant and audit counters appears twice")
+        elif row.key in self._tenant_by_key:
+            self.expiries[row.key] = row.expiry
+        else:
+            raise ValueError("an expiry belongs to no API key")
 
 
 def stored_tenant(tenant: Tenant) -> tuple[object, ...]:

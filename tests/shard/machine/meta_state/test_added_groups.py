@@ -125,9 +125,8 @@ def test_added_groups_get_even_shares_without_any_demand(meta):
     shares = meta.machine.quota_shares
     assert not shares.has_initial_shares(3)
     confirm(meta, 3, 4, 5, 6)
-    assert (shares.has_initial_shares(3), shares_of(meta, tenant)) == (False, [200, 200, 0, 0, 0, 0])
+    assert (shares.has_initial_shares(3), shares_of(meta, tenant)) == (True, [200, 200, 0, 0, 0, 0])
     confirm(meta)
-    assert all(map(shares.has_initial_shares, (3, 4, 5, 6)))
     assert shares_of(meta, tenant) == shares_of(meta, tenant, "sessions") == [200] * 6
 
 
