@@ -126,7 +126,7 @@ class Restore:
         default, *added = (replace(pool, table=self._newer_table(pool.table)) for pool in meta.pools)
         record = replace(formation.meta(), version=meta.version + 1, table=default.table, added_pools=tuple(added))
         taken_ms = min(part.taken_ms for part in backup.parts.values())
-        meta.reset_cluster(record, shares, taken_ms)
+        meta.reset_cluster(record, shares, taken_ms, self._restore_guards(meta.clock_ms))
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
             AuditRecord(

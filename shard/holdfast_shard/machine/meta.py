@@ -63,7 +63,7 @@ from .meta_state.quota_shares import PoolMembership, QuotaShares, ShareRow, deco
 from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_valid_move, may_begin, table_after
 from .meta_state.tenancy import Tenancy, stored_tenant
 from .meta_state.text_rules import TextRules
-from .records import MetaHead
+from .records import NEVER_RESTORED, MetaHead, Restored
 from .snapshots.format import check_level, check_version
 
 SNAPSHOT_VERSION: Final = 4
@@ -170,7 +170,7 @@ class MetaMachine(BaseMachine):
 
     @property
     def has_running_timers(self) -> bool:
-        return self.clock_ms < self._key_usage.rates_until_ms
+        return self.clock_ms < max(self._key_usage.rates_until_ms, self._layout.restore_guards.closed_until)
 
     def _apply_batch(self, stamped: Stamped) -> Answers:
         batch = stamped.batch
@@ -276,7 +276,7 @@ class MetaMachine(BaseMachine):
             arrangement = decode_arrangement(encoded)
         except DECODE_ERRORS:
             return Status.INVALID
-        status = self._layout.arrange(arrangement, self.version + 1, self.level, self.stamp)
+        status = self._layout.arrange(arrangement, self.version + 1, self.level, self.stamp, self.clock_ms)
         if self.layout.version > self.version:
             self._on_layout_changed()
         return status
@@ -444,12 +444,14 @@ class MetaMachine(BaseMachine):
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
         self._key_usage, self._layout = key_use, layout
 
-    def reset_cluster(self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0) -> None:
+    def reset_cluster(
+        self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0, guards: Restored = NEVER_RESTORED
+    ) -> None:
         """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
         log: a restore uses it to prepare the first snapshot of a new cluster from a backup of ``backed_up_ms``."""
         self._record = replace(record, tenants=())
         self._layout = self._layout.for_restored_cluster(record)
-        self._layout.backed_up_ms = backed_up_ms
+        self._layout.backed_up_ms, self._layout.restore_guards = backed_up_ms, guards
         self.quota_shares = QuotaShares.from_rows(
             *_quota_share_inputs(record, self.tenancy), shares, _membership(record, self.tenancy)
         )

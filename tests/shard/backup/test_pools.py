@@ -11,13 +11,14 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import NO_TABLE
 from holdfast.protocol.names import slot_of
 from holdfast_shard.backup import download
-from holdfast_shard.backup.file import BackupWriter, Part
-from holdfast_shard.machine import Genesis, LockMachine
+from holdfast_shard.backup.file import Backup, BackupWriter, Part
+from holdfast_shard.backup.restore import Restore
+from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
 from holdfast_shard.machine.meta_state.layout import Added, Arrangement
 from holdfast_shard.machine.move_records import ExportSlots
 from holdfast_shard.node.cluster.origins import first_state
 from tests.shard.backup.history import TAKEN_MS, History
-from tests.shard.backup.test_moves import Restored, rescue
+from tests.shard.backup.test_moves import NOW_MS, Restored, rescue
 from tests.shard.machine.driver import Cluster, Op, frame, section
 from tests.shard.machine.meta_driver import create
 
@@ -135,3 +136,25 @@ def test_pool_that_was_being_founded_is_finished_after_the_restore(tmp_path):
     assert (restored.summary.slots_missing, restored.meta.pools[1].table) == (0, NO_TABLE)
     assert restored.groups[3].machine.counts()["slots"] == SLOTS // 2
     assert list(restored.meta.layout.missing_groups()) == [4]
+
+
+def test_pool_that_is_added_after_a_restore_is_closed_and_has_the_floors(tmp_path):
+    """The old cluster may have had this pool and its tenant after the backup, with holders that are still at work."""
+    history = History()
+    addresses = [each.address for each in history.formation.nodes]
+    with Backup(history.back_up(tmp_path / "file")) as backup:
+        restore = Restore(backup, addresses, replicas=3, closed_ms=5000, rerun_windows=False, now_ms=NOW_MS)
+        meta = MetaMachine(restore.formation.meta())
+        meta.restore(restore.chunks(0))
+    history.groups[0] = Cluster(meta)
+    history.groups[0].pass_time(2000)
+    assert meta.has_running_timers
+    add_east(history)
+    group, name = history.groups[3], name_in(0)
+    client = group.client(EASTERN)
+    group.pass_time(2999)
+    assert client.acquire(name).status == Status.MOVED
+    group.pass_time(1)
+    assert client.acquire(name).token > restore.token_floor
+    assert client.mark(name, GATE, restore.token_floor - 1).status != Status.OK
+    assert client.mark(name, WINDOW, NOW_MS, 60_000).status == Status.BUSY
