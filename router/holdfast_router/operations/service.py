@@ -142,6 +142,10 @@ class Operations:
         self._bulkheads = Bulkheads(groups, lambda tenant: pool_of(tenant).table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
+
+        def groups_of(tenant: int) -> Sequence[int]:
+            return pool_of(tenant).groups
+
         self.conversions = Conversions()
         self._locks = LockOperations(
             tenant_core=self._core_of,
@@ -150,11 +154,12 @@ class Operations:
             secrets=secrets,
             leaders=self._leaders,
             formed_groups=formed_groups,
+            groups_of=groups_of,
             conversions=self.conversions,
             has_alternative=has_alternative,
         )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
-        self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
+        self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups, groups_of)
         self.keys = KeyOperations(
             tenant_core=self._key_core,
             admit_and_run=self._admit_and_run,
