@@ -15,13 +15,14 @@ from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, HOLDS_PAGE_MAX
 
 from .client import ClientCore
 from .grant import LOST, Grant, LockLease
-from .lease import END, SESSION_RENEWAL_MS_MAX, GroupClient, valid_until
+from .lease import END, MOVED_RETRY_MS, SESSION_RENEWAL_MS_MAX, GroupClient, valid_until
 from .lock import Hold
 from .refusals import refusal, share_pause_ms
 from .runtime import RETRY_MS_MAX, Waiter, complete, fail
 
 OPEN: Final = int(Kind.OPEN)
 _OK = int(Status.OK)
+_MOVED = int(Status.MOVED)
 _UNREGISTERED = int(Status.UNREGISTERED)
 LOST_REMEMBERED_MAX: Final = 1000
 """The length at which a group may truncate its list of the locks that a lease has lost."""
@@ -247,6 +248,9 @@ class SessionPart(LockLease):
     def _on_open_response(self, status: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> None:
         if status == _UNREGISTERED:
             self._open()
+            return
+        if status == _MOVED and self._deferred_acquires:  # The group has yet to learn of this tenant.
+            self.group.runtime.after(MOVED_RETRY_MS, self._open_again)
             return
         if status != _OK:
             self._on_open_refused(status, detail)

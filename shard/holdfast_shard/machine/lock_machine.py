@@ -45,7 +45,7 @@ from .handlers.expiry import Expiry
 from .handlers.inspection import Inspection
 from .handlers.moves import Moves
 from .handlers.responses import DEFAULT_OPTIONS, refused
-from .meta_state.quota_shares import Amounts, Usage
+from .meta_state.quota_shares import ZERO_AMOUNTS, Amounts, Usage
 from .move_records import MoveStatus
 from .records import NEVER_RESTORED, Genesis
 from .snapshots import reader
@@ -62,6 +62,9 @@ from .table.work import UNLIMITED
 NOTIFIED_PER_ENTRY_MAX: Final = 1000
 """The maximum number of locks that one log entry reports to the observer as changed because their session was
 revoked."""
+_READS_OF_SLOT: Final = (Kind.GET, Kind.CHECK, Kind.WAITERS)
+_READS_OF_GROUP: Final = (Kind.LIST, Kind.CONTENDED, Kind.SESSIONS, Kind.HISTORY)
+"""The reads that need no particular slot. The history of a name stays behind when its slot moves."""
 
 
 class LockMachine(BaseMachine):
@@ -83,7 +86,7 @@ class LockMachine(BaseMachine):
         self._lock_table.owned_slots = bytes(owned)
         self._lock_table.restore_guards = genesis.restore_guards
         for quota_share in genesis.quota_shares:
-            self._lock_table.tenant(quota_share.tenant).set_quota_share(quota_share)
+            self._lock_table.set_quota_share(quota_share)
 
     def _set_table(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
@@ -105,6 +108,7 @@ class LockMachine(BaseMachine):
         work = lock_table.work_budget
         work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED_LEVEL else UNLIMITED)
         if lock_table.timers.earliest_deadline <= clock_ms:
+            lock_table.changed_tenants.update(lock_table.timers.tenants_with_due(clock_ms))
             expired = lock_table.timers.take_due_fairly(clock_ms, work.steps_max)
             work.steps_left -= len(expired)
             self._expiry.expire(expired)
@@ -168,6 +172,7 @@ class LockMachine(BaseMachine):
             return uniform_answers(count, Status.INVALID)
         if stamped.tenant == 0:
             return self._apply_system_batch(batch, memoryview(stamped.slots).cast("H"))
+        self._lock_table.changed_tenants.add(stamped.tenant)
         if batch.client == 0:
             return self._register(stamped.tenant, batch)
         if REGISTRATION_INDEX in batch.options and self.level >= DISTRIBUTED_LEVEL:
@@ -182,8 +187,10 @@ class LockMachine(BaseMachine):
     def _register(self, tenant: int, batch: OperationBatch) -> Answers:
         """Handle a batch without a client number, which may contain only a REGISTER.
 
-        A duplicate REGISTER creates an idle client that later expires.
+        A duplicate REGISTER creates an idle client that later expires. Every SDK retries a rejected one.
         """
+        if not self._lock_table.serves(tenant):
+            return uniform_answers(len(batch.kinds), Status.MOVED)
         if batch.kinds == bytes([Kind.REGISTER]):
             row = self._lock_table.tenant(tenant)
             if not row.is_deleted:
@@ -198,6 +205,7 @@ class LockMachine(BaseMachine):
 
         A late copy must not create a forgotten client again, because its operations would be applied twice. A
         registration must therefore be newer than those of all forgotten clients. That holds whatever the clocks show.
+        For the same reason, a tenant that is not served yet gets a client too, which remembers its rejections.
         """
         nonce, chosen_ms = registration.request, registration.limit
         if not CHOSEN_CLIENT_MIN <= client_number <= TOKEN_MAX or len(nonce) != NONCE_BYTES:
@@ -220,6 +228,7 @@ class LockMachine(BaseMachine):
             quota_share = batch.options.get(position, DEFAULT_OPTIONS).quota_share
             if kind == Kind.ALLOT and quota_share is not None and quota_share.tenant > 0:
                 self._lock_table.set_quota_share(quota_share)
+                self._lock_table.report_promptly(quota_share.tenant)
                 statuses.append(Status.OK)
             elif kind == Kind.RECALL and self.level >= DELEGATING_LEVEL:
                 self._recall(tenants_of(batch)[position], slots[position], batch.names[position])
@@ -256,6 +265,11 @@ class LockMachine(BaseMachine):
     def owns(self, slot: int) -> bool:
         return slot < SLOTS and self._lock_table.owned_slots[slot] != 0
 
+    def serves(self, tenant_number: int) -> bool:
+        """Return whether the slots that the group owns are this tenant's. If not, the tenant belongs to another pool,
+        or its first quota share has yet to arrive."""
+        return self._lock_table.serves(tenant_number)
+
     def move_status(self, clock_ms: int = 0) -> MoveStatus:
         """Return the progress of moves. A leader passes the group clock's present reading, which is later than that of
         the last entry."""
@@ -273,25 +287,40 @@ class LockMachine(BaseMachine):
         self.tenants_to_report.clear()
         return tenants
 
+    def take_changed_tenants(self) -> set[int]:
+        """Return the tenants whose usage, quota share or rejections may have changed since the last call, including
+        those that have been removed. Installing a snapshot does not count as a change."""
+        tenants, self._lock_table.changed_tenants = self._lock_table.changed_tenants, set()
+        return tenants
+
     def last_token_of(self, tenant_number: int) -> int:
-        return self._lock_table.tenants[tenant_number].last_token
+        return self._lock_table.tenant(tenant_number).last_token
 
     def skip_tokens(self, tenant_number: int, last_token: int) -> None:
         """Continue a tenant's tokens above ``last_token``. This bypasses the log, so only the test kit may call it."""
-        tenant = self._lock_table.tenants[tenant_number]
+        tenant = self._lock_table.tenant(tenant_number)
         tenant.last_token = max(tenant.last_token, last_token)
 
     def tenant_numbers(self) -> list[int]:
+        return [*self._lock_table.tenants, *self._lock_table.unused_tenants]
+
+    def used_tenant_numbers(self) -> list[int]:
+        """Return the tenants that have a row. All others have no usage and no totals."""
         return list(self._lock_table.tenants)
+
+    def has_tenant(self, tenant_number: int) -> bool:
+        return tenant_number in self._lock_table.tenants or tenant_number in self._lock_table.unused_tenants
 
     def usage_of(self, tenant_number: int) -> Amounts:
         """Return the tenant's held locks, waiters and sessions in this group."""
-        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
-        return (tenant.held, tenant.waiters, tenant.sessions)
+        tenant = self._lock_table.tenants.get(tenant_number)
+        return ZERO_AMOUNTS if tenant is None else (tenant.held, tenant.waiters, tenant.sessions)
 
     def take_usage(self, tenant_number: int) -> Usage:
         """Return the tenant's usage and the number of quota rejections since the last call."""
-        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
+        tenant = self._lock_table.tenants.get(tenant_number)
+        if tenant is None:
+            return Usage(tenant_number, self._lock_table.quota_share(tenant_number).version, ZERO_AMOUNTS, ZERO_AMOUNTS)
         held, waiters, sessions = tenant.refusal_counts
         tenant.refusal_counts = [0, 0, 0]
         return Usage(tenant_number, tenant.version, self.usage_of(tenant_number), (held, waiters, sessions))
@@ -315,8 +344,8 @@ class LockMachine(BaseMachine):
 
     def share_of(self, tenant_number: int) -> Amounts:
         """Return the tenant's quota share of held locks, waiters and sessions in this group."""
-        tenant = self._lock_table.tenants.get(tenant_number) or Tenant(tenant_number)
-        return (tenant.held_max, tenant.waiters_max, tenant.sessions_max)
+        share = self._lock_table.quota_share(tenant_number)
+        return (share.held, share.waiters, share.sessions)
 
     # Watching.
 
@@ -368,8 +397,10 @@ class LockMachine(BaseMachine):
         if budget.is_exhausted:
             return refused(Status.AGAIN)
         kind = batch.kinds[index]
-        # HISTORY is not among these kinds, because the history of a name stays behind when its slot moves.
-        if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self.owns(slot):
+        if kind in _READS_OF_SLOT and not (self.owns(slot) and self.serves(tenant.number)):
+            return refused(Status.MOVED)
+        # A group without slots responds, so that lists do not wait until a new group has received all quota shares.
+        if kind in _READS_OF_GROUP and not self.serves(tenant.number) and 1 in self._lock_table.owned_slots:
             return refused(Status.MOVED)
         options: Options = batch.options.get(index, DEFAULT_OPTIONS)
         return self._inspection.read(

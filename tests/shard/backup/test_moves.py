@@ -204,7 +204,8 @@ def test_slot_that_moved_to_a_lost_group_comes_from_the_group_that_had_it_in_the
 
 def test_marks_of_a_group_that_an_older_meta_group_lacks_return_to_the_owner_in_its_table(tmp_path, history) -> None:
     (name,) = history.names(1, 1)
-    history.groups[3] = Cluster(LockMachine(Genesis(history.formation.cluster, 3, ())))
+    shares = history.formation.genesis(1).quota_shares
+    history.groups[3] = Cluster(LockMachine(Genesis(history.formation.cluster, 3, (), shares)))
     history.groups[1].client().mark(name, GATE, 7)
     history.move(1, 1, 3, name)
     history.groups[3].client().mark(name, GATE, 8)

@@ -122,7 +122,7 @@ class Reference(Book):
             self.stamp, self.stamped_ms = control.stamp, self.clock
 
     def owns(self, name: Name) -> bool:
-        return name[1] != "" and slot_of(*name) in self.moving.owned
+        return name[1] != "" and slot_of(*name) in self.moving.owned and not self.is_stranger(name[0])
 
     def _section(self, stamped: Stamped) -> list[Answer]:
         section = stamped.batch
@@ -131,6 +131,8 @@ class Reference(Book):
         if stamped.tenant == 0:
             return [self._system(asked) for asked in operations_of(section)]
         if section.client == 0:
+            if self.is_stranger(stamped.tenant):
+                return [ASK_AGAIN] * len(section.kinds)
             if section.kinds != bytes([Kind.REGISTER]):
                 return [(Status.UNREGISTERED, 0, 0, None)] * len(section.kinds)
             if self.quota_share(stamped.tenant).version == DELETED_VERSION:
@@ -204,7 +206,8 @@ class Reference(Book):
         if operation is None or self.level < since:
             return INVALID
         named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL)
-        if named and not self.owns((client.tenant, asked.name)):
+        needs_share = asked.kind in (Kind.OPEN, Kind.CLAIM)
+        if (named and not self.owns((client.tenant, asked.name))) or (needs_share and self.is_stranger(client.tenant)):
             if self.level >= 5:
                 client.answers[asked.seq] = ASK_AGAIN
             return ASK_AGAIN

@@ -11,7 +11,7 @@ from itertools import count
 from math import inf
 
 from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
-from holdfast.protocol.levels import TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
 from holdfast_shard.machine.handlers.expiry import FREED_PER_TURN
 from tests.shard.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
@@ -136,6 +136,21 @@ class Book:
     def quota_share(self, tenant: int) -> Allotted:
         return self.allotted.get(tenant, Allotted())
 
+    def is_stranger(self, tenant: int) -> bool:
+        return self.level >= 6 and tenant not in self.allotted
+
+    def _forget_stranger(self, tenant: int) -> None:
+        """Remove a tenant without a share or clients, unless it has marks or counters that the stamp does not cover."""
+        if (
+            self.is_stranger(tenant)
+            and not any(client.tenant == tenant for client in self.clients)
+            and not self.held(tenant)
+            and max(self.tokens.get(tenant, [0])) <= self.stamp << TOKENS_PER_SECOND_BITS
+            and max(self.client_numbers.get(tenant, [0])) <= self.stamp << CLIENTS_PER_SECOND_BITS
+        ):
+            for rows in (self.tokens, self.client_numbers, self.choosers, self.diaries):
+                rows.pop(tenant, None)
+
     def capacity(self, name: Name) -> int:
         """Return the semaphore's capacity, or 0 if no holder or waiter uses permits."""
         items: list[Hold | Waiter] = [*self.holders(name), *self.queue(name)]
@@ -178,6 +193,7 @@ class Book:
                 client.seen = clock
             else:
                 self.clients.remove(client)
+                self._forget_stranger(client.tenant)
         doomed: list[Lease] = []
         for tenant in [tenant for tenant, when in self.gone.items() if when + CLIENT_IDLE_MS <= clock]:
             if any(client.tenant == tenant for client in self.clients):

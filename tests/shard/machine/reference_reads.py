@@ -27,6 +27,8 @@ class Reads:
         name = (tenant, asked.name)
         if asked.kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self._book.owns(name):
             return (Status.MOVED, 0, 0, None)
+        if asked.kind not in (Kind.HOLDS, Kind.TICKETS) and self._book.is_stranger(tenant):
+            return (Status.MOVED, 0, 0, None)
         match asked.kind:
             case Kind.GET if self._book.unsettled(name):
                 return ASK_AGAIN

@@ -79,6 +79,7 @@ class Backlog:
         lock_table = self._lock_table
         kind, slot, name = task
         tenant.rows_processed += 1
+        lock_table.changed_tenants.add(tenant.number)
         if kind == GRANT_NEXT:
             lock = lock_table.find(tenant, slot, name)
             if lock is not None and lock.queue is not None:

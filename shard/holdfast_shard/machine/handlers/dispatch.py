@@ -81,6 +81,9 @@ KINDS_WITH_NAME: Final = frozenset(
     (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE)
 )
 """The operation kinds that act on a lock name. This group must own the slot of that name."""
+_KINDS_NEEDING_SHARE: Final = KINDS_WITH_NAME | {_CLAIM, _OPEN}
+"""The operation kinds that get ``MOVED`` if the group does not serve their tenant (``ClientTable.serves``)."""
+_NO_SLOTS: Final = bytes(SLOTS)
 _SCANNING_KINDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
 """The operation kinds that may iterate over all holders or waiters of their lock."""
 _ORDERED_KINDS: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
@@ -138,7 +141,9 @@ class Dispatcher:
             note_sender(client, caller)
         lock_table.caller = client.caller
         is_relayed, applied = client.sender == CALLER_PER_OPERATION, 0
-        owned = lock_table.owned_slots
+        owned, owner_kinds = lock_table.owned_slots, KINDS_WITH_NAME
+        if not lock_table.serves(client.tenant.number):
+            owned, owner_kinds = _NO_SLOTS, _KINDS_NEEDING_SHARE
         is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
         stored_answers, watermark = client.answers, client.watermark
         seq_limit = watermark + ANSWERS_PER_CLIENT_MAX
@@ -158,7 +163,7 @@ class Dispatcher:
                 kind, slot = kinds[index], slots[2 * index] | slots[2 * index + 1] << 8
                 if kind not in _MIN_LEVEL_BY_KIND or level < _MIN_LEVEL_BY_KIND[kind]:
                     answer = invalid(f"kind {kind} is no operation of a client")
-                elif (slot >= SLOTS or not owned[slot]) and kind in KINDS_WITH_NAME:
+                elif (slot >= SLOTS or not owned[slot]) and kind in owner_kinds:
                     answer = self._refuse_unowned_slot(client, seq)
                 else:
                     options = all_options.get(index, DEFAULT_OPTIONS) if all_options else DEFAULT_OPTIONS
@@ -194,8 +199,8 @@ class Dispatcher:
         return Answers(bytes(statuses), tokens, deadlines, details)
 
     def _refuse_unowned_slot(self, client: Client, seq: int) -> Answer:
-        """Reject an operation in a slot of another group. The response is remembered, because the slot may arrive
-        before a late copy of the operation does."""
+        """Reject an operation in a slot of another group. The response is remembered, because the slot or the
+        tenant's quota share may arrive before a late copy of the operation does."""
         answer = refused(Status.MOVED)
         if self._lock_table.level >= HARDENED_LEVEL:
             client.answers[seq] = answer

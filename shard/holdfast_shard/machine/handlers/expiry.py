@@ -206,10 +206,12 @@ class Expiry:
 
     def _free_hold(self, hold: Hold) -> None:
         self._lock_table.frees_left -= 1
+        self._lock_table.changed_tenants.add(hold.lock.tenant.number)
         self._lock_table.free_ended_hold(hold)
 
     def _free_waiter(self, waiter: Waiter, reason: int) -> None:
         self._lock_table.frees_left -= 1
         lock = waiter.lock
+        self._lock_table.changed_tenants.add(lock.tenant.number)
         self._lock_table.end_ticket(waiter, reason)
         self._lock_table.grant_next(lock)

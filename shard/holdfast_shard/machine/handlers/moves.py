@@ -315,7 +315,7 @@ class Moves:
             ):  # Without a version there is no share that a snapshot would keep.
                 tenant.held_max = max(tenant.held_max + sign * count, 0)
                 tenant.version = max(tenant.version, version)
-            self._lock_table.tenants_to_report.add(tenant_number)
+            self._lock_table.report_promptly(tenant_number)
 
     # IMPORT.
 

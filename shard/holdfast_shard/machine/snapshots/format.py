@@ -54,6 +54,8 @@ class Head(Row):
 
 
 class TenantRow(Row):
+    """A tenant's quota share, counters and totals. From level 6 on, an unused tenant's row ends with ``seen``."""
+
     quota_share: QuotaShare
     last_token: int
     last_client: int

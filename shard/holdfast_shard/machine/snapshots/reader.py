@@ -10,9 +10,15 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.frames import DECODE_ERRORS, SDK_HELD, decoder
+from holdfast.protocol.frames import DECODE_ERRORS, DELETED_VERSION, SDK_HELD, decoder
+from holdfast.protocol.levels import (
+    CLIENTS_PER_SECOND_BITS,
+    COORDINATING_LEVEL,
+    DISTRIBUTED_LEVEL,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast_shard.machine.move_records import MoveState
-from holdfast_shard.machine.table.account import EndedHold
+from holdfast_shard.machine.table.account import Account, EndedHold
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
@@ -31,6 +37,7 @@ from holdfast_shard.machine.table.rows import (
     Mark,
     Revocation,
     Session,
+    Tenant,
     Waiter,
     token_of,
 )
@@ -100,6 +107,7 @@ class _SnapshotReader:
         self._locks: deque[tuple[int, msgspec.Raw]] = deque()
         """The slot and the undecoded rows of each chunk of locks. Decoded rows would take ten times the memory. Freeing
         them would also hide the table's growth from the garbage collector, which would then scan all of it at once."""
+        self._used_tenants: dict[int, TenantRow] = {}
         self._clients: list[ClientRow] = []
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
@@ -134,6 +142,7 @@ class _SnapshotReader:
                 check_version(_decode_fields(rows)[0], VERSION_OF_LEVEL_1, VERSION)
                 globals_row = _decode_globals(rows)
                 check_level(globals_row.head.level)
+                yield from self._load_globals(globals_row)
             elif kind == CLIENTS:
                 self._clients += _decode_clients(rows)
             elif kind == SESSIONS:
@@ -153,7 +162,7 @@ class _SnapshotReader:
             yield
         if globals_row is None:
             raise ValueError("the snapshot is incomplete: its header chunk is missing")
-        self._load_globals(globals_row)
+        self._lock_table.moves = self._moves
         unfreed = globals_row.unfreed + [self._unfreed[index] for index in sorted(self._unfreed)]
         self._unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:
@@ -167,12 +176,18 @@ class _SnapshotReader:
             self._lock_table.schedule_free(self._find_unfreed(row))
             yield
         yield from self._fill_indexes()
-        for tenant in globals_row.tenants:
-            self._load_account(tenant)
+        for tenant in self._lock_table.tenants.values():
+            self._load_account(tenant.stats, self._used_tenants.get(tenant.number))
+            yield
+        for number, history in self._history.items():
+            account = self._get_tenant(number).stats
+            for ended in history:
+                account.add_to_history(ended)
             yield
         for number, records in self._request_ids.items():
+            request_ids = self._get_tenant(number).request_ids
             for record in records:
-                self._lock_table.tenants[number].request_ids.add(record)
+                request_ids.add(record)
             yield
         return self._lock_table, globals_row.head
 
@@ -203,29 +218,46 @@ class _SnapshotReader:
                 )
             yield
 
-    def _load_account(self, row: TenantRow) -> None:
-        account = self._lock_table.tenant(row.quota_share.tenant).stats
-        if row.totals is not None:
-            account.restore(row.totals, self._lock_table.clock)
-        if row.failures is not None:
+    def _load_account(self, account: Account, row: TenantRow | None) -> None:
+        """Restore a tenant's totals. ``row`` is None if they are all 0, although the tenant has clients or locks."""
+        totals = Account().totals(0) if row is None else row.totals
+        if totals is not None:
+            account.restore(totals, self._lock_table.clock)
+        if row is not None and row.failures is not None:
             account.restore_failures(row.failures)
-        for ended in self._history.get(row.quota_share.tenant, ()):
-            account.add_to_history(ended)
 
-    def _load_globals(self, row: GlobalsRow) -> None:
+    def _load_globals(self, row: GlobalsRow) -> Iterator[None]:
         """Create the lock table from the snapshot's first chunk: its header, tenants and deferred tasks."""
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.last_freed_tenant, lock_table.stamped_at = row.head.served, row.head.lifted_ms
-        lock_table.restore_guards, lock_table.moves = row.head.restored, self._moves
+        lock_table.restore_guards = row.head.restored
+        token_floor, client_floor = row.head.stamp << TOKENS_PER_SECOND_BITS, row.head.stamp << CLIENTS_PER_SECOND_BITS
+        totals = Account().totals(0) if COORDINATING_LEVEL <= row.head.level < DISTRIBUTED_LEVEL else None
         for saved in row.tenants:
-            tenant = lock_table.tenant(saved.quota_share.tenant)
-            tenant.set_quota_share(saved.quota_share)
-            tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
-            tenant.last_arrival, tenant.registration_floor_ms = saved.last_order, saved.forgotten_ms
-            if tenant.is_deleted:
-                lock_table.schedule_removal(tenant, saved.seen)
+            share = saved.quota_share
+            is_unused = saved == TenantRow(share, token_floor, client_floor, 0, totals=totals)
+            if is_unused and share.version != DELETED_VERSION:
+                lock_table.set_quota_share(share)
+            else:
+                self._load_tenant(saved)
+            yield
+        row.tenants.clear()
         for number, tasks in row.deferred:
-            lock_table.work_budget.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
+            lock_table.work_budget.deferred[self._get_tenant(number).number] = OrderedDict(tasks)
+
+    def _load_tenant(self, row: TenantRow) -> None:
+        tenant = self._lock_table.tenant(row.quota_share.tenant)
+        self._used_tenants[tenant.number] = row
+        tenant.set_quota_share(row.quota_share)
+        tenant.last_token, tenant.last_client = row.last_token, row.last_client
+        tenant.last_arrival, tenant.registration_floor_ms = row.last_order, row.forgotten_ms
+        if tenant.is_deleted:
+            self._lock_table.schedule_removal(tenant, row.seen)
+
+    def _get_tenant(self, number: int) -> Tenant:
+        if number not in self._lock_table.tenants and number not in self._lock_table.unused_tenants:
+            raise ValueError(f"the snapshot refers to tenant {number}, but has no row for it")
+        return self._lock_table.tenant(number)
 
     def _load_client(self, row: ClientRow) -> None:
         """Rebuild a client with its last activity time (``seen``), stored responses and reasons for ended leases."""
@@ -254,7 +286,7 @@ class _SnapshotReader:
 
     def _get_client(self, tenant: int, number: int) -> Client:
         if number == REDIS_KEY_CLIENT:
-            return self._lock_table.tenants[tenant].redis_key_client()
+            return self._get_tenant(tenant).redis_key_client()
         client = self._lock_table.client(tenant, number)
         if client is None:
             raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import SDK_HELD, encode
-from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
+from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.records import NEVER_RESTORED
 from holdfast_shard.machine.table.client_table import bucket_of
@@ -32,6 +32,7 @@ from holdfast_shard.machine.table.rows import (
     Lease,
     Lock,
     Session,
+    Tenant,
     Waiter,
 )
 
@@ -56,6 +57,9 @@ CHUNK_ROWS = 2000  # not Final, so that tests can lower it
 
 _Fields = tuple[Any, ...]
 """The fields of a row as a plain tuple, which has the same encoding as the row's struct."""
+
+_REQUIRED_TENANT_FIELDS: Final = 3
+"""The number of fields after the quota share of a :class:`TenantRow` that have no default."""
 
 _number_of = attrgetter("number")
 
@@ -238,17 +242,26 @@ class Export:
 
 
 def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
-    rows: list[_Fields] = []
-    for _, tenant in sorted(lock_table.tenants.items()):
-        row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.last_active)
-        if lock_table.level >= COORDINATING_LEVEL:
-            row = (*row, tenant.last_arrival, tenant.stats.totals(lock_table.clock))
-        if lock_table.level >= HARDENED_LEVEL:
-            row = (*row, tenant.stats.copy_failures())
-        if tenant.registration_floor_ms:
-            row = (*row, tenant.registration_floor_ms)
-        rows.append(row)
-    return rows
+    """Return the fields of each :class:`TenantRow`, which do not depend on whether the tenant's row has been built."""
+    initial = _tenant_state(Tenant(0, lock_table.stamp), lock_table)
+    unused = initial[:_REQUIRED_TENANT_FIELDS] if lock_table.level >= DISTRIBUTED_LEVEL else initial
+    rows: dict[int, _Fields] = {
+        number: (msgspec.Raw(share), *unused) for number, share in lock_table.unused_tenants.items()
+    }
+    for number, tenant in lock_table.tenants.items():
+        state = _tenant_state(tenant, lock_table)
+        rows[number] = (tenant.quota_share, *(unused if state == initial else state))
+    return [rows[number] for number in sorted(rows)]
+
+
+def _tenant_state(tenant: Tenant, lock_table: LockTable) -> _Fields:
+    """Return the fields of a :class:`TenantRow` that follow the quota share."""
+    row: _Fields = (tenant.last_token, tenant.last_client, tenant.last_active)
+    if lock_table.level >= COORDINATING_LEVEL:
+        row = (*row, tenant.last_arrival, tenant.stats.totals(lock_table.clock))
+    if lock_table.level >= HARDENED_LEVEL:
+        row = (*row, tenant.stats.copy_failures())
+    return (*row, tenant.registration_floor_ms) if tenant.registration_floor_ms else row
 
 
 def _history_rows(lock_table: LockTable) -> list[tuple[int, Sequence[_Fields]]]:

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from holdfast.protocol.frames import QuotaShare
-from holdfast.protocol.levels import DELEGATING_LEVEL
+from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
+from holdfast.protocol.levels import (
+    CLIENTS_PER_SECOND_BITS,
+    DELEGATING_LEVEL,
+    DISTRIBUTED_LEVEL,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast.protocol.limits import SESSION_ID_BYTES
 
 from .request_ids import RequestIndex
@@ -15,10 +20,13 @@ from .rows import (
     Lock,
     Session,
     Tenant,
+    within_service_limits,
 )
 from .timers import NEVER, GroupTimers
 
 CLIENT_BUCKETS: Final = 256
+
+_decode_share: Final = decoder(QuotaShare)
 
 
 def bucket_of(tenant: int, client: int) -> int:
@@ -48,6 +56,10 @@ class ClientTable:
         later than that, because level 2 does not record it."""
         self.timers = GroupTimers()
         self.tenants: dict[int, Tenant] = {}
+        """The rows of the tenants that have used this group."""
+        self.unused_tenants: dict[int, bytes] = {}
+        """The encoded quota shares of the other tenants. Replicas may differ in which rows they have built, so that
+        must never affect a result or a snapshot."""
         self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
         """The clients in each bucket, keyed by (tenant number, client number)."""
         self.sessions: dict[int, dict[bytes, Session]] = {}
@@ -57,14 +69,35 @@ class ClientTable:
         self.tenants_to_report: set[int] = set()
         """The tenants whose quota usage must be reported promptly. This is the same set object as
         ``LockMachine.tenants_to_report``."""
+        self.changed_tenants: set[int] = set()
+        """The tenants whose usage or quota share may have changed. Not replicated."""
 
     # Tenants.
 
     def tenant(self, number: int) -> Tenant:
+        """Return the row of a tenant, building it at its first use."""
         tenant = self.tenants.get(number)
         if tenant is None:
             tenant = self.tenants[number] = Tenant(number, self.stamp, self.timers, self.request_index)
+            if number in self.unused_tenants:
+                tenant.set_quota_share(_decode_share(self.unused_tenants.pop(number)))
         return tenant
+
+    def quota_share(self, number: int) -> QuotaShare:
+        """Return a tenant's quota share without building its row. The version is 0 if it has none."""
+        if number in self.unused_tenants:
+            return _decode_share(self.unused_tenants[number])
+        return self.tenants[number].quota_share if number in self.tenants else QuotaShare(number, 0, 0, 0, 0)
+
+    def serves(self, number: int) -> bool:
+        """Return whether the group's slots are this tenant's too.
+
+        From level 6 on, each pool has its own owner of every slot, and only the groups of its pool have a tenant's
+        quota share.
+        """
+        tenant = self.tenants.get(number)
+        has_share = number in self.unused_tenants if tenant is None else tenant.version != 0
+        return has_share or self.level < DISTRIBUTED_LEVEL
 
     def raise_counters(self, stamp: int) -> None:
         """Raise the token and client counters of all current and future tenants to the minimum values derived from the
@@ -76,20 +109,29 @@ class ClientTable:
             tenant.raise_counters(stamp)
 
     def set_quota_share(self, quota_share: QuotaShare) -> None:
-        tenant = self.tenant(quota_share.tenant)
+        """Apply a quota share, unless the tenant already has the same or a newer version."""
+        number = quota_share.tenant
+        if number not in self.tenants and 0 < quota_share.version != DELETED_VERSION:
+            if number not in self.unused_tenants or quota_share.version > self.quota_share(number).version:
+                self.unused_tenants[number] = encode(within_service_limits(quota_share))
+            return
+        tenant = self.tenant(number)
         tenant.set_quota_share(quota_share)
-        self.tenants_to_report.add(tenant.number)
         if tenant.is_deleted and tenant.timer_bucket is None:
             # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
             # counters.
             self.schedule_removal(tenant, self.clock)
+
+    def report_promptly(self, number: int) -> None:
+        self.tenants_to_report.add(number)
+        self.changed_tenants.add(number)
 
     def schedule_removal(self, tenant: Tenant, last_active: int) -> None:
         tenant.last_active = last_active
         tenant.timers.add(tenant, tenant.timer_key()[0])
 
     def forget_tenant(self, tenant: Tenant) -> None:
-        """Remove a deleted tenant that has no rows left."""
+        """Remove a tenant that has no rows left, and is either deleted or not served here."""
         tenant.request_ids.remove_expired(NEVER)
         tenant.forget_redis_key_client()
         del self.tenants[tenant.number]
@@ -109,7 +151,7 @@ class ClientTable:
         here."""
         tenant.refusal_counts[resource] += 1
         tenant.stats.refusals[resource] += 1
-        self.tenants_to_report.add(tenant.number)
+        self.report_promptly(tenant.number)
 
     # Clients.
 
@@ -152,6 +194,17 @@ class ClientTable:
         if not client.tenant.client_count:
             # Only imported records can remain, because a client is retained at least as long as its request ids.
             client.tenant.request_ids.remove_expired(self.clock)
+            if not self.serves(tenant) and not self._has_lasting_state(client.tenant):
+                self.forget_tenant(client.tenant)
+
+    def _has_lasting_state(self, tenant: Tenant) -> bool:
+        """Return whether a tenant without clients has anything that must outlast them. Without a quota share, that can
+        come only from a slot move or an earlier level."""
+        return (
+            bool(tenant.held or tenant.last_arrival or tenant.request_ids.records())
+            or tenant.last_token > self.stamp << TOKENS_PER_SECOND_BITS
+            or tenant.last_client > self.stamp << CLIENTS_PER_SECOND_BITS
+        )
 
     # Notifying a snapshot in progress before a row changes.
 

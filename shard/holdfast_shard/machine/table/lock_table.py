@@ -5,8 +5,8 @@ and this module, which adds holds and queues. ``grant`` issues the fencing token
 
 Every change goes through these primitives, which keep the counts, timers, events and any snapshot in progress
 consistent. The handlers that ``dispatch`` calls decide the responses, and ``expiry`` processes deadlines. A client's
-row is kept for ten minutes after its last lease. A tenant's row is kept until the tenant is deleted and has no other
-rows.
+row is kept for ten minutes after its last lease. A tenant's row is built at its first use, and kept until the tenant
+is deleted and has no other rows.
 """
 
 from __future__ import annotations
@@ -150,8 +150,8 @@ class LockTable(LeaseTable):
 
     def set_quota_share(self, quota_share: QuotaShare) -> None:
         super().set_quota_share(quota_share)
-        tenant = self.tenant(quota_share.tenant)
-        if tenant.held > tenant.held_max:
+        tenant = self.tenants.get(quota_share.tenant)
+        if tenant is not None and tenant.held > tenant.held_max:
             self.recall_all(tenant)
 
     def count_quota_refusal(self, tenant: Tenant, resource: int) -> None:

@@ -61,6 +61,15 @@ REDIS_KEY_CLIENT: Final = 0
 """The client number of the leases of keys. No registered client has it."""
 
 
+def within_service_limits(share: QuotaShare) -> QuotaShare:
+    """Return the share with its per-request limits lowered to those of the service."""
+    return QuotaShare(
+        share.tenant, share.version, share.held, share.waiters, share.sessions,
+        min(share.waiters_per_lock, WAITERS_PER_LOCK_MAX), min(share.ttl_ms, TTL_MS_MAX),
+        min(share.metadata_bytes, METADATA_BYTES_MAX),
+    )  # fmt: skip
+
+
 class Tenant(Timed):
     """One tenant's exact usage counts and quota share in this group. The share is zero until the group receives one.
 
@@ -70,6 +79,7 @@ class Tenant(Timed):
 
     __slots__ = (
         "_redis_key_client",
+        "_tree",
         "awaited_locks",
         "claim_pools",
         "claim_pools_by_name",
@@ -95,7 +105,6 @@ class Tenant(Timed):
         "sessions_max",
         "stats",
         "timers",
-        "tree",
         "ttl_max",
         "version",
         "waiters",
@@ -148,7 +157,7 @@ class Tenant(Timed):
         self.last_arrival = 0
         """The counter that numbers tree locks, waiting claims, free offers and the leases of keys in arrival order."""
         # The remaining fields are indexes derived from the rows.
-        self.tree = Tree()
+        self._tree: Tree | None = None
         self.offers: dict[int, Mark] = {}
         """The offers whose locks are currently free, by arrival number."""
         self.offer_index = NameIndex()
@@ -161,6 +170,13 @@ class Tenant(Timed):
         because a dict would be several times the size of the name."""
         self.awaited_locks: dict[Lock, None] = {}
         """The rows that have waiters."""
+
+    @property
+    def tree(self) -> Tree:
+        """The index of the tenant's tree locks. Few tenants have any, so it is built at its first use."""
+        if self._tree is None:
+            self._tree = Tree()
+        return self._tree
 
     def redis_key_client(self) -> Client:
         """Return the client that has the leases of the tenant's keys. It is not registered and has no other state."""
@@ -208,12 +224,11 @@ class Tenant(Timed):
         """Apply a quota share, unless the tenant already has the same or a newer version."""
         if quota_share.version <= self.version:
             return
-        self.version = quota_share.version
-        self.held_max, self.waiters_max = quota_share.held, quota_share.waiters
-        self.sessions_max = quota_share.sessions
-        self.waiters_per_lock = min(quota_share.waiters_per_lock, WAITERS_PER_LOCK_MAX)
-        self.ttl_max = min(quota_share.ttl_ms, TTL_MS_MAX)
-        self.metadata_max = min(quota_share.metadata_bytes, METADATA_BYTES_MAX)
+        share = within_service_limits(quota_share)
+        self.version = share.version
+        self.held_max, self.waiters_max, self.sessions_max = share.held, share.waiters, share.sessions
+        self.waiters_per_lock = share.waiters_per_lock
+        self.ttl_max, self.metadata_max = share.ttl_ms, share.metadata_bytes
 
     @property
     def is_deleted(self) -> bool:

@@ -78,6 +78,8 @@ class Watches:
             return
         if term is None:
             self._refuse(caller, request_id, Code.NOT_LEADER, f"this node does not lead group {self._group}")
+        elif not self._machine.serves(message.tenant):
+            self._refuse(caller, request_id, Code.MOVED, f"group {self._group} does not serve this tenant: try again")
         elif len(self._watches) >= WATCHES_PER_GROUP_MAX:
             text = f"too many watched names and prefixes in group {self._group} (limit: {WATCHES_PER_GROUP_MAX})"
             self._refuse(caller, request_id, Code.OVERLOADED, text)

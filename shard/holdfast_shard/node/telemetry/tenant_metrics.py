@@ -100,7 +100,8 @@ class _GroupCollector:
 
     def _totals(self) -> dict[int, tuple[Totals, Failures]]:
         machine = self._machine
-        return {tenant: (machine.totals_of(tenant), machine.failures_of(tenant)) for tenant in machine.tenant_numbers()}
+        tenants = machine.used_tenant_numbers()
+        return {tenant: (machine.totals_of(tenant), machine.failures_of(tenant)) for tenant in tenants}
 
     def collect(self) -> None:
         machine = self._machine

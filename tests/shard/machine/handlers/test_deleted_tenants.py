@@ -157,8 +157,9 @@ def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     world.carry()
     world.locks.pass_time(CLIENT_IDLE_MS)
     assert tenant not in world.locks.machine.tenant_numbers()
-    stranger = world.locks.client(tenant)
-    assert stranger.number == 1
+    assert world.locks.client(tenant).number == 0
+    tell(world.locks, QuotaShare(tenant, 1, 9, 9, 9))
+    assert world.locks.client(tenant).number == 1
     world.report(set(world.locks.machine.tenant_numbers()))
     world.carry()
     for _ in range(2):

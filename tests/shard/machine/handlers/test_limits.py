@@ -6,6 +6,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.protocol.frames import Kind, Options, QuotaShare, Status
+from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import (
     CACHE_TTL_MS_MAX,
     HOLDERS_PER_LOCK_MAX,
@@ -183,7 +184,8 @@ def allot(cluster: Cluster, **limits: int) -> None:
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=quota_share))])))
 
 
-def test_tenant_without_quota_share_cannot_acquire(cluster: Cluster) -> None:
+def test_tenant_without_quota_share_cannot_acquire_at_level_5() -> None:
+    cluster = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, level=HARDENED_LEVEL)))
     stranger = cluster.client(tenant=77)
     refused = stranger.acquire("a")
     assert (refused.status, refused.detail) == (Status.QUOTA_HELD, 0)

@@ -122,7 +122,8 @@ def test_totals_count_each_write_once_and_survive_restart(cluster: Cluster, one:
     assert cluster.client(2).look(Kind.USAGE, token=one.tenant).status == Status.INVALID
 
 
-def test_restore_rejects_corrupt_totals(cluster: Cluster) -> None:
+def test_restore_rejects_corrupt_totals(cluster: Cluster, one: Client) -> None:
+    one.acquire("a")
     totals = cluster.machine.totals_of(1)
     damaged = encode(msgspec.structs.replace(totals, ends=[]))
     with pytest.raises(ValueError, match="totals"):
