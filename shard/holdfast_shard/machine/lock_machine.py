@@ -275,6 +275,10 @@ class LockMachine(BaseMachine):
         the last entry."""
         return self._moves.status(max(clock_ms, self.clock_ms))
 
+    def pinned_slots(self, pause_ms: int, clock_ms: int = 0) -> list[int]:
+        """Return the slots that a pause of this length would not free. ``clock_ms`` is as for :meth:`move_status`."""
+        return self._moves.scan_pinned(pause_ms, max(clock_ms, self.clock_ms))
+
     @property
     def exported(self) -> bytes:
         """The encoded ``ImportSlots`` of the group's last export, or no bytes if it has made none."""

@@ -42,6 +42,8 @@ from .redis_keys import RedisKeys
 from .responses import name_error
 
 OLD_CLAIMS_SHOWN_MAX: Final = 8
+SCAN_ROWS_MAX: Final = 32_768
+"""The most rows that a search for pinned slots reads. Each slot gets an equal part."""
 _ARRAY_HEAD_BYTES: Final = 4
 """The most bytes by which the header of an empty array grows when items are added."""
 
@@ -80,6 +82,22 @@ class Moves:
             state.last, state.pause.move, pause_left_ms, len(busy), lock_table.closed_ms(), tuple(sorted(old_claims)),
             state.claims_to_end,
         )  # fmt: skip
+
+    def scan_pinned(self, pause_ms: int, clock: int) -> list[int]:
+        """Return the slots that a pause would skip. A hold behind many marks may be missed, and is found by a pause."""
+        tables, owned = self._lock_table.locks_by_slot, self._lock_table.owned_slots
+        used = [slot for slot in range(limits.SLOTS) if tables[slot] and owned[slot]]
+        return [slot for slot in used if self._has_lasting_pin(slot, SCAN_ROWS_MAX // len(used), pause_ms, clock)]
+
+    def _has_lasting_pin(self, slot: int, rows_left: int, pause_ms: int, clock: int) -> bool:
+        for names in self._lock_table.locks_by_slot[slot].values():
+            for lock in names.values():
+                if self._pins_slot(lock) and self._outlasts_pause(lock, pause_ms, clock):
+                    return True
+                rows_left -= 1
+                if not rows_left:
+                    return False
+        return False
 
     # Choosing slots.
 
@@ -159,7 +177,7 @@ class Moves:
         cache_recalls_left = limits.MOVE_ROWS_MAX
         for slot in self._select_candidates(step)[0]:
             pinning_locks = [lock for lock in self._locks_in(slot) if self._pins_slot(lock)]
-            if any(self._outlasts_pause(lock, step.pause_ms) for lock in pinning_locks):
+            if any(self._outlasts_pause(lock, step.pause_ms, lock_table.clock) for lock in pinning_locks):
                 continue
             paused.append(slot)
             for lock in pinning_locks:
@@ -171,19 +189,15 @@ class Moves:
         lock_table.moves.pause = Pause(step.move, tuple(paused), lock_table.clock + step.pause_ms)
         return Status.OK
 
-    def _outlasts_pause(self, lock: Lock, pause_ms: int) -> bool:
+    def _outlasts_pause(self, lock: Lock, pause_ms: int, clock: int) -> bool:
         """Return whether the lock will probably still pin its slot after a pause, which is then not worth its cost."""
         lock_table = self._lock_table
-        if lock.delayed_until > lock_table.clock + pause_ms:
+        if lock.delayed_until > clock + pause_ms:
             return True
         if lock.held is None or lock_table.unsettled_hold(lock) is not None:
             return False
         oldest = lock.holders[0]
-        return (
-            oldest.mode != CACHE
-            and lock_table.clock - oldest.granted_at > pause_ms
-            and not lock_table.has_ended(oldest)
-        )
+        return oldest.mode != CACHE and clock - oldest.granted_at > pause_ms and not lock_table.has_ended(oldest)
 
     # EXPORT.
 

@@ -224,9 +224,11 @@ class Controller:
         if is_regular:
             self._regular_round_at = now + ROUND_S
         self._drop_closed_links()
-        self._reports[self._node] = now, self._executor.report()
+        assert self._mover is not None
+        survey = self._mover.survey()
+        self._store_report(self._node, self._executor.report(survey))
         self._pending_nodes = set(self._connections) if is_regular else self._connections.keys() - self._late_nodes
-        self._broadcast(Msg.SURVEY, lambda _: b"")
+        self._broadcast(Msg.SURVEY, lambda _: encode(survey))
         self._set_timer(REPORT_TIMEOUT_S if self._pending_nodes else 0.0, self._finish_round)
 
     def _is_connecting(self, now: float) -> bool:
@@ -251,7 +253,7 @@ class Controller:
         """Store a node's status report, and finish the polling round if it was the last one awaited."""
         if self._connections.get(node) is not connection:
             return
-        self._reports[node] = self._now(), decode_node_report(body)
+        self._store_report(node, decode_node_report(body))
         if request_id == self._round and node in self._pending_nodes:
             self._round_trips_s[node] = min(
                 self._round_trips_s.get(node, REPORT_TIMEOUT_S), self._now() - self._surveyed_at
@@ -260,6 +262,11 @@ class Controller:
             self._late_nodes.discard(node)
             if not self._pending_nodes:
                 self._finish_round()
+
+    def _store_report(self, node: int, report: NodeReport) -> None:
+        assert self._mover is not None
+        self._reports[node] = self._now(), report
+        self._mover.on_pinned_slots(report.pinned_slots)
 
     def _finish_round(self) -> None:
         """Plan changes of voters, leaders and slots from the nodes' reports, and send the nodes their commands."""

@@ -35,9 +35,11 @@ from .messages import (
     Reason,
     ReplicaReport,
     Steps,
+    Survey,
     Transfer,
     decode_move_request,
     decode_steps,
+    decode_survey,
 )
 
 WINDOW_S: Final = 3.0
@@ -122,9 +124,9 @@ class StepExecutor:
         connection.receivers[Msg.STEPS] = self._on_steps
         connection.receivers[Msg.MOVE] = partial(self._on_move, connection)
 
-    def _on_survey(self, connection: Connection, _group: int, request_id: int, _body: bytes) -> None:
+    def _on_survey(self, connection: Connection, _group: int, request_id: int, body: bytes) -> None:
         """Respond to the controller's poll with this node's status report."""
-        connection.send(Msg.SURVEY, 0, request_id, encode(self.report()))
+        connection.send(Msg.SURVEY, 0, request_id, encode(self.report(decode_survey(body) if body else None)))
 
     def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
         """Carry out the commands that the controller has sent after polling the nodes."""
@@ -150,9 +152,17 @@ class StepExecutor:
             return None
         return machine.move_status(machine.clock_at(replica.elapsed_ms(self._now())))
 
-    def report(self) -> NodeReport:
+    def pinned_slots(self, group: int, pause_ms: int) -> list[int] | None:
+        """Return the slots that a pause of this length would not free, or None unless the node leads the group."""
+        replica, machine = self._reconfigurable_leader(group), self._engine.machines.get(group)
+        if replica is None or not isinstance(machine, LockMachine):
+            return None
+        return machine.pinned_slots(pause_ms, machine.clock_at(replica.elapsed_ms(self._now())))
+
+    def report(self, survey: Survey | None = None) -> NodeReport:
         """Describe this node to the controller: its replicas, connections, latencies and reachability by routers."""
         now, engine, obstacles = self._now(), self._engine, self._eligibility.obstacles()
+        pinned = {group: self.pinned_slots(group, survey.pause_ms) for group in survey.scanned_groups} if survey else {}
         return NodeReport(
             tuple(
                 _replica_report(
@@ -172,6 +182,7 @@ class StepExecutor:
             identity=self._replica_manager.identity,
             unreached=self._eligibility.why_unreached(),
             must_hand_over=self._eligibility.must_hand_over,
+            pinned_slots={group: slots for group, slots in pinned.items() if slots is not None},
         )
 
     def history(self) -> History:

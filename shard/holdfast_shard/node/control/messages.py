@@ -37,6 +37,15 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     """The reason why the node may not lead the group (``eligibility.py``). Earlier releases report none."""
 
 
+class Survey(msgspec.Struct, frozen=True):
+    """The controller's request for a report. Nodes of release 0.5.0 ignore its contents."""
+
+    scanned_groups: tuple[int, ...] = ()
+    """The groups whose leaders should report their pinned slots."""
+    pause_ms: int = 0
+    """The length of a pause. A hold pins its slot if it is older than that."""
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """A node's response to SURVEY."""
 
@@ -58,6 +67,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     """The reason why too few routers reach the node, or an empty string."""
     must_hand_over: bool = False
     """Whether the node has lacked routers for so long that its groups should move."""
+    pinned_slots: dict[int, list[int]] = {}
+    """The pinned slots of each group that the survey names and that the node leads."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -128,3 +139,4 @@ decode_move_request: Final = decoder(MoveRequest)
 decode_move_reply: Final = decoder(MoveReply)
 decode_node_report: Final = decoder(NodeReport)
 decode_steps: Final = decoder(Steps)
+decode_survey: Final = decoder(Survey)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -18,17 +20,19 @@ from msgspec.structs import replace
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.frames import Kind, encode
-from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
-from holdfast.protocol.messages import slot_owners
+from holdfast.protocol.limits import GROUP_POOLS_MAX, MOVE_PAUSE_MS_MAX
+from holdfast.protocol.messages import SlotTable, slot_owners
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import MoveStatus, Obstacle
 
-from .messages import MoveReply, MoveRequest
+from .messages import MoveReply, MoveRequest, Survey
 from .slot_plan import SlotPlan, Step, next_step
 
 RETRY_SLOT_S: Final = 60.0
 """The time after which a slot that could not move is tried again."""
+RESCAN_S: Final = 2.0
+"""The time after which a group that should give up slots is asked again which of them are pinned."""
 POLL_S: Final = 0.002
 """The time from a step to the first check of its result. It grows by half with each further check."""
 POLL_MAX_S: Final = 0.02
@@ -78,6 +82,8 @@ class SlotMover:
         """The last status of each group whose leader is reached."""
         self._stuck_slots: dict[tuple[int, int], tuple[float, Obstacle]] = {}
         """The (group, slot) pairs that could not move, each with the time of the attempt."""
+        self._pinned_slots: dict[int, tuple[float, Sequence[int]]] = {}
+        """The pinned slots that each group's leader has last reported, with the time of the report."""
         self._last_pool = -1
         """The pool of the last move. Pools take turns, so that a long change does not delay a short one."""
         self._legacy_claims_seen_at: dict[tuple[int, int], float] = {}
@@ -104,6 +110,20 @@ class SlotMover:
         if self._task is not None:
             self._task.cancel()
 
+    def survey(self) -> Survey:
+        """Return the next survey, which asks for pinned slots only where slots should leave."""
+        due_before = self._now() - RESCAN_S
+        fresh = {group for group, (reported_at, _) in self._pinned_slots.items() if reported_at > due_before}
+        sources = (group for surplus in self._surpluses().values() for group, count in surplus.items() if count > 0)
+        return Survey(tuple(group for group in sources if group not in fresh), self._meta.layout.pause_ms)
+
+    def on_pinned_slots(self, slots_by_group: Mapping[int, Sequence[int]]) -> None:
+        """Take note of pinned slots. They are tried as soon as a later report lacks them, even if a try has failed."""
+        for group, slots in slots_by_group.items():
+            self._pinned_slots[group] = self._now(), slots
+            for slot in slots:
+                self._stuck_slots.pop((group, slot), None)
+
     def on_survey(
         self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus], round_trip_s: float = 0.0
     ) -> list[Waiting]:
@@ -117,13 +137,19 @@ class SlotMover:
 
     def _explain_waiting(self, pool: int, waiting: list[Waiting]) -> list[Waiting]:
         move = self._meta.move
-        if move is None or move.source not in self._meta.pools[pool].groups:
+        if move is None:
             held = [Waiting(each.group, "catching_up", "slots wait for a backup to finish") for each in waiting[:1]]
             return held if self.is_suspended else waiting
         description = f"the move of slots from group {move.source} to group {move.target}"
+        is_own = move.source in self._meta.pools[pool].groups
         for group in (move.source, move.target):
             if group not in self._statuses:
-                return [Waiting(group, "no_leader", f"group {group} needs a leader to finish {description}")]
+                detail = f"group {group} needs a leader to finish {description}"
+                if is_own:
+                    return [Waiting(group, "no_leader", detail)]
+                blocked = (each for each in waiting if each.reason == "catching_up")
+                if first := next(blocked, None):
+                    return [Waiting(first.group, "no_leader", f"only one move is open at a time, and {detail}")]
         return waiting or [Waiting(move.source, "catching_up", f"{description} is not finished yet")]
 
     def claims_to_end(self) -> dict[int, int]:
@@ -137,19 +163,38 @@ class SlotMover:
         )
 
     def _build_plans(self) -> dict[int, SlotPlan]:
-        """Return a plan for each pool whose slots may move, by number."""
+        """Return a plan for each pool whose slots are not as wanted, by number."""
         meta, now = self._meta, self._now()
         self._stuck_slots = {
             key: attempt for key, attempt in self._stuck_slots.items() if now - attempt[0] < RETRY_SLOT_S
         }
+        self._pinned_slots = {group: each for group, each in self._pinned_slots.items() if now - each[0] < RETRY_SLOT_S}
         plans = {}
-        for pool, record in zip(meta.layout.pools, meta.pools, strict=True):
-            if pool.wanted_groups and pool.is_founded:
-                owners = slot_owners(record.table)
-                stuck = {slot: why for (group, slot), (_, why) in self._stuck_slots.items() if owners[slot] == group}
-                has_shares = meta.quota_shares.has_initial_shares
-                plans[pool.number] = SlotPlan(meta.layout, owners, self._statuses, stuck, has_shares, pool.number)
+        for pool in self._surpluses():
+            record = meta.pools[pool]
+            owners = slot_owners(record.table)
+            stuck = self._stuck_in(record.groups, owners) if owners else {}
+            plans[pool] = SlotPlan(
+                meta.layout, owners, self._statuses, stuck, meta.quota_shares.has_initial_shares, pool
+            )
         return plans
+
+    def _surpluses(self) -> dict[int, dict[int, int]]:
+        """Return by how many slots each group exceeds its goal, for the pools that have slots to move or to found."""
+        layout, move, surpluses = self._meta.layout, self._meta.move, {}
+        for pool, record in zip(layout.pools, self._meta.pools, strict=True):
+            slots = _count_slots(record.table)
+            surplus = {group: slots[group] - count for group, count in layout.wanted_slots(slots, pool).items()}
+            if any(surplus.values()) or (move is not None and move.source in pool.groups):
+                surpluses[pool.number] = surplus
+        return surpluses
+
+    def _stuck_in(self, groups: Sequence[int], owners: Sequence[int]) -> dict[int, Obstacle]:
+        """Return the slots of a pool that are known to be unable to move."""
+        stuck = {slot: why for (group, slot), (_, why) in self._stuck_slots.items() if owners[slot] == group}
+        for group in self._pinned_slots.keys() & groups:
+            stuck.update((slot, "pinned") for slot in self._pinned_slots[group][1] if owners[slot] == group)
+        return stuck
 
     def _choose_move(self, plans: Mapping[int, SlotPlan]) -> Move | None:
         in_turn = () if self.is_suspended else sorted(plans, key=lambda pool: pool <= self._last_pool)
@@ -262,6 +307,11 @@ class SlotMover:
         else:
             self._statuses[request.group] = reply.status
         return reply
+
+
+@lru_cache(maxsize=2 * GROUP_POOLS_MAX)
+def _count_slots(table: SlotTable) -> Counter[int]:
+    return Counter(slot_owners(table))
 
 
 def _log_move(event: str, move: Move, slots: tuple[int, ...]) -> None:

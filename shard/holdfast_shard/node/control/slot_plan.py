@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -9,7 +10,7 @@ from typing import Final, Literal
 
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.limits import GROUP_POOLS_MAX, MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX
+from holdfast.protocol.limits import GROUP_POOLS_MAX, MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX, SLOTS
 from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast_shard.formation import place_slots
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
@@ -52,7 +53,7 @@ class SlotPlan:
     """The moves that are possible now in one pool.
 
     ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stuck_slots`` has
-    the slots that must not be tried again yet. ``has_initial_shares`` tells whether a group without slots has its quota
+    the slots that cannot move at present. ``has_initial_shares`` tells whether a group without slots has its quota
     shares.
     """
 
@@ -105,9 +106,14 @@ class SlotPlan:
     def choose(self, number: int) -> Move | None:
         """Return the next move. Slots that the hash ring gives to a group that lacks some go first."""
         sources = {group for group in self._surplus if self._obstacle(group) is None}
-        targets = self._deficit.keys() - self._unready_targets.keys()
+        room = self._fair_deficits()
+        targets = {group for group, count in room.items() if count and group not in self._unready_targets}
         if not sources or not targets:
             return None
+
+        def size(source: int, target: int) -> int:
+            return min(self._surplus[source], room[target], MOVE_SLOTS_MAX)
+
         groups = self._layout.planned_groups(self._pool)
         ring = [groups[position] for position in ring_positions(len(groups))] or self._owners
         movable = [
@@ -115,20 +121,34 @@ class SlotPlan:
         ]
         pairs = Counter((self._owners[slot], ring[slot]) for slot in movable if ring[slot] in targets)
         if pairs:
-            source, target = max(pairs, key=lambda pair: (min(pairs[pair], self._move_size(*pair)), pairs[pair]))
+            source, target = max(pairs, key=lambda pair: (min(pairs[pair], size(*pair)), pairs[pair]))
             slots = [slot for slot in movable if (self._owners[slot], ring[slot]) == (source, target)]
         elif movable:
             source = max(sorted({self._owners[slot] for slot in movable}), key=self._surplus.__getitem__)
-            target = max(sorted(targets), key=self._deficit.__getitem__)
+            target = max(sorted(targets), key=room.__getitem__)
             slots = sorted(
                 (slot for slot in movable if self._owners[slot] == source), key=lambda slot: ring[slot] == source
             )
         else:
             return None
-        return Move(number, source, target, tuple(slots[: self._move_size(source, target)]))
+        return Move(number, source, target, tuple(slots[: size(source, target)]))
 
-    def _move_size(self, source: int, target: int) -> int:
-        return min(self._surplus[source], self._deficit[target], MOVE_SLOTS_MAX)
+    def _fair_deficits(self) -> dict[int, int]:
+        """Divide the slots that can move among the groups that lack some, so that all come equally close to their goal.
+
+        Groups that are not ready count too. Otherwise the first new group would take all slots that are not pinned.
+        """
+        unstuck = Counter(owner for slot, owner in enumerate(self._owners) if slot not in self._stuck_slots)
+        movable = sum(min(surplus, unstuck[group]) for group, surplus in self._surplus.items())
+
+        def deficits_above(level: int) -> dict[int, int]:
+            return {group: max(count - level, 0) for group, count in self._deficit.items()}
+
+        level = bisect_left(range(SLOTS), True, key=lambda each: sum(deficits_above(each).values()) <= movable)
+        room = deficits_above(level)
+        for group in [group for group in sorted(room) if self._deficit[group] >= level][: movable - sum(room.values())]:
+            room[group] += 1
+        return room
 
     def _obstacle(self, group: int) -> Waiting | None:
         """Return why a group cannot give up any slot, or None if it can."""
@@ -159,6 +179,8 @@ class SlotPlan:
         if None in reasons:
             return Waiting(group, "catching_up", summary)
         if "pinned" in reasons:
-            return Waiting(group, "pinned", f"{summary}, but locks are held or awaited there; it retries every minute")
+            return Waiting(
+                group, "pinned", f"{summary}, but locks are held or awaited there: each slot moves once it is free"
+            )
         limit = f"{MOVE_SLOT_ROWS_MAX:,} marks and locks, or {MOVE_BYTES_MAX >> 20} MiB of them"
         return Waiting(group, "too_large", f"{summary}, but each has more than {limit}: remove some")

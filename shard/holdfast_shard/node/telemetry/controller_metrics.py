@@ -54,6 +54,7 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
     )
     gauge("controller.slots", from_view(_observe_slots), "Number of slots that the `group` has")
     gauge("controller.wanted_slots", from_view(_observe_wanted_slots), "Number of slots that the `group` should have")
+    gauge("controller.group_pool", from_view(_observe_pools), "1 for each `group` and its `pool`, if there are several")
     gauge(
         "controller.nodes", from_view(_observe_nodes), "Number of nodes, by `state`: `joining`, `active` or `leaving`"
     )
@@ -73,6 +74,11 @@ def _observe_slots(view: ControllerView) -> Iterable[Observation]:
 
 def _observe_wanted_slots(view: ControllerView) -> Iterable[Observation]:
     return (Observation(count, {"group": group}) for group, count in view.layout.wanted_slots(view.slots).items())
+
+
+def _observe_pools(view: ControllerView) -> Iterable[Observation]:
+    pools = view.layout.pools_by_group() if view.layout.added_pools else {}
+    return (Observation(1, {"group": group, "pool": pool.name}) for group, pool in pools.items())
 
 
 def _observe_nodes(view: ControllerView) -> Iterable[Observation]:

@@ -20,7 +20,7 @@ from holdfast_shard.machine import Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control.messages import MoveReply
-from holdfast_shard.node.control.moves import RETRY_SLOT_S, TABLE_PROPAGATION_S, SlotMover
+from holdfast_shard.node.control.moves import RESCAN_S, RETRY_SLOT_S, TABLE_PROPAGATION_S, SlotMover
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.meta_driver import Meta, record_with
 
@@ -155,6 +155,28 @@ async def test_pinned_slot_is_tried_once_a_minute():
     world.check(left=1)
     world.now += 1
     assert await world.run() == {}
+    world.check()
+
+
+async def test_reported_pinned_slot_is_not_tried_until_a_later_report_lacks_it():
+    world = World()
+    source, client = world.groups[2], world.groups[2].client()
+
+    def scan():
+        survey = world.mover.survey()
+        pinned = {group: world.groups[group].machine.pinned_slots(survey.pause_ms) for group in survey.scanned_groups}
+        world.mover.on_pinned_slots(pinned)
+        return pinned
+
+    token = client.acquire(NAMES[0], ttl=60_000).token
+    assert source.machine.pinned_slots(250) == [], "a pause may outlast a young hold"
+    source.pass_time(251)
+    assert (scan(), scan()) == ({2: [slot_of(1, NAMES[0])]}, {})
+    assert (await world.run(), world.meta.machine.last_move) == ({2: "pinned"}, 2)
+    assert source.machine.move_status().last.stayed == {}
+    client.release(NAMES[0], token)
+    world.now += RESCAN_S
+    assert (scan(), await world.run()) == ({2: []}, {})
     world.check()
 
 

@@ -64,6 +64,16 @@ def test_other_slots_are_taken_for_pinned_ones():
     assert all(owners[slot] == TWO[slot] for slot in pinned)
 
 
+@pytest.mark.parametrize("free_every", [3, 20, 1000])
+def test_slots_that_can_move_are_divided_evenly_even_if_the_new_groups_get_ready_in_turn(free_every):
+    pinned = {slot: "pinned" for slot in range(SLOTS) if slot % free_every}
+    owners, _, _ = settle(8, stayed=pinned, unsupplied=[4])
+    owners, _, reasons = settle(8, owners, stayed=pinned)
+    counts = [owners.count(group) for group in range(3, 9)]
+    assert (sum(counts), reasons) == (SLOTS - len(pinned), {1: "pinned", 2: "pinned"})
+    assert max(counts) - min(counts) <= 1
+
+
 @pytest.mark.parametrize("obstacle", ["pinned", "too_large"])
 def test_drain_waits_for_the_last_slot(obstacle):
     owners = [1] * (SLOTS - 40) + [2] * 40
