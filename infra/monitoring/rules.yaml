@@ -113,7 +113,10 @@ spec:
             runbook: docs/operations/runbooks.md#holdfastreplicalagging
 
         - alert: HoldfastChangeStuck
-          expr: min by (namespace) (holdfast_controller_settled) == 0
+          expr: |
+            min by (namespace) (holdfast_controller_settled) == 0
+            unless sum by (namespace) (holdfast_controller_groups_waiting{reason="pinned"} > 0)
+              == sum by (namespace) (holdfast_controller_groups_waiting)
           for: 5m
           labels: {severity: warning}
           annotations:

@@ -64,6 +64,16 @@ CASES = [
     ("ReplicaStuck", 150, 0, replica(0)),
     ("ReplicaLagging", 210, 0, replica(10)),
     ("ChangeStuck", 300, 0, {"holdfast_controller_settled": gauge(1, 0)}),
+    (
+        "ChangeStuck",
+        300,
+        0,
+        {
+            "holdfast_controller_settled": gauge(0, 0),
+            'holdfast_controller_groups_waiting{reason="pinned"}': gauge(1, 1),
+            'holdfast_controller_groups_waiting{reason="node_down"}': gauge(0, 1),
+        },
+    ),
     ("ReplicasDisagree", 0, 300, digests()),
     ("ReplicaLostEntries", 0, 0, {"holdfast_group_members_diverged": gauge(0, 1)}),
     ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),
