@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from holdfast import admin
 from holdfast.cli.program import run_program
-from holdfast.errors import Conflict, OutcomeUnknown, Unavailable
+from holdfast.errors import BadMessage, Conflict, OutcomeUnknown, Unavailable
 from holdfast.protocol.admin.cluster import (
     ClusterInfo,
     CreateJoinToken,
@@ -16,6 +16,7 @@ from holdfast.protocol.admin.cluster import (
     JoinTokenInfo,
     JoinTokenMade,
     NodeInfo,
+    PoolInfo,
     SetCluster,
     ShowCluster,
     Waiting,
@@ -156,6 +157,11 @@ def test_refused_change_exits_with_1(router, capfd):
         (["--groups", "0", "--yes"], "--groups"),
         (["--groups", "4097", "--yes"], "--groups"),
         (["--pause", "4001ms", "--yes"], "pause must be"),
+        (["--pool", "eu", "--yes"], "--pool must be combined with --groups or --leader-zone"),
+        (["--pool", "eu", "--groups", "2", "--replicas", "3", "--yes"], "--replicas applies to all pools"),
+        (["--pool", "EU", "--groups", "2", "--yes"], "did you mean 'eu'?"),
+        (["--pool", "", "--groups", "2", "--yes"], "a pool's name must consist of"),
+        (["--new-tenant-pool", "x" * 64, "--yes"], "at most 63 characters, got 64"),
         (["--replicas", "3"], "confirm with --yes"),
     ],
 )
@@ -231,3 +237,85 @@ def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(rou
     assert "This adds 1 group, which can later be drained but not deleted" in err
     assert (err.count("left to move"), "2016 slots left to move" in err) == (1, True)
     assert "group 1 is pinned" in err
+
+
+OLD_ROUTER = BadMessage("Object contains unknown field")
+
+
+@pytest.mark.parametrize(
+    ("pinned", "message"),
+    [
+        (0, "3072 slots must move. 0 slots are pinned by held or awaited locks.\n"),
+        (1024, "1024 slots are pinned by held or awaited locks, but enough others can move"),
+        (4000, "so only 96 can move now.\nholdfast: The change stays unfinished until the other 2976 become free"),
+        (None, "3072 slots must move. Pinned slots cannot be counted"),
+    ],
+)
+def test_groups_are_changed_after_a_forecast_of_the_pinned_slots(router, capfd, pinned, message):
+    router.responses = [replace(SETTLED, groups=[GROUPS[0], replace(GROUPS[1], pinned_slots=pinned)])]
+    assert run_program(["cluster", "set", "--groups", "4", "--yes"]) == 0
+    err = capfd.readouterr().err
+    assert message in err
+    assert "pool" not in err
+
+
+def test_router_of_an_older_release_changes_groups_and_refuses_pools_clearly(router, capfd):
+    router.responses = [OLD_ROUTER, SETTLED]
+    assert run_program(["cluster", "set", "--groups", "4", "--yes"]) == 0
+    router.responses = [OLD_ROUTER]
+    for line in ("pool list", "pool create eu --groups 1", "tenant create shop --pool eu"):
+        assert run_program(line.split()) == 1
+        assert "this router runs an older release" in capfd.readouterr().err
+
+
+def with_second_pool(*waiting, ready=True):
+    """Return a cluster whose pool ``eu`` is as wanted, apart from ``waiting``, while ``default`` moves slots."""
+    groups = [
+        GROUPS[0],
+        GroupInfo(1, 1, [1, 2, 3], [], 4000, 2048, "default"),
+        GroupInfo(2, 1, [1, 2, 3], [], 96, 2048, "default"),
+        GroupInfo(3, 1, [1, 2, 3], [], 4096, 4096, "eu"),
+    ]
+    pools = [
+        PoolInfo("default", [1, 2], 2, "", 1, True, False, True),
+        PoolInfo("eu", [3], 1, "", 0, ready, True, False),
+    ]
+    moving = Waiting(1, "catching_up", "group 1 moves", "default")
+    return replace(SETTLED, settled=False, nodes=NODES[:2], groups=groups, waiting=[moving, *waiting], pools=pools)
+
+
+COPYING = with_second_pool(Waiting(3, "catching_up", "group 3 is being copied", "eu"))
+DEAD_NEWCOMER = with_second_pool(Waiting(0, "node_down", "node 5 is joining, but does not respond"))
+
+
+@pytest.mark.parametrize(
+    ("line", "state", "code"),
+    [
+        ("cluster wait", with_second_pool(), 75),
+        ("cluster set --groups 2 --yes", with_second_pool(), 75),
+        ("cluster set --end-old-claims --yes", with_second_pool(), 75),
+        ("cluster set --groups 1 --pool eu --yes", DEAD_NEWCOMER, 0),
+        ("cluster set --groups 2 --pool eu --yes", with_second_pool(), 75),
+        ("cluster set --groups 1 --pool eu --yes", COPYING, 75),
+        ("cluster set --replicas 3 --yes", DEAD_NEWCOMER, 0),
+        ("cluster set --replicas 1 --yes", with_second_pool(), 75),
+        ("cluster set --leader-zone eu --yes", COPYING, 0),
+        ("cluster set --pause 1s --new-tenant-pool eu --yes", COPYING, 0),
+        ("node remove 3 --yes", DEAD_NEWCOMER, 0),
+        ("node remove 3 --yes", COPYING, 75),
+        ("node remove 3 --yes", replace(GROWING, nodes=NODES[:2]), 75),
+        ("node remove 3 --yes", replace(with_second_pool(), waiting=[]), 75),
+        ("pool create eu --groups 1", COPYING, 0),
+        ("pool create eu --groups 1", with_second_pool(ready=False), 75),
+    ],
+)
+def test_command_waits_only_for_its_own_change(router, line, state, code):
+    router.responses = [state]
+    assert run_program([*line.split(), "--timeout", "0"]) == code
+
+
+def test_pool_is_not_created_if_the_user_declines_in_a_terminal(router, monkeypatch, capfd):
+    type_in_terminal(monkeypatch, "\n")
+    assert run_program(["pool", "create", "eu", "--groups", "2"]) != 0
+    assert "cannot be renamed or deleted" in capfd.readouterr().err
+    assert router.requests == [ShowCluster()]

@@ -99,6 +99,22 @@ async def test_shape_of_the_cluster_is_shown_and_changed(operator: Api) -> None:
     assert empty.status == grpc.StatusCode.INVALID_ARGUMENT
 
 
+async def test_pools_are_listed_and_named_in_requests(operator: Api) -> None:
+    (pool,) = (await operator.admin("ListPools", pb.ListPoolsRequest())).pools
+    assert (pool.name, pool.for_new_tenants) == ("default", True)
+    shown = (await operator.admin("GetCluster", pb.GetClusterRequest(count_pinned=True))).cluster
+    assert [group.group for group in shown.groups if group.HasField("pinned_slots")] == pool.groups
+    for method, request, status in (
+        ("CreatePool", pb.CreatePoolRequest(name="default", groups=1), grpc.StatusCode.FAILED_PRECONDITION),
+        ("CreatePool", pb.CreatePoolRequest(name="EU", groups=1), grpc.StatusCode.INVALID_ARGUMENT),
+        ("CreatePool", pb.CreatePoolRequest(name="eu"), grpc.StatusCode.INVALID_ARGUMENT),
+        ("CreateTenant", pb.CreateTenantRequest(id="lost", pool="eu"), grpc.StatusCode.NOT_FOUND),
+        ("UpdateCluster", pb.UpdateClusterRequest(groups=1, pool="eu"), grpc.StatusCode.NOT_FOUND),
+        ("UpdateCluster", pb.UpdateClusterRequest(new_tenant_pool="eu"), grpc.StatusCode.NOT_FOUND),
+    ):
+        assert (await refused(operator.admin(method, request))).status == status
+
+
 async def test_join_tokens_and_removals(operator: Api) -> None:
     for request, expires in (
         (pb.CreateJoinTokenRequest(), True),
