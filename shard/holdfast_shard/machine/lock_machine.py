@@ -45,7 +45,8 @@ from .handlers.expiry import Expiry
 from .handlers.inspection import Inspection
 from .handlers.moves import Moves
 from .handlers.responses import DEFAULT_OPTIONS, refused
-from .meta_state.quota_shares import ZERO_AMOUNTS, Amounts, Usage
+from .meta_state.quota_shares import Usage
+from .meta_state.share_rules import ZERO_AMOUNTS, Amounts
 from .move_records import MoveStatus
 from .records import NEVER_RESTORED, Genesis
 from .snapshots import reader

@@ -129,6 +129,7 @@ def test_gate_that_arrives_before_the_share_outlasts_the_tenants_clients(cluster
     target.pass_time(CLIENT_IDLE_MS)
     admit(target)
     assert [mark.value for mark in target.client(STRANGER).view("a").marks] == [5]
+    assert target.machine.usage_of(STRANGER) == (1, 0, 0)
 
 
 def move_request(step: ExportSlots | ImportSlots) -> bytes:
