@@ -138,6 +138,10 @@ class Metrics:
             self._group_observer(lambda dispatch: dispatch.breaker.open),
             "Whether the circuit breaker is open because the group has stopped responding",
         )
+        gauge("group.info", self._observe_group_pools, "Always 1; names the group's `pool` if there are several pools")
+        gauge(
+            "tenant.info", self._observe_tenant_pools, "Always 1; names the tenant's `pool` if there are several pools"
+        )
         gauge("connections", observe_value(self._connections), "Open SDK connections")
         gauge(
             "meta.fresh",
@@ -199,6 +203,15 @@ class Metrics:
         for _, tenant in self._tenants():
             for quota in (*_USAGE_QUOTAS, "rate"):
                 yield Observation(getattr(tenant.quotas, quota), {"tenant": tenant.id, "quota": quota})
+
+    def _observe_group_pools(self) -> Observations:
+        if len(pools := self._directory.pools) > 1:
+            yield from (Observation(1, {"group": group, "pool": pool.name}) for pool in pools for group in pool.groups)
+
+    def _observe_tenant_pools(self) -> Observations:
+        if len(self._directory.pools) > 1:
+            for _, tenant in self._tenants():
+                yield Observation(1, {"tenant": tenant.id, "pool": self._directory.pools[tenant.pool].name})
 
     def _observe_group_refusals(self) -> Observations:
         for dispatch in self._dispatches():
