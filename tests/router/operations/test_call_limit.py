@@ -14,12 +14,12 @@ RESERVED = 16
 OPEN = TOTAL - RESERVED
 
 
-def enter(call_limit: CallLimit, there: ExitStack, tenant: int, *, priority: bool = False) -> int:
+def enter(call_limit: CallLimit, there: ExitStack, tenant: int, *, pool: int = 0, priority: bool = False) -> int:
     """Take as many slots as the tenant may have, and return their number."""
     count = 0
     while True:
         try:
-            there.enter_context(call_limit.acquire_slot(tenant, priority=priority))
+            there.enter_context(call_limit.acquire_slot(tenant, pool, priority=priority))
         except Overloaded:
             return count
         count += 1
@@ -29,6 +29,18 @@ def test_each_tenant_can_take_half_of_the_free_slots() -> None:
     call_limit = CallLimit(TOTAL)
     with ExitStack() as there:
         assert [enter(call_limit, there, tenant) for tenant in (1, 2, 3)] == [OPEN // 2, OPEN // 4, OPEN // 8]
+
+
+def test_many_tenants_of_one_pool_leave_half_of_the_limit_to_the_next_pool() -> None:
+    call_limit = CallLimit(TOTAL)
+    with ExitStack() as there:
+        used = [
+            sum(enter(call_limit, there, pool * TOTAL + tenant, pool=pool) for tenant in range(TOTAL))
+            for pool in range(3)
+        ]
+        assert used == [OPEN, OPEN // 2, OPEN // 4]
+    with ExitStack() as there:
+        assert enter(call_limit, there, 1) == OPEN // 2
 
 
 def test_only_priority_calls_can_use_the_reserve() -> None:
