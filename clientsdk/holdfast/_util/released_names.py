@@ -1973,7 +1973,6 @@ RENAMED_IN_MODULE: Final = {
         "USES_PER_REPORT_MAX": "USAGES_PER_REPORT_MAX",
         "UsageReporter.begin": "report_all",
         "WANTED_S": "DEMAND_TTL_S",
-        "_GroupUsageTracker.keep": "retain_tenants",
         "_GroupUsageTracker.leads": "check_leading",
         "_GroupUsageTracker.news": "take_usage_change",
     },

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast.protocol.batches import announce_request
 from holdfast.protocol.changes import audit_record_json
@@ -57,7 +58,11 @@ class MetaPublisher:
         self._broadcast = broadcast
         self._router_count = routers
         self._clocks = clocks or Clocks(time.time, time.monotonic)
-        self._published_record = machine.record
+        self._tenancy = machine.tenancy
+        self._tenancy.take_changed_tenants()
+        self._published_tenants = self._tenancy.tenants.copy()
+        self._published_record = machine.record_with(())
+        """The last published record, without its tenants."""
         self._is_leader = False
         self._index_at_start = replica.applied_index
         self._is_confirmed = False
@@ -66,9 +71,7 @@ class MetaPublisher:
 
     def initial_messages(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
         """Return the messages to send to a router that has just connected with this version of the record."""
-        messages = (
-            [(Msg.META, encode(self._published_record))] if self._published_record.version > known_version else []
-        )
+        messages = [(Msg.META, encode(self._machine.record))] if self._machine.version > known_version else []
         if self._is_confirmed:
             messages.append(self._heartbeat())
         return messages
@@ -78,13 +81,25 @@ class MetaPublisher:
         self._audit.append_new(self._machine.tenancy.audit)
         changed = self._machine.version != self._published_record.version
         if changed:
-            record = self._machine.record
-            self._broadcast(Msg.TENANTS, encode(delta_between(self._published_record, record)))
-            self._published_record = record
+            self._broadcast(Msg.TENANTS, encode(self._take_delta()))
         if self._replica.ready != self._is_leader or (not self._is_confirmed and self._has_caught_up()):
             self._is_leader, self._is_confirmed = self._replica.ready, True
             self._send_heartbeat()
         return changed
+
+    def _take_delta(self) -> MetaDelta:
+        """Return the changes since the last published record. Only the tenants that have changed are compared."""
+        machine, published = self._machine, self._published_tenants
+        numbers = machine.tenancy.take_changed_tenants()
+        if machine.tenancy is not self._tenancy:
+            # A snapshot has replaced the state, and does not say which tenants have been deleted.
+            self._tenancy = machine.tenancy
+            numbers.update(published, machine.tenancy.tenants)
+        before = tuple(published.pop(number) for number in sorted(numbers) if number in published)
+        old, new = replace(self._published_record, tenants=before), machine.record_with(numbers)
+        published.update((tenant.number, tenant) for tenant in new.tenants)
+        self._published_record = machine.record_with(())
+        return delta_between(old, new)
 
     def _has_caught_up(self) -> bool:
         """Return whether this replica has applied an entry of the current leader and all other committed entries."""

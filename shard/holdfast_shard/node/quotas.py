@@ -9,23 +9,24 @@ again until the difference is gone.
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import WrongCluster
-from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
+from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.levels import COORDINATING_LEVEL, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.servers.links import Dialer
-from holdfast_shard.machine.meta_state.quota_shares import Report, Usage, decode_report
+from holdfast_shard.machine.meta_state.quota_shares import BACKLOG_STRIDE, Report, Usage, decode_report
 from holdfast_shard.machine.meta_state.share_rules import ZERO_AMOUNTS, Amounts, is_nearly_used
 
 from ..formation import Formation
@@ -43,11 +44,17 @@ RETRY_MAX_S = 8.0
 """The limit up to which that time doubles. On a narrow link, repetitions would otherwise delay their own effect."""
 USAGES_PER_ENTRY_MAX = 2000
 SHARES_PER_ROUND_MAX = 4000
-"""The most shares that the balancer examines for sending at once, and that the reports in one log entry can change.
-A report can change the tenant's share in every group, and all tenants are reported when a group is added."""
+"""The shares that the balancer examines for sending at once, and that the reports in one log entry can change.
+A report can change the tenant's share in every group of its pool, and adding a group reports all tenants."""
 SHARES_PER_REQUEST_MAX = 1000
+QUEUED_ENTRIES = 4
+"""The number of log entries that the confirmations of the shares sent to one pool may fill. Other reports, which may
+be urgent, wait behind them."""
+TENANT_IDS_PER_S = 20_000
+"""The rate at which tenant IDs are sent to all nodes together. Each message has all IDs."""
 
 log = logging.getLogger("holdfast.node")
+_Key = TypeVar("_Key")
 
 
 class _SendAttempt(NamedTuple):
@@ -56,9 +63,7 @@ class _SendAttempt(NamedTuple):
     retry_s: float
 
 
-def _start_attempt(
-    attempts: dict[tuple[int, int], _SendAttempt], key: tuple[int, int], content: object, now: float
-) -> bool:
+def _start_attempt(attempts: dict[_Key, _SendAttempt], key: _Key, content: object, now: float) -> bool:
     """Record that ``content`` is sent now and return True, unless an earlier attempt may still take effect."""
     last = attempts.get(key)
     if last is None or last.content != content:
@@ -68,6 +73,12 @@ def _start_attempt(
     else:
         return False
     return True
+
+
+def _share_window(pool_size: int) -> int:
+    """Return how many shares a group may be sent before it has confirmed them."""
+    usages_per_entry = SHARES_PER_ROUND_MAX // pool_size
+    return min(max(QUEUED_ENTRIES * usages_per_entry // pool_size, BACKLOG_STRIDE), SHARES_PER_REQUEST_MAX)
 
 
 class QuotaBalancer:
@@ -110,16 +121,21 @@ class QuotaBalancer:
         """The open connections to the other nodes, by node number."""
         self._leaders: dict[int, tuple[int, int]] = {}
         """The last known leader of each group, as (term, node)."""
-        self._sent_id_versions: dict[int, int] = {}
-        """For each node, the version of the meta group's record from which it was last sent the tenant IDs."""
+        self._sent_id_versions: dict[int, tuple[int, int]] = {}
+        """For each node, the next tenant number and the number of tenants when it was last sent the tenant IDs."""
+        self._ids_due_at = 0.0
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._usages: dict[tuple[int, int], Usage] = {}
         """The newest usage report for each (group, tenant), kept until the meta state machine has applied it."""
         self._proposed_usages: dict[tuple[int, int], _SendAttempt] = {}
-        self._sent_shares: dict[tuple[int, int], _SendAttempt] = {}
-        """The last share version sent for each (group, tenant), with the leader to which it was sent."""
+        self._sent_shares: dict[int, dict[int, _SendAttempt]] = {}
+        """For each group that has unconfirmed shares, the last version sent for each tenant, and to which leader."""
+        self._groups_to_examine: dict[int, None] = {}
+        """The groups that may need shares now, in the order in which they are served."""
+        self._retry_at = 0.0
+        """The time at which all groups are next examined, whether or not their shares have changed."""
 
     def after_turn(self) -> None:
         """Start, stop or wake the balancer, according to the meta group's state after an engine turn."""
@@ -149,6 +165,7 @@ class QuotaBalancer:
         await self._create_dialer(node).run()
 
     def _start(self) -> None:
+        self._retry_at = 0.0
         self.sync_nodes()
         self._on_leading()
         self._wake(BATCH_DELAY_S)
@@ -166,13 +183,17 @@ class QuotaBalancer:
             self._timer = None
         for table in (self._leaders, self._usages, self._proposed_usages, self._sent_shares, self._sent_id_versions):
             table.clear()
+        self._groups_to_examine.clear()
 
     # Input.
 
     def report(self, report: Report) -> None:
         """Accept a usage report from the local reporter or from another node."""
         for usage in report.uses:
-            self._usages[(report.group, usage.tenant)] = usage
+            key = (report.group, usage.tenant)
+            if key in self._usages or self._machine.quota_shares.would_change(report.group, usage):
+                self._usages[key] = usage
+        self._groups_to_examine[report.group] = None  # The report may come from a new leader.
         self._wake(BATCH_DELAY_S)
 
     def _create_dialer(self, node: int) -> Dialer:
@@ -193,6 +214,7 @@ class QuotaBalancer:
                 for role in decode_roles(body):
                     if role.node == node and role.ready and role.term >= self._leaders.get(role.group, (0, 0))[0]:
                         self._leaders[role.group] = (role.term, node)
+                        self._groups_to_examine[role.group] = None
                 self._wake(BATCH_DELAY_S)
             elif kind == Msg.REFUSED and request_id == 0:
                 connection.abort(decode_refusal(body).error())
@@ -237,67 +259,91 @@ class QuotaBalancer:
         now = self._now()
         self._propose_usages(now)
         self._send_shares(now)
-        self._send_tenant_ids()
-        if self._usages or self._sent_shares:
+        self._send_tenant_ids(now)
+        if self._groups_to_examine:
+            self._wake(BATCH_DELAY_S)
+        elif self._usages or self._sent_shares:
             self._wake(RETRY_S)
 
-    def _send_tenant_ids(self) -> None:
+    def _send_tenant_ids(self, now: float) -> None:
         """Send the tenant IDs to the nodes that do not vote in the meta group, which need them as metric labels."""
         machine = self._machine
         if machine.level < COORDINATING_LEVEL:
             return
         for node, connection in self._connections.items():
-            if node not in self._replica.voters and self._sent_id_versions.get(node) != machine.version:
-                if connection.paused:
-                    self._wake(RETRY_S)
-                    continue
-                self._sent_id_versions[node] = machine.version
-                connection.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
+            tenancy = machine.tenancy
+            version = (tenancy.next_number, len(tenancy.tenants))  # A tenant's ID never changes.
+            if node in self._replica.voters or self._sent_id_versions.get(node) == version:
+                continue
+            if connection.paused or now < self._ids_due_at:
+                self._wake(RETRY_S if connection.paused else self._ids_due_at - now)
+                continue
+            self._sent_id_versions[node] = version
+            self._ids_due_at = now + len(tenancy.tenants) / TENANT_IDS_PER_S
+            connection.send(Msg.TENANT_IDS, 0, 0, encode(tenancy.ids()))
+            self._connections[node] = self._connections.pop(node)  # The others come first next time.
+            self._wake(self._ids_due_at - now)
+            return
 
     def _propose_usages(self, now: float) -> None:
         """Propose the usage reports that the meta group has not applied yet."""
+        if not self._leads_here(META_GROUP):
+            return  # Nothing can be proposed during a leadership transfer.
         quota_shares = self._machine.quota_shares
         by_group: dict[int, list[Usage]] = {}
-        count = 0
-        # Nothing can be proposed during a leadership transfer.
-        limit = self._tenants_per_round() if self._leads_here(META_GROUP) else 0
-        for key, usage in list(self._usages.items()):
-            if count >= limit:
-                break
-            if not quota_shares.would_change(key[0], usage):
-                del self._usages[key]
-                self._proposed_usages.pop(key, None)
+        done: list[tuple[int, int]] = []
+        count = shares = 0
+        for key, usage in self._usages.items():
+            group, proposed = key[0], self._proposed_usages.get(key)
+            # An earlier proposal may still be applied, and must then be followed by this usage.
+            if not quota_shares.would_change(group, usage) and (proposed is None or proposed.content == usage):
+                done.append(key)
                 continue
-            count += 1  # Reports that are on their way count too, because they may end up in the same entry.
+            # Reports that are on their way count too, because they may end up in the same entry.
+            count, shares = count + 1, shares + quota_shares.pool_size(group)
+            if count > USAGES_PER_ENTRY_MAX or (count > 1 and shares > SHARES_PER_ROUND_MAX):
+                break
             if _start_attempt(self._proposed_usages, key, usage, now):
-                by_group.setdefault(key[0], []).append(usage)
+                by_group.setdefault(group, []).append(usage)
+        for key in done:
+            del self._usages[key]
+            self._proposed_usages.pop(key, None)
         if by_group:
             reports = [command_options(encode(Report(group, usages))) for group, usages in by_group.items()]
             self._send_to_leader(META_GROUP, Kind.REPORT, reports)
 
     def _send_shares(self, now: float) -> None:
-        """Send each group the quota shares that its usage reports have not confirmed yet."""
-        quota_shares = self._machine.quota_shares
-        unconfirmed: set[tuple[int, int]] = set()
-        for group in quota_shares.groups:
-            to_send: list[QuotaShare] = []
-            leader = self._node if self._leads_here(group) else self._leaders.get(group)
-            for quota_share in islice(quota_shares.unconfirmed_shares(group), self._tenants_per_round()):
-                key = (group, quota_share.tenant)
-                unconfirmed.add(key)
-                if self._can_reach_leader(group) and _start_attempt(
-                    self._sent_shares, key, (quota_share.version, leader), now
-                ):
-                    to_send.append(quota_share)
-            for start in range(0, len(to_send), SHARES_PER_REQUEST_MAX):
-                part = to_send[start : start + SHARES_PER_REQUEST_MAX]
-                self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=quota_share) for quota_share in part])
-        self._sent_shares = {key: sent for key, sent in self._sent_shares.items() if key in unconfirmed}
-        if unconfirmed:
-            self._wake(RETRY_S)
+        """Send the quota shares that groups have not confirmed yet. A group whose shares have not changed is examined
+        only every ``RETRY_S``, so groups that are down do not slow the others."""
+        quota_shares, waiting = self._machine.quota_shares, self._groups_to_examine
+        waiting.update(dict.fromkeys(sorted(quota_shares.take_changed_groups())))
+        if now >= self._retry_at:
+            self._retry_at = now + RETRY_S
+            waiting.update(dict.fromkeys(quota_shares.groups))
+        examined = 0
+        for group in list(waiting):
+            if examined >= SHARES_PER_ROUND_MAX:
+                break
+            del waiting[group]
+            examined += self._send_shares_to(group, now)
 
-    def _tenants_per_round(self) -> int:
-        return min(max(SHARES_PER_ROUND_MAX // len(self._machine.quota_shares.groups), 1), USAGES_PER_ENTRY_MAX)
+    def _send_shares_to(self, group: int, now: float) -> int:
+        """Send a group the first of its unconfirmed shares, and return how many were examined."""
+        quota_shares = self._machine.quota_shares
+        earlier = self._sent_shares.pop(group, {})
+        if next(quota_shares.unconfirmed_shares(group), None) is None:
+            return 0
+        attempts = self._sent_shares[group] = {}
+        if not self._can_reach_leader(group):
+            attempts.update(earlier)
+            return 1
+        leader = self._node if self._leads_here(group) else self._leaders[group]
+        shares = list(islice(quota_shares.unconfirmed_shares(group), _share_window(quota_shares.pool_size(group))))
+        attempts.update((share.tenant, earlier[share.tenant]) for share in shares if share.tenant in earlier)
+        due = [share for share in shares if _start_attempt(attempts, share.tenant, (share.version, leader), now)]
+        if due:
+            self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=share) for share in due])
+        return len(shares)
 
     def _leads_here(self, group: int) -> bool:
         service = self._services.get(group)
@@ -320,7 +366,7 @@ class QuotaBalancer:
 
 
 SCAN_S = 0.2
-"""The interval at which the usage of all tenants in a group is scanned."""
+"""The interval at which the changes in usage are collected."""
 SCAN_CPU_FRACTION = 0.02
 """The fraction of a core that scans may use. The scan interval is extended to stay below it."""
 REPORT_GAP_S = 0.02
@@ -332,13 +378,17 @@ MINOR_CHANGE_DIVISOR = 16
 """Usage changes below 1/``MINOR_CHANGE_DIVISOR`` of a share are not reported, because each report costs a meta group
 entry."""
 USAGES_PER_REPORT_MAX = 1000
+SWEPT_PER_SCAN = 500
+"""The number of tenants, in all groups together, that one scan reports to a new balancer or in a new term."""
+REPEAT_S, REPEATED_MAX = 3.0, 16
+"""The interval at which a group then reports some of its tenants again, and their number. This repairs lost reports."""
 
 
 class UsageReporter:
     """Reports the quota usage of the groups that this node leads to the quota balancer.
 
-    Each report contains only the changes since the previous one, so a connection must not lose reports. After a new
-    connection, everything is reported again.
+    Reports contain the changes since the previous one. In addition, a sweep goes through all tenants: quickly after a
+    new connection or term, beginning with those that have used the group, and slowly from then on.
     """
 
     def __init__(
@@ -384,25 +434,23 @@ class UsageReporter:
         for group in self._groups.values():
             if group.machine.tenants_to_report and group.check_leading():
                 if now >= group.next_report_at:
-                    self._report(group, group.machine.take_tenants_to_report(), now)
+                    self._report(group, group.take_urgent_usages(now), now)
                 else:
                     has_more = True
         return has_more
 
     def _scan(self) -> None:
         started_at = self._now()
-        for group in self._groups.values():
-            if group.check_leading():
-                group.machine.take_tenants_to_report()
-                tenants = group.machine.tenant_numbers()
-                self._report(group, tenants, started_at)
-                group.retain_tenants(tenants)
+        leading = [group for group in self._groups.values() if group.check_leading()]
+        sweeping = sum(group.is_sweeping for group in leading)
+        for group in leading:
+            usages = group.take_usages(started_at, -(-SWEPT_PER_SCAN // max(sweeping, 1)))
+            self._report(group, usages, started_at)
         if self._has_balancer:
             self._schedule_scan(max(SCAN_S, (self._now() - started_at) / SCAN_CPU_FRACTION))
 
-    def _report(self, group: _GroupUsageTracker, tenants: set[int] | list[int], now: float) -> None:
+    def _report(self, group: _GroupUsageTracker, usages: list[Usage], now: float) -> None:
         group.next_report_at = now + REPORT_GAP_S
-        usages = [usage for usage in (group.take_usage_change(tenant, now) for tenant in tenants) if usage is not None]
         for start in range(0, len(usages), USAGES_PER_REPORT_MAX):
             if not self._send(Report(group.number, usages[start : start + USAGES_PER_REPORT_MAX])):
                 self._has_balancer = False
@@ -417,6 +465,14 @@ class UsageReporter:
             self._timer.cancel()
 
 
+class _Cause(enum.Enum):
+    """The reason for which a tenant's usage is examined."""
+
+    CHANGED = enum.auto()
+    URGENT = enum.auto()
+    SWEPT = enum.auto()
+
+
 class _GroupUsageTracker:
     def __init__(self, number: int, machine: LockMachine, replica: Replica) -> None:
         self.number = number
@@ -426,18 +482,19 @@ class _GroupUsageTracker:
         self._term = 0
         """The term to which the reports in ``_reported`` belong."""
         self._reported: dict[int, Usage] = {}
+        """The last report about each tenant, unless all its amounts were 0."""
+        self._unswept: Iterator[int] | None = None
+        """The tenants that the current sweep has yet to report, or None if it has not begun."""
+        self.is_sweeping = True
+        """Whether the balancer still awaits the first report about some tenants."""
+        self._repeat_at = 0.0
         self._demand: dict[int, tuple[float, Amounts]] = {}
         """The quota that each tenant has requested but not received, as (time at which the request expires, additional
         amounts)."""
 
     def clear_reported(self) -> None:
         self._reported.clear()
-
-    def retain_tenants(self, tenants: list[int]) -> None:
-        """Forget all tenants that are not in ``tenants``, because they have been deleted."""
-        if len(self._reported) > len(tenants):
-            self._reported = {tenant: self._reported[tenant] for tenant in tenants if tenant in self._reported}
-            self._demand = {tenant: self._demand[tenant] for tenant in tenants if tenant in self._demand}
+        self._unswept, self.is_sweeping = None, True
 
     def check_leading(self) -> bool:
         """Return whether this replica is the leader and has applied all entries from earlier terms. If a new term has
@@ -445,20 +502,51 @@ class _GroupUsageTracker:
 
         Only a leader that has applied all earlier entries knows the current usage.
         """
-        if not self._replica.ready:
-            return False
-        if self._replica.term != self._term:
-            # Discard the earlier quota rejections, because the previous leader has already reported them.
-            self._term = self._replica.term
-            self._reported.clear()
+        replica = self._replica
+        if not replica.ready or replica.term != self._term:
+            # Discard the quota rejections under another leader, which has reported them itself.
+            self._term = replica.term if replica.ready else 0
+            self.clear_reported()
             self._demand.clear()
+            self.machine.take_changed_tenants()
             for tenant in self.machine.take_tenants_to_report():
                 self.machine.take_usage(tenant)
-        return True
+        return replica.ready
 
-    def take_usage_change(self, tenant: int, now: float) -> Usage | None:
-        """Return the tenant's usage and recently rejected demand (``wanted``), or None if little has changed."""
+    def take_urgent_usages(self, now: float) -> list[Usage]:
+        """Return the usage of the tenants that have exhausted a share or received one."""
+        return self._take_changes(dict.fromkeys(self.machine.take_tenants_to_report(), _Cause.URGENT), now)
+
+    def take_usages(self, now: float, swept_max: int) -> list[Usage]:
+        """Return all changes in usage, and the usage of the sweep's next tenants."""
+        causes = dict.fromkeys([*self.machine.take_changed_tenants(), *self._demand], _Cause.CHANGED)
+        causes.update(dict.fromkeys(self.machine.take_tenants_to_report(), _Cause.URGENT))
+        if self.is_sweeping or now >= self._repeat_at:
+            causes.update(dict.fromkeys(self._sweep(swept_max if self.is_sweeping else REPEATED_MAX), _Cause.SWEPT))
+            self._repeat_at = now + REPEAT_S
+        return self._take_changes(causes, now)
+
+    def _sweep(self, count: int) -> list[int]:
+        if self._unswept is None:
+            self._unswept = iter(self.machine.tenant_numbers())
+        tenants = list(islice(self._unswept, count))
+        if len(tenants) < count:
+            self._unswept, self.is_sweeping = None, False
+        return tenants
+
+    def _take_changes(self, causes: dict[int, _Cause], now: float) -> list[Usage]:
+        usages = (self.take_usage_change(tenant, now, cause) for tenant, cause in causes.items())
+        return [usage for usage in usages if usage is not None]
+
+    def take_usage_change(self, tenant: int, now: float, cause: _Cause) -> Usage | None:
+        """Return the tenant's usage and recently rejected demand (``wanted``), or None if it needs no report."""
+        if not self.machine.has_tenant(tenant):
+            self._reported.pop(tenant, None)
+            self._demand.pop(tenant, None)
+            return None
         usage = self.machine.take_usage(tenant)
+        # An urgent tenant without rejections has received a share. If that is a repetition, a report was lost.
+        is_required = cause is _Cause.SWEPT or (cause is _Cause.URGENT and usage.wanted == ZERO_AMOUNTS)
         if usage.wanted != ZERO_AMOUNTS:
             self._demand[tenant] = (now + DEMAND_TTL_S, usage.wanted)
         until, wanted = self._demand.get(tenant, (now, ZERO_AMOUNTS))
@@ -466,10 +554,13 @@ class _GroupUsageTracker:
             del self._demand[tenant]
             wanted = ZERO_AMOUNTS
         usage = Usage(tenant, usage.version, usage.used, wanted)
-        reported = self._reported.get(tenant)
-        if reported is not None and _is_minor_change(reported, usage, self.machine.share_of(tenant)):
+        idle = Usage(tenant, usage.version, ZERO_AMOUNTS, ZERO_AMOUNTS)
+        if not is_required and _is_minor_change(self._reported.get(tenant, idle), usage, self.machine.share_of(tenant)):
             return None
-        self._reported[tenant] = usage
+        if usage == idle:
+            self._reported.pop(tenant, None)
+        else:
+            self._reported[tenant] = usage
         return usage
 
 

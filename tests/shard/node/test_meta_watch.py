@@ -1,17 +1,18 @@
-"""Tests when a follower of the meta group confirms its record to routers."""
+"""Tests what a replica of the meta group publishes to routers, and when a follower confirms its record."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 
-from holdfast.protocol.messages import Msg, decode_delta
+from holdfast.protocol.changes import DeleteTenant, SuspendTenant
+from holdfast.protocol.messages import Msg, decode_delta, delta_between
 from holdfast_shard.node.meta_group import MetaPublisher
-from tests.support.tenants import meta_of
+from tests.shard.machine.meta_driver import Meta, create
 
 
 async def test_restarted_follower_confirms_its_record_only_after_it_has_caught_up_with_a_leader() -> None:
-    record = meta_of()
-    machine = SimpleNamespace(record=record, version=record.version, term=3, tenancy=SimpleNamespace(audit=None))
+    machine = Meta().machine
+    machine.term = 3
     replica = SimpleNamespace(ready=False, term=3, applied_index=10, commit_index=10)
     audit = SimpleNamespace(append_new=lambda audit: None)
     sent: list[tuple[Msg, bytes]] = []
@@ -31,3 +32,26 @@ async def test_restarted_follower_confirms_its_record_only_after_it_has_caught_u
     assert sent == watch.initial_messages()[1:]
     assert confirms(5, 13, 13), "the record stays confirmed after the leader is lost"
     watch.close()
+
+
+def test_delta_has_the_changed_tenants_also_after_a_snapshot_was_installed() -> None:
+    follower, leader = Meta(), Meta()
+    replica = SimpleNamespace(ready=False, term=0, applied_index=0, commit_index=0)
+    audit = SimpleNamespace(append_new=lambda audit: None)
+    sent: list[bytes] = []
+    watch = MetaPublisher(follower.machine, replica, audit, broadcast=lambda _, body: sent.append(body), routers=int)
+
+    def check_delta(before) -> None:
+        assert watch.after_turn()
+        assert decode_delta(sent.pop()) == delta_between(before, follower.machine.record)
+
+    for actions in (map(create, "abcd"), [SuspendTenant("a")], [DeleteTenant("a"), SuspendTenant("b")]):
+        before = follower.machine.record
+        for action in actions:
+            assert follower.code(action) == leader.code(action) == 0
+        check_delta(before)
+    for action in (DeleteTenant("b"), SuspendTenant("c"), create("e")):
+        assert leader.code(action) == 0
+    before = follower.machine.record
+    follower.machine.restore(leader.machine.export())
+    check_delta(before)

@@ -45,9 +45,8 @@ class Leader:
         for group in self.shares.groups:
             shares = [option.quota_share for option in self.take(group)]
             counts.append(len(shares))
-            self.balancer.report(
-                Report(group, [Usage(each.tenant, each.version, ZERO_AMOUNTS, ZERO_AMOUNTS) for each in shares])
-            )
+            if usages := [Usage(each.tenant, each.version, ZERO_AMOUNTS, ZERO_AMOUNTS) for each in shares]:
+                self.balancer.report(Report(group, usages))
         self.machine.applied_index += 1
         self.balancer.after_turn()
         return max(counts)
@@ -78,3 +77,34 @@ async def test_report_without_effect_is_repeated_at_growing_intervals():
         sent_at += [second] * len(leader.take(META_GROUP))
     leader.balancer.close()
     assert sent_at == [0, 1, 3, 7, 15, 23]
+
+
+async def test_usage_that_returns_to_the_recorded_value_follows_the_report_in_flight():
+    leader = Leader()
+    leader.balancer.after_turn()
+    for held in (5, 0):
+        leader.balancer.report(Report(1, [Usage(1, 1, (held, 0, 0), ZERO_AMOUNTS)]))
+        leader.balancer._run_round()
+    leader.turn()
+    leader.balancer.close()
+    assert leader.shares.export()[0].used == ZERO_AMOUNTS
+
+
+async def test_pool_that_is_down_does_not_slow_the_shares_of_another(monkeypatch):
+    leader = Leader(lambda: 0)
+    shares, down = leader.shares, range(GROUPS + 1, GROUPS + 201)
+    shares.add_groups(dict.fromkeys(down, 1))
+    for tenant in range(TENANTS + 1, TENANTS + 21):
+        shares.set_quotas(tenant, Quotas(**dict.fromkeys(Quotas.__struct_fields__, 1200)), pool=1)
+    leader.written |= {group: [] for group in down}
+    leader.balancer.after_turn()
+    leader.balancer._run_round()
+    assert len(leader.take(3)) == TENANTS
+    examined, unconfirmed = set(), shares.unconfirmed_shares
+    monkeypatch.setattr(shares, "unconfirmed_shares", lambda group: examined.add(group) or unconfirmed(group))
+    for _ in range(3):
+        leader.turn()
+        leader.balancer._run_round()
+    leader.balancer.close()
+    assert examined
+    assert examined.isdisjoint(down)

@@ -11,7 +11,7 @@ from holdfast.protocol.frames import DELETED_VERSION, Kind, Options, QuotaShare,
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast_shard.machine import Genesis, LockMachine
 from holdfast_shard.machine.meta_state.quota_shares import Report, Usage
-from holdfast_shard.node.quotas import DEMAND_TTL_S, REPORT_GAP_S, SCAN_S, UsageReporter
+from holdfast_shard.node.quotas import DEMAND_TTL_S, REPEAT_S, REPORT_GAP_S, SCAN_S, SWEPT_PER_SCAN, UsageReporter
 from tests.shard.machine.driver import ALL_SLOTS, Cluster, Op, frame, section
 
 
@@ -30,8 +30,9 @@ class Leader:
 
 
 class Reporting:
-    def __init__(self) -> None:
-        genesis = Genesis("cluster", 1, ALL_SLOTS, (QuotaShare(1, 1, 2, 9, 9), QuotaShare(2, 1, 9, 9, 9)))
+    def __init__(self, tenants: int = 2) -> None:
+        others = (QuotaShare(tenant, 1, 9, 9, 9) for tenant in range(2, tenants + 1))
+        genesis = Genesis("cluster", 1, ALL_SLOTS, (QuotaShare(1, 1, 2, 9, 9), *others))
         self.cluster = Cluster(LockMachine(genesis))
         self.replica = Leader()
         self.now = 100.0
@@ -52,7 +53,7 @@ class Reporting:
         self.cluster.entry(frame(0, section(0, 0, [op])))
 
     async def scan(self) -> list[Usage]:
-        """Run a scan of all tenants now, and return the reported usage."""
+        """Run a scan now, and return the reported usage."""
         self.reporter._schedule_scan(0.0)
         for _ in range(3):
             await asyncio.sleep(0)
@@ -143,7 +144,7 @@ async def test_deleted_tenant_is_confirmed_and_then_forgotten(reporting: Reporti
         reporting.cluster.pass_time(CLIENT_IDLE_MS)
     assert await reporting.scan() == []
     (group,) = reporting.reporter._groups.values()
-    assert set(group._reported) == {1}
+    assert not group._reported
     assert await reporting.begin() == [use(1, 0)]
 
 
@@ -170,3 +171,24 @@ async def test_reporting_pauses_without_balancer_and_resumes_on_reconnect(report
     assert reporting.look(SCAN_S) == []
     reporting.heard = True
     assert await reporting.begin() == [use(1, 2, wanted=1), use(2, 0)]
+
+
+async def test_lost_report_is_repeated_after_a_repeated_share_or_a_while(reporting: Reporting) -> None:
+    reporting.cluster.client(tenant=2).acquire("a")
+    await reporting.begin()
+    for _ in range(2):
+        reporting.allot(2, 5)
+        assert reporting.look() == [use(2, 1, version=2)]
+    reporting.now += REPEAT_S
+    assert await reporting.scan() == [use(1, 0), use(2, 1, version=2)]
+
+
+async def test_new_balancer_learns_of_many_tenants_in_steps_and_of_used_ones_first() -> None:
+    tenants = 2 * SWEPT_PER_SCAN + 1
+    reporting = Reporting(tenants)
+    reporting.cluster.client(tenants).acquire("a")
+    steps = [await reporting.begin(), *[await reporting.scan() for _ in range(3)]]
+    reporting.reporter.close()
+    assert [len(step) for step in steps] == [SWEPT_PER_SCAN, SWEPT_PER_SCAN, 1, 0]
+    assert use(tenants, 1) in steps[0]
+    assert len({usage.tenant for step in steps for usage in step}) == tenants

@@ -11,18 +11,21 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import (
     DISPLAY_BYTES_MAX,
+    GROUP_POOLS_MAX,
     KEY_NAME_BYTES_MAX,
     KEY_PREFIX_BYTES_MAX,
     KEYS_MAX,
     KEYS_PER_TENANT_MAX,
     MESSAGE_BYTES_MAX,
     PLAN_BYTES_MAX,
+    POOL_NAME_CHARS_MAX,
     QUOTA_MAX,
+    SLOTS,
     TENANT_ID_CHARS_MAX,
     TENANTS_MAX,
     WEIGHT_MAX,
 )
-from holdfast.protocol.messages import GroupRecord, MetaDelta, NodeRecord
+from holdfast.protocol.messages import GroupRecord, MetaDelta, NodeRecord, PoolRecord, SlotTable
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
 from holdfast.protocol.tenants import ApiKey, KeyRole, Quotas, Tenant, TenantState
 from holdfast_shard.formation import GROUPS_MAX
@@ -85,8 +88,16 @@ def test_largest_cluster_record_fits_in_message() -> None:
     nodes = tuple(NodeRecord(number, "a" * ADDRESS_BYTES_MAX, "i" * 64) for number in range(1, 1001))
     groups = tuple(GroupRecord(number, tuple(range(1000, 1009))) for number in range(GROUPS_MAX + 1))
     expiries = {key.id: KeyExpiry(LATE_MS, LATE_MS, key.id) for tenant in record.tenants for key in tenant.keys}
-    record = msgspec.structs.replace(record, nodes=nodes, groups=groups, key_expiries=expiries)
+    table = SlotTable(LATE_MS, bytes(2 * SLOTS))
+    pools = tuple(
+        PoolRecord(number, "p" * POOL_NAME_CHARS_MAX, tuple(range(number, GROUPS_MAX, GROUP_POOLS_MAX - 1)), table)
+        for number in range(1, GROUP_POOLS_MAX)
+    )
+    tenants = tuple(msgspec.structs.replace(tenant, pool=GROUP_POOLS_MAX - 1) for tenant in record.tenants)
+    record = msgspec.structs.replace(
+        record, nodes=nodes, groups=groups, table=table, tenants=tenants, key_expiries=expiries, added_pools=pools
+    )
     assert len(encode(record)) < MESSAGE_BYTES_MAX
     gone = tuple(range(1 << 20, (1 << 20) + TENANTS_MAX))
-    whole = MetaDelta(0, LATE_MS, record.tenants, gone, nodes, groups, record.table, key_expiries=expiries)
+    whole = MetaDelta(0, LATE_MS, record.tenants, gone, nodes, groups, table, key_expiries=expiries, added_pools=pools)
     assert len(encode(whole)) < MESSAGE_BYTES_MAX
