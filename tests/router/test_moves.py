@@ -11,7 +11,7 @@ from holdfast.protocol.admin.cluster import SetCluster, ShowCluster
 from holdfast.protocol.admin.requests import BreakLock, ListSessions, ListUsage, ShowHistory, UpgradeCluster
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import SLOTS
-from holdfast.protocol.messages import MetaDelta, Msg, SlotTable, decode_roles
+from holdfast.protocol.messages import GroupRecord, GroupRole, MetaDelta, Msg, SlotTable, decode_roles
 from holdfast_router.operations import requests
 from holdfast_router.operations.requests import Acquire, Check, CreateSession, EndSession, KeepSession, Release
 from tests.router.resp.raw_client import listening
@@ -19,9 +19,28 @@ from tests.router.routers import Node
 from tests.support.polling import until
 
 
-async def test_table_with_a_new_group_is_followed_by_its_role(router, monkeypatch):
-    sent, both = [], router.directory.record.table.groups
-    monkeypatch.setattr(router._listener, "broadcast", lambda *message: sent.append(message))
+@pytest.fixture
+def sent(router, monkeypatch):
+    """The kinds and bodies of the router's announcements to the default pool."""
+    messages = []
+
+    def broadcast(kind, body_by_pool):
+        messages.extend((kind, body) for body in body_by_pool.values())
+
+    monkeypatch.setattr(router._listener, "_broadcast", broadcast)
+    return messages
+
+
+async def test_role_of_a_new_group_is_announced_once_its_pool_is_known(router, sent):
+    record = router.directory.record
+    router._on_roles(1, [GroupRole(3, 1, 1, True, NEWEST)])
+    assert not sent
+    router._on_meta(MetaDelta(record.version, record.version + 1, groups=(*record.groups, GroupRecord(3, (1,)))))
+    assert [(kind, [role.group for role in decode_roles(body)]) for kind, body in sent] == [(Msg.ROLES, [3])]
+
+
+async def test_table_with_a_new_group_is_followed_by_its_role(router, sent):
+    both = router.directory.record.table.groups
     for table_version, groups in enumerate([b"\1\0" * SLOTS, both, both], 2):
         version = router.directory.record.version
         router._on_meta(MetaDelta(version, version + 1, table=SlotTable(table_version, groups)))

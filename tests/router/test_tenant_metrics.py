@@ -119,7 +119,7 @@ async def test_outage_suspension_and_full_interface_are_counted(shop, monkeypatc
         patched.setattr(router.operations._bulkheads, "admit_and_run", lambda *_: raises(Unavailable("no leader")))
         assert (await shop.request("v1/get", 1, name="a")).status_code == 503
     with monkeypatch.context() as patched:
-        patched.setattr(router.http._application._call_limit._general_pool, "enter", lambda tenant: False)
+        patched.setattr(router.http._application._call_limit._general, "enter", lambda *_: False)
         assert (await shop.request("v1/get", 1, name="a")).json()["code"] == "overloaded"
     await shop.operator.suspend_tenant(shop.id)
     assert (await shop.request("v1/get", name="a")).status_code == 403
