@@ -148,12 +148,9 @@ class ClusterStatus:
         return status
 
     def _redact(self, status: dict[str, Any], groups: Collection[int] | None) -> dict[str, Any]:
-        """Return a tenant's view. With ``groups``, it has only those groups and the nodes that they include."""
-        layout = self._node_connections.layout
-        if groups is not None and layout is not None:
-            members = {
-                node for each in layout.groups if each.group in groups for node in (*each.voters, *each.newcomers)
-            }
+        """Return a tenant's view. With ``groups``, it has only those groups and the nodes that host them."""
+        if groups is not None:
+            members = set(self._node_connections.hosts_of(groups))
             nodes = [
                 {**node, "groups": [each for each in node["groups"] if each["group"] in groups]}
                 for node in status["nodes"]

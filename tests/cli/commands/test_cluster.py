@@ -247,7 +247,7 @@ OLD_ROUTER = BadMessage("Object contains unknown field")
     [
         (0, "3072 slots must move. 0 slots are pinned by held or awaited locks.\n"),
         (1024, "1024 slots are pinned by held or awaited locks, but enough others can move"),
-        (4000, "so only 96 can move now.\nholdfast: The change stays unfinished until the other 2976 become free"),
+        (4000, "so only 96 can move now.\nholdfast: The change stays unfinished until 2976 pinned slots are free"),
         (None, "3072 slots must move. Pinned slots cannot be counted"),
     ],
 )

@@ -8,7 +8,9 @@ import httpx
 import pytest
 
 import holdfast
+import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.errors import Conflict
 
 from . import running
 from .examples import BIN, ROOT, blocks, run
@@ -79,7 +81,7 @@ async def test_pinned_slots_are_announced_and_delay_only_their_own_change(tmp_pa
 
     with ZonedCluster(tmp_path, shape=Shape(nodes=2, groups=2, replicas=1)) as cluster:
         async with holdfast.connect(cluster.url, cluster.api_key) as client, cluster.admin() as admin:
-            locks = [client.lock(f"long/{number}", ttl=120) for number in range(12_000)]
+            locks = [client.lock(f"long/{number}", ttl=120) for number in range(6000)]
             for start in range(0, len(locks), 500):
                 await asyncio.gather(*(lock.acquire() for lock in locks[start : start + 500]))
             await command("cluster set --pause 1ms --yes")
@@ -89,10 +91,25 @@ async def test_pinned_slots_are_announced_and_delay_only_their_own_change(tmp_pa
             state = await admin.wait_until(lambda state: {each.reason for each in state.waiting} == {"pinned"}, 60)
             moved = [each.slots for each in state.groups[3:]]
             assert f"only {sum(moved)} can move now" in announced
-            assert max(moved) - min(moved) <= 1
+            assert 0 < min(moved) <= max(moved) <= min(moved) + 1
 
             await command("pool create second --groups 1")
             assert "this change is complete" in await command("node remove 2 --yes")
             await command("cluster set --replicas 1 --leader-zone eu --yes")
             assert "held or awaited" in await command("cluster wait --timeout 0", code=75)
             assert [each.settled for each in await admin.pools()] == [False, True]
+
+
+@pytest.mark.long
+async def test_pool_that_is_down_takes_no_tenant_and_is_hidden_from_the_tenants_of_another(tmp_path):
+    with LocalCluster(tmp_path, shape=Shape(nodes=4, groups=1, replicas=1)) as cluster:
+        async with cluster.admin() as admin, holdfast.admin.connect(cluster.url, cluster.api_key) as tenant:
+            await admin.create_pool("second", groups=4)
+            state = await admin.wait_until(lambda state: state.settled and state.pools[1].ready, 30)
+            (node,) = {1, 2, 3, 4}.difference(*(each.voters for each in state.groups[:2]))
+            cluster.kill(node)
+            await admin.wait_until(lambda state: not state.pools[1].ready, 30)
+            with pytest.raises(Conflict, match="pool second is not ready"):
+                await admin.create_tenant("shop", pool="second")
+            assert any("of pool second has no ready leader" in each for each in (await admin.status()).troubles)
+            assert (await tenant.status()).troubles == []

@@ -51,10 +51,10 @@ def describe_moves(state: ClusterInfo, pool: str, count: int) -> Iterator[str]:
     if not blocked:
         yield f"{summary}, but enough others can move." if pinned else f"{summary}."
         return
-    yield f"{summary}, so only {total - blocked} can move now."
+    yield f"{summary}, so {f'only {total - blocked}' if blocked < total else 'none'} can move now."
     yield (
-        f"The change stays unfinished until the other {blocked} become free, which the lock of an election may never "
-        "do. That harms no caller and delays no other change."
+        f"The change stays unfinished until {blocked} pinned {'slot is' if blocked == 1 else 'slots are'} free, and "
+        "an election may never free its lock. That harms no caller and delays no other change."
     )
     if count > sum(each.slots > 0 for each in groups):
         advice = "'holdfast pool create'" if state.pools else "'Pinned slots' in docs/operations/scaling.md"
