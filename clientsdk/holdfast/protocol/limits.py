@@ -72,6 +72,10 @@ HISTORY_MAX: Final = 512
 The classes are: lost, released within a second, released within a minute, and released later. Separate classes keep
 busy locks from evicting the history of rare, long or lost holds.
 """
+HISTORY_BYTES_MAX: Final = 4 << 20
+"""The memory for the ended holds of all tenants in a group (level 6 and later). It fits about 10,000 typical ones."""
+CONTENTION_BYTES_MAX: Final = 2 << 20
+"""The memory for the waits and failed tries of all tenants in a group."""
 CONTENTION_MAX: Final = 1024
 CONTENTION_MS: Final = 60_000
 """The time for which a replica remembers a tenant's waits and failed tries, up to ``CONTENTION_MAX`` of them."""

@@ -63,6 +63,8 @@ from .table.work import UNLIMITED
 NOTIFIED_PER_ENTRY_MAX: Final = 1000
 """The maximum number of locks that one log entry reports to the observer as changed because their session was
 revoked."""
+EXPIRED_IDS_PER_BATCH: Final = 128
+"""The number of a tenant's expired request ids of each kind that a batch removes, beyond one for each operation."""
 _READS_OF_SLOT: Final = (Kind.GET, Kind.CHECK, Kind.WAITERS)
 _READS_OF_GROUP: Final = (Kind.LIST, Kind.CONTENDED, Kind.SESSIONS, Kind.HISTORY)
 """The reads that need no particular slot. The history of a name stays behind when its slot moves."""
@@ -106,6 +108,7 @@ class LockMachine(BaseMachine):
         lock_table = self._lock_table
         lock_table.clock = clock_ms
         lock_table.frees_left = limits.FREED_PER_ENTRY_MAX
+        lock_table.retention.begin_entry()
         work = lock_table.work_budget
         work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED_LEVEL else UNLIMITED)
         if lock_table.timers.earliest_deadline <= clock_ms:
@@ -134,6 +137,9 @@ class LockMachine(BaseMachine):
             self._dispatcher.claims.backlog.run_deferred()
         if lock_table.unreported_holds:
             lock_table.notify_unreported(NOTIFIED_PER_ENTRY_MAX)
+        if self.level >= DISTRIBUTED_LEVEL:
+            lock_table.retention.trim_history()
+        lock_table.retention.trim_contention(lock_table.clock)
         events, lock_table.events = lock_table.events, []
         return events
 
@@ -141,6 +147,8 @@ class LockMachine(BaseMachine):
     def has_backlog(self) -> bool:
         lock_table = self._lock_table
         if lock_table.pending_frees or lock_table.work_budget.deferred or lock_table.unreported_holds:
+            return True
+        if self.level >= DISTRIBUTED_LEVEL and lock_table.retention.has_excess_history:
             return True
         return lock_table.timers.has_due(lock_table.clock)
 
@@ -182,6 +190,8 @@ class LockMachine(BaseMachine):
             client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return uniform_answers(count, Status.UNREGISTERED)
+        if self.level >= DISTRIBUTED_LEVEL:
+            client.tenant.request_ids.remove_oldest_expired(self.clock_ms, count + EXPIRED_IDS_PER_BATCH)
         self._dispatcher.claims.name_budget = CLAIM_NAMES_PER_BATCH_MAX
         return self._dispatcher.apply(client, stamped)
 
@@ -309,9 +319,14 @@ class LockMachine(BaseMachine):
     def tenant_numbers(self) -> list[int]:
         return [*self._lock_table.tenants, *self._lock_table.unused_tenants]
 
-    def used_tenant_numbers(self) -> list[int]:
-        """Return the tenants that have a row. All others have no usage and no totals."""
-        return list(self._lock_table.tenants)
+    def activity(self) -> dict[int, int]:
+        """Return a number for each tenant that has a row, which changes whenever its totals or failures do. All other
+        tenants have no usage and no totals."""
+        clock = self.clock_ms
+        return {
+            number: tenant.stats.writes + tenant.rows_processed + tenant.stats.lock_ms_at(clock)
+            for number, tenant in self._lock_table.tenants.items()
+        }
 
     def has_tenant(self, tenant_number: int) -> bool:
         return tenant_number in self._lock_table.tenants or tenant_number in self._lock_table.unused_tenants
@@ -343,6 +358,8 @@ class LockMachine(BaseMachine):
 
     def failure_counts(self, tenant_number: int) -> dict[str, int]:
         """Return the tenant's timeouts and its rejections by quota, without the counts that are 0."""
+        if tenant_number not in self._lock_table.tenants:
+            return {}
         counts = dict(zip(GROUP_REFUSALS, self.totals_of(tenant_number).refusals, strict=True))
         counts.update(zip(FAILURES, self.failures_of(tenant_number).counts, strict=True))
         return {name: count for name, count in counts.items() if count and name not in FAILED_ACQUIRES}
@@ -457,6 +474,7 @@ class LockMachine(BaseMachine):
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
         lock_table.owned_slots = head.owned
+        lock_table.retention.count_loaded_history()
         replaced = self._lock_table
         self._set_table(lock_table)
         self._discard(replaced)
@@ -475,10 +493,11 @@ class LockMachine(BaseMachine):
     def counts(self) -> dict[str, int]:
         lock_table = self._lock_table
         closed_ms = lock_table.closed_ms()
+        busy = [tenant for tenant in lock_table.tenants.values() if tenant.held or tenant.waiters or tenant.sessions]
         return ({"closed_ms": closed_ms} if closed_ms else {}) | {
-            "held": sum(tenant.held for tenant in lock_table.tenants.values()),
-            "waiters": sum(tenant.waiters for tenant in lock_table.tenants.values()),
-            "sessions": sum(tenant.sessions for tenant in lock_table.tenants.values()),
+            "held": sum(tenant.held for tenant in busy),
+            "waiters": sum(tenant.waiters for tenant in busy),
+            "sessions": sum(tenant.sessions for tenant in busy),
             "clients": sum(map(len, lock_table.clients)),
             "slots": lock_table.owned_slots.count(1),
         }

@@ -13,7 +13,7 @@ from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
 from tests.shard.machine.reference_book import Book
-from tests.shard.machine.reference_rows import Allotted, Client, Hold, Mark, Name, Waiter
+from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter
 
 
 @dataclass(slots=True)
@@ -142,7 +142,7 @@ class Moving:
         if step.stamp > book.stamp:
             book.stamp, book.stamped_ms = max(step.stamp, book.wall_ms() // 1000), book.clock
         for row in step.rows:
-            book.allotted.setdefault(row.tenant, Allotted())
+            book.client_numbers.setdefault(row.tenant, [0])  # The tenant gets a row, but no share.
             if row.tenant not in book.gone:
                 book.tokens.setdefault(row.tenant, []).append(getattr(row, "last_token", 0))
         for mark in away.marks:

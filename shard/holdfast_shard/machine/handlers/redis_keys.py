@@ -68,7 +68,7 @@ class RedisKeys:
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
             return (CHANGED, 0, 0, None)
-        tenant.stats.note_contention(lock_table.clock, slot, name, NO_WAIT)
+        lock_table.note_contention(lock, NO_WAIT)
         tenant.stats.note_failure(FOUND_BUSY)
         return (BUSY, 0, 0, self._view(lock))
 

@@ -17,6 +17,12 @@ EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool, bytes]
 """A record of a hold that has ended: the lock name, followed by the fields of ``PastHold`` up to the metadata. The
 record has the end time where ``PastHold`` has the age, and its caller includes the process."""
 
+ENDED_HOLD_BYTES: Final = 320
+"""The memory that an ended hold counts for, beside its name, caller, text and metadata. It decides which holds are
+evicted, so only a new level may change it."""
+CONTENTION_SAMPLE_BYTES: Final = 200
+"""The memory that a sample of contention counts for, beside its name."""
+
 NO_WAIT: Final = -1
 """The wait time that the contention sample records for a failed non-blocking acquire."""
 
@@ -54,11 +60,13 @@ class Account:
     __slots__ = (
         "active_holds",
         "contention",
+        "contention_bytes",
         "end_reason_counts",
         "failures",
         "grants",
         "held_ms",
         "history",
+        "history_bytes",
         "hold_histogram",
         "lock_ms",
         "refusals",
@@ -82,12 +90,13 @@ class Account:
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.failures: Failures | None = None
         """The failures, or None until the first one. Below level 5 they are counted, but neither stored nor shown."""
-        self.history: dict[int, deque[EndedHold]] = {}
+        self.history: dict[int, list[EndedHold]] = {}
         """The most recently ended holds. They are kept in four classes by how and when they ended (see
         ``HISTORY_MAX``)."""
         self.contention: deque[tuple[int, int, str, int]] | None = None
         """The (time, slot, name, wait time) of recent waits and failed non-blocking acquires. This sample is not
         replicated."""
+        self.history_bytes = self.contention_bytes = 0
 
     def note_wait(self, waited_ms: int) -> None:
         self.wait_histogram[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
@@ -119,21 +128,42 @@ class Account:
             raise ValueError("the snapshot is corrupt: a tenant's failures have the wrong number of counters")
         self.failures = failures
 
-    def record_ended_hold(self, ended: EndedHold) -> None:
+    def record_ended_hold(self, ended: EndedHold) -> int:
+        """Count and store an ended hold, and return the number of bytes by which the history has grown."""
         held_ms = ended[6]
         self.hold_histogram[min(held_ms.bit_length(), _LAST_BUCKET)] += 1
         self.held_ms += held_ms
         self.end_reason_counts[ended[8]] += 1
-        self.add_to_history(ended)
+        return self.add_to_history(ended)
 
-    def add_to_history(self, ended: EndedHold) -> None:
-        """Store an ended hold in one of four bounded lists: released within a second, a minute, later, or lost."""
+    def add_to_history(self, ended: EndedHold) -> int:
+        """Store an ended hold in one of four bounded lists: released within a second, a minute, later, or lost.
+
+        Return the number of bytes by which the history has grown.
+        """
         held_ms, reason = ended[6], ended[8]
         category = 3 if reason not in (_RELEASED, _CANCELLED) else 0 if held_ms < 1000 else 1 if held_ms < 60_000 else 2
         records = self.history.get(category)
         if records is None:
-            records = self.history[category] = deque(maxlen=HISTORY_MAX)
+            records = self.history[category] = []
         records.append(ended)
+        growth = _size_of(ended)
+        if len(records) > HISTORY_MAX:
+            growth -= _size_of(records.pop(0))
+        self.history_bytes += growth
+        return growth
+
+    def evict_ended_hold(self) -> int:
+        """Remove the oldest hold of the longest list, or of the first such list, and return its size."""
+        longest, length = 0, 0
+        for category, records in self.history.items():
+            if len(records) > length or (len(records) == length and category < longest):
+                longest, length = category, len(records)
+        size = _size_of(self.history[longest].pop(0))
+        if length == 1:
+            del self.history[longest]
+        self.history_bytes -= size
+        return size
 
     def ended_holds(self) -> list[EndedHold]:
         ended: list[EndedHold] = []
@@ -141,15 +171,32 @@ class Account:
             ended.extend(self.history[category])
         return ended
 
-    def note_contention(self, clock: int, slot: int, name: str, waited_ms: int) -> None:
+    def note_contention(self, clock: int, slot: int, name: str, waited_ms: int) -> int:
+        """Add a sample of contention, and return the number of bytes by which the samples have grown."""
         if self.contention is None:
-            self.contention = deque(maxlen=CONTENTION_MAX)
+            self.contention = deque()
         self.contention.append((clock, slot, name, waited_ms))
+        size = CONTENTION_SAMPLE_BYTES + len(name)
+        self.contention_bytes += size
+        return size - self.evict_contention() if len(self.contention) > CONTENTION_MAX else size
+
+    def evict_contention(self) -> int:
+        """Remove the oldest sample of contention, and return its size."""
+        assert self.contention is not None
+        size = CONTENTION_SAMPLE_BYTES + len(self.contention.popleft()[2])
+        if not self.contention:
+            self.contention = None
+        self.contention_bytes -= size
+        return size
+
+    def lock_ms_at(self, clock: int) -> int:
+        """Return the total time for which the tenant's locks have been held."""
+        return self.lock_ms + self.active_holds * clock
 
     def totals(self, clock: int) -> Totals:
         waits = [self.grants - sum(self.wait_histogram[1:]), *self.wait_histogram[1:]]
         return Totals(
-            self.writes, self.grants, self.lock_ms + self.active_holds * clock, waits, self.waited_ms,
+            self.writes, self.grants, self.lock_ms_at(clock), waits, self.waited_ms,
             list(self.hold_histogram),
             self.held_ms, list(self.end_reason_counts), list(self.refusals),
         )  # fmt: skip
@@ -168,3 +215,7 @@ class Account:
             totals.refusals,
         )
         self.lock_ms = totals.lock_ms - self.active_holds * clock
+
+
+def _size_of(ended: EndedHold) -> int:
+    return ENDED_HOLD_BYTES + len(ended[0]) + len(ended[4]) + len(ended[9]) + len(ended[11])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from holdfast.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
 from holdfast.protocol.levels import (
@@ -14,6 +14,7 @@ from holdfast.protocol.levels import (
 from holdfast.protocol.limits import SESSION_ID_BYTES
 
 from .request_ids import RequestIndex
+from .retention import Retention
 from .rows import (
     Client,
     Lease,
@@ -60,6 +61,7 @@ class ClientTable:
         self.unused_tenants: dict[int, bytes] = {}
         """The encoded quota shares of the other tenants. Replicas may differ in which rows they have built, so that
         must never affect a result or a snapshot."""
+        self.retention = Retention(self.tenants)
         self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
         """The clients in each bucket, keyed by (tenant number, client number)."""
         self.sessions: dict[int, dict[bytes, Session]] = {}
@@ -134,6 +136,7 @@ class ClientTable:
         """Remove a tenant that has no rows left, and is either deleted or not served here."""
         tenant.request_ids.remove_expired(NEVER)
         tenant.forget_redis_key_client()
+        self.retention.forget(tenant.stats)
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.tenants_to_report.discard(tenant.number)
@@ -194,14 +197,25 @@ class ClientTable:
         if not client.tenant.client_count:
             # Only imported records can remain, because a client is retained at least as long as its request ids.
             client.tenant.request_ids.remove_expired(self.clock)
+            self._shrink_empty_indexes(client.tenant)
             if not self.serves(tenant) and not self._has_lasting_state(client.tenant):
                 self.forget_tenant(client.tenant)
+
+    def _shrink_empty_indexes(self, tenant: Tenant) -> None:
+        """Free the memory of the tenant's empty dicts, which would otherwise keep the size of their busiest time."""
+        indexes: list[dict[Any, Any]] = [
+            tenant.delegated_holds, tenant.offers, tenant.claim_pools, tenant.claim_pools_by_name, tenant.awaited_locks,
+            self.sessions.get(tenant.number, {}),
+        ]  # fmt: skip
+        for index in indexes:
+            if not index:
+                index.clear()
 
     def _has_lasting_state(self, tenant: Tenant) -> bool:
         """Return whether a tenant without clients has anything that must outlast them. Without a quota share, that can
         come only from a slot move or an earlier level."""
         return (
-            bool(tenant.held or tenant.last_arrival or tenant.request_ids.records())
+            bool(tenant.held or tenant.redis_key_client().leases or tenant.request_ids.records())
             or tenant.last_token > self.stamp << TOKENS_PER_SECOND_BITS
             or tenant.last_client > self.stamp << CLIENTS_PER_SECOND_BITS
         )

@@ -115,6 +115,7 @@ class LockTable(LeaseTable):
             self.stamped_at = self.clock
         if self.level == COORDINATING_LEVEL:
             for tenant in self.tenants.values():
+                self.retention.forget(tenant.stats)
                 tenant.stats = Account(tenant.stats.active_holds, self.clock)
         if self.level == HARDENED_LEVEL:
             for tenant in self.tenants.values():
@@ -356,7 +357,7 @@ class LockTable(LeaseTable):
             self.clock - hold.granted_at,
             self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold), metadata,
         )  # fmt: skip
-        account.record_ended_hold(ended)
+        self.retention.history_bytes += account.record_ended_hold(ended)
 
     def _leave_tree(self, lock: Lock, arrival: int, mode: int) -> None:
         """Remove a tree lock request from the index, and schedule checks of the waiters it may have blocked."""
@@ -494,7 +495,7 @@ class LockTable(LeaseTable):
             lock.queue = None
             del lock.tenant.awaited_locks[lock]
         if lock.slot != CLAIM_POOL_SLOT:
-            lock.tenant.stats.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.requested_at)
+            self.note_contention(lock, self.clock - waiter.requested_at)
             if waiter.arrival:
                 lock.tenant.tree.stop_waiting(waiter.arrival)
                 self._leave_tree(lock, waiter.arrival, waiter.mode)
@@ -506,6 +507,10 @@ class LockTable(LeaseTable):
         lock.tenant.timers.discard(waiter)
         lock.tenant.rows_processed += 1
         lease.detach(waiter)
+
+    def note_contention(self, lock: Lock, waited_ms: int) -> None:
+        account = lock.tenant.stats
+        self.retention.contention_bytes += account.note_contention(self.clock, lock.slot, lock.name, waited_ms)
 
     def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
         """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it.

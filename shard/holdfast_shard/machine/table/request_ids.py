@@ -83,6 +83,20 @@ class RequestIds:
         for record in self.records():
             if record.has_expired(clock):
                 self.remove(record.key)
+        for records in (self._steals, self._acquires, self._changes):
+            if not records:
+                records.clear()  # This frees its memory.
+
+    def remove_oldest_expired(self, clock: int, count: int) -> None:
+        """Remove up to ``count`` records of each kind, for as long as the oldest one has expired."""
+        for records in (self._steals, self._acquires, self._changes):
+            for _ in range(min(count, len(records))) if records else ():
+                oldest = next(iter(records.values()))
+                if not oldest.has_expired(clock):
+                    break
+                self.remove(oldest.key)
+                if not records:
+                    records.clear()
 
     def records(self) -> list[PastRequest]:
         """Return all records in an order from which :meth:`add` rebuilds the same state."""

@@ -35,6 +35,8 @@ class _Requests:
         next_arrival = self.index.earliest_at(name)
         if next_arrival == NOT_FOUND:
             del self.earliest[name]
+            if not self.earliest:
+                self.earliest.clear()  # This frees its memory.
         else:
             self.earliest[name] = next_arrival
 
@@ -77,6 +79,8 @@ class Tree:
         remain blocked by the next request of the same kind for that name.
         """
         name = self.names.pop(arrival)
+        if not self.names:
+            self.names.clear()  # This frees its memory.
         self._all.remove((name, arrival))
         if exclusive:
             self._exclusive.remove((name, arrival))

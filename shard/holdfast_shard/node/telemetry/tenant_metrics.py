@@ -11,7 +11,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Final
+from math import inf
+from typing import Final, NamedTuple
 
 from opentelemetry.metrics import Observation
 
@@ -26,8 +27,8 @@ TENANTS_LABELLED_MAX: Final = 1000
 OTHER: Final = "(other)"
 """The shared label of all tenants beyond ``TENANTS_LABELLED_MAX``. It is not a valid tenant ID."""
 COLLECT_S: Final = 0.02
-"""The time that one scrape may spend on the event loop. Groups that are not reached in that time are collected first in
-the next scrape."""
+"""The time that one scrape may spend on the event loop. Groups and tenants that are not reached in that time are
+collected first in later scrapes."""
 
 _BOUNDS_S: Final = tuple(2**n / 1000 for n in range(DURATION_BUCKETS - 1))
 _END_REASONS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
@@ -68,6 +69,15 @@ def _add_increase(counts: list[int], before: list[int], current: list[int]) -> N
         counts[index] += new - old
 
 
+class _Reading(NamedTuple):
+    """A tenant's counters in one group, as they were last collected."""
+
+    activity: int
+    applied_index: int
+    totals: Totals
+    failures: Failures
+
+
 class _GroupCollector:
     """Collects the tenant totals of one group.
 
@@ -88,7 +98,7 @@ class _GroupCollector:
         self._series = series
         self._term: int | None = None
         """The term whose log entries are being counted, or None if this node is not the group's leader."""
-        self._last_totals: dict[int, tuple[Totals, Failures]] = {}
+        self._readings: dict[int, _Reading] = {}
         self._last_handovers: dict[int, tuple[list[int], float]] = {}
         self._index = 0
         self._on_term(machine.term)
@@ -96,31 +106,42 @@ class _GroupCollector:
 
     def _on_term(self, term: int) -> None:
         self.collect()
-        self._term, self._last_totals = (term, self._totals()) if self._leading_term() == term else (None, {})
+        self._term = term if self._leading_term() == term else None
+        activity = {} if self._term is None else self._machine.activity()
+        self._readings = {tenant: self._read(tenant, value) for tenant, value in activity.items()}
 
-    def _totals(self) -> dict[int, tuple[Totals, Failures]]:
+    def _read(self, tenant: int, activity: int) -> _Reading:
         machine = self._machine
-        tenants = machine.used_tenant_numbers()
-        return {tenant: (machine.totals_of(tenant), machine.failures_of(tenant)) for tenant in tenants}
+        return _Reading(activity, machine.applied_index, machine.totals_of(tenant), machine.failures_of(tenant))
 
-    def collect(self) -> None:
+    def collect(self, deadline: float = inf) -> None:
+        """Count what has changed, until ``time.thread_time()`` passes ``deadline``. The stalest tenants come first."""
         machine = self._machine
         # The term may differ because a snapshot with another leader's entries was installed.
         if machine.term != self._term or machine.applied_index == self._index:
             return
-        self._index = machine.applied_index
-        previous, self._last_totals = self._last_totals, self._totals()
-        zeros = machine.totals_of(0), Failures()
-        for tenant, (totals, failures) in self._last_totals.items():
-            before, failed_before = previous.get(tenant, zeros)
-            # Skip a deleted tenant, whose totals have been reset.
-            if totals.writes < before.writes:
-                continue
-            if totals != before:
-                self._series(tenant).add_totals(before, totals)
-            if failures != failed_before:
-                self._series(tenant).add_failures(failed_before, failures)
         self._collect_handovers()
+        activity, readings = machine.activity(), self._readings
+        for tenant in readings.keys() - activity.keys():
+            del readings[tenant]
+        unread = _Reading(0, 0, machine.totals_of(0), Failures())
+        changed = [tenant for tenant, value in activity.items() if value != readings.get(tenant, unread).activity]
+        for tenant in sorted(changed, key=lambda tenant: readings.get(tenant, unread).applied_index):
+            before = readings.get(tenant, unread)
+            readings[tenant] = self._read(tenant, activity[tenant])
+            self._count_increase(tenant, before, readings[tenant])
+            if time.thread_time() > deadline:
+                return
+        self._index = machine.applied_index
+
+    def _count_increase(self, tenant: int, before: _Reading, current: _Reading) -> None:
+        # Skip a deleted tenant, whose totals have been reset.
+        if current.totals.writes < before.totals.writes:
+            return
+        if current.totals != before.totals:
+            self._series(tenant).add_totals(before.totals, current.totals)
+        if current.failures != before.failures:
+            self._series(tenant).add_failures(before.failures, current.failures)
 
     def _collect_handovers(self) -> None:
         previous, by_tenant = self._last_handovers, self._handovers.by_tenant
@@ -178,7 +199,7 @@ class TenantMetrics:
         """Update the series. Call this on the event loop before the instruments are read."""
         deadline = time.thread_time() + COLLECT_S
         for _ in range(len(self._groups)):
-            self._groups[0].collect()
+            self._groups[0].collect(deadline)
             self._groups.rotate()
             if time.thread_time() > deadline:
                 break

@@ -50,7 +50,7 @@ def test_unused_tenant_stays_small_when_it_is_read_reported_and_restored(level: 
 
     assert retained_bytes(add_and_read) < BYTES_MAX * len(TENANTS)
     restored.restore(machine.export())
-    assert machine.used_tenant_numbers() == restored.used_tenant_numbers() == []
+    assert machine.activity() == restored.activity() == {}
     assert restored.tenant_numbers() == machine.tenant_numbers()
 
 
@@ -61,7 +61,7 @@ def test_snapshot_and_tokens_do_not_depend_on_when_a_row_is_built(level: int) ->
     for cluster in (lazy, eager):
         allot(cluster, QuotaShare(1, 3, 5, 5, 5, ttl_ms=TTL_MS_MAX + 1), QuotaShare(1, 2, 0, 0, 0))
         cluster.append(build_entry(cluster.term, 0, [], Control(stamp=STAMP_MIN)))
-    assert (lazy.machine.used_tenant_numbers(), eager.machine.used_tenant_numbers()) == ([], [1])
+    assert (lazy.machine.activity(), eager.machine.activity()) == ({}, {1: 0})
     assert list(lazy.machine.export()) == list(eager.machine.export())
     floor = lazy.machine.stamp << TOKENS_PER_SECOND_BITS
     assert [cluster.client().acquire("a").token for cluster in (lazy, eager)] == [floor + 1] * 2
