@@ -72,9 +72,9 @@ HISTORY_MAX: Final = 512
 The classes are: lost, released within a second, released within a minute, and released later. Separate classes keep
 busy locks from evicting the history of rare, long or lost holds.
 """
-HISTORY_BYTES_MAX: Final = 4 << 20
+HISTORY_BYTES_MAX = 4 << 20  # Not Final, because mypyc would inline it and tests could not lower it.
 """The memory for the ended holds of all tenants in a group (level 6 and later). It fits about 10,000 typical ones."""
-CONTENTION_BYTES_MAX: Final = 2 << 20
+CONTENTION_BYTES_MAX = 2 << 20  # Not Final, for the same reason.
 """The memory for the waits and failed tries of all tenants in a group."""
 CONTENTION_MAX: Final = 1024
 CONTENTION_MS: Final = 60_000

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -177,10 +178,10 @@ def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     real = reader._SnapshotReader._load_globals
 
-    def read_globals(self: reader._SnapshotReader, row: GlobalsRow) -> None:
+    def read_globals(self: reader._SnapshotReader, row: GlobalsRow) -> Iterator[None]:
         for tenant in row.tenants:
             tenant.last_order = 0
-        real(self, row)
+        return real(self, row)
 
     monkeypatch.setattr(reader._SnapshotReader, "_load_globals", read_globals)
 

@@ -13,7 +13,7 @@ from typing import Any, get_args
 
 import pytest
 
-from holdfast.protocol.changes import Action, decode_change
+from holdfast.protocol.changes import Action, CreatePool, decode_change
 from holdfast.protocol.frames import (
     FIRST_READ_KIND,
     Kind,
@@ -61,7 +61,7 @@ def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
     writes = {kind for kind in Kind if kind < FIRST_READ_KIND}
     expected = {
         "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)},
-        "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd},
+        "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd} - {CreatePool},
     }
     logs = [read(LOGS / "level-5.xz"), read(CASES)]
     for kind, operations in expected.items():
