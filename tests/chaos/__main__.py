@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import random
 import secrets
 import shutil
 import signal
@@ -20,7 +21,7 @@ from .faults import FAULTS
 from .keep import keep
 from .keeping import add_network_options
 from .nemesis import Nemesis
-from .run import Plan, make
+from .run import InPool, Plan, make
 from .summary import summary
 
 
@@ -37,6 +38,9 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="keep the folder also when nothing is wrong")
     parser.add_argument("--proxies", action="store_true", help="links through relays, as where there is no root")
     parser.add_argument("--spaced", type=int, help="number of faults that come one at a time (default: one per minute)")
+    parser.add_argument(
+        "--in-pool", type=InPool, choices=list(InPool), help="clients in a second pool (default: decided by the seed)"
+    )
     add_network_options(parser, round_trip_ms=0, megabits=0)
     options = parser.parse_args()
     # Turn SIGTERM into SystemExit, so that the network namespaces are removed.
@@ -54,9 +58,10 @@ def main() -> int:
         spaced=math.ceil(options.minutes) if options.spaced is None else options.spaced,
         round_trip_ms=options.round_trip_ms,
         megabits=options.megabits,
+        in_pool=options.in_pool or random.Random(f"{options.seed}/pool").choice(list(InPool)),
     )
     console = Console(stderr=True)
-    console.print(f"seed {plan.seed}, {options.minutes:g} minutes, in {directory}")
+    console.print(f"seed {plan.seed}, {options.minutes:g} minutes, second pool: {plan.in_pool}, in {directory}")
     with Progress(TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), console=console) as bar:
         task = bar.add_task("starting", total=plan.seconds)
         report = make(plan, partial(_show, bar, task, now()))

@@ -1,4 +1,4 @@
-"""The changes that an operator makes during a run: nodes join and leave, replicas are added and slots move."""
+"""The changes that an operator makes during a run: nodes join and leave, replicas and pools are added, slots move."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import asyncio
 import shutil
 import signal
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
+import holdfast
 from holdfast.admin import Admin, connect
-from holdfast.errors import HoldfastError
+from holdfast.errors import Conflict, HoldfastError
+from holdfast.fencing import TokenTooOld
 from holdfast.protocol.admin.cluster import ClusterInfo
+from holdfast.protocol.tenants import DEFAULT_POOL_NAME, KeyRole
 
-from .cluster import NODES
+from .cluster import NODES, ChaosCluster
 from .disk_faults import EXIT_DATA
 from .scene import FaultFailed, Scene
 
@@ -24,28 +28,71 @@ POLL_S: Final = 0.25
 GROUPS: Final = (1, 2, 3, 4)
 PINNED_MAX: Final = 64
 """The most slots that may be left to move. The slots of the clients' busiest names are almost always pinned."""
+POOLS_MAX: Final = 4
+GATES: Final = tuple(f"gate-{number}" for number in range(20))
 KILL_SHARE: Final = 0.5
 """The fraction of the changes of voters during which a node is killed."""
 
 
 async def change_groups(scene: Scene) -> None:
-    """Change the number of lock groups, and wait until the slots have moved. Nodes have their own faults meanwhile."""
-    before = (await _retried(scene, Admin.cluster)).wanted.groups
-    groups = scene.chance.choice([count for count in GROUPS if count != before])
-    scene.say(f"{before} to {groups} groups")
+    """Change the number of a pool's groups, and wait until the slots have moved. Nodes have faults meanwhile."""
+    pool = scene.chance.choice((await _retried(scene.cluster, Admin.pools))[:2])  # Only these have clients.
+    await _set_groups(scene, pool.name, scene.chance.choice([each for each in GROUPS if each != pool.wanted_groups]))
+
+
+async def _set_groups(scene: Scene, pool: str, count: int) -> None:
+    scene.say(f"pool {pool} to {count} groups")
 
     def is_done(state: ClusterInfo) -> bool:
-        left = sum(max(group.slots - group.wanted_slots, 0) for group in state.groups)
-        return sum(group.wanted_slots > 0 for group in state.groups) == groups and left <= PINNED_MAX
+        groups = [group for group in state.groups if (group.pool or DEFAULT_POOL_NAME) == pool]
+        left = sum(max(group.slots - group.wanted_slots, 0) for group in groups)
+        return sum(group.wanted_slots > 0 for group in groups) == count and left <= PINNED_MAX
 
-    await _retried(scene, lambda admin: admin.set_cluster(groups=groups))
+    await _retried(scene.cluster, lambda admin: admin.set_cluster(groups=count, pool=pool))
     await _until(scene, is_done)
+
+
+async def add_pool(scene: Scene) -> None:
+    """Add a pool with a tenant, and let it grow. The tenant's gate must keep its token, whichever group has it."""
+    pools = await _retried(scene.cluster, Admin.pools)
+    if len(pools) >= POOLS_MAX:
+        await change_groups(scene)
+        return
+    name = f"pool-{len(pools)}"
+    api_key = await create_pool_with_tenant(scene.cluster, name, groups=1)
+
+    async def count_passed(token: int) -> int:
+        async with holdfast.connect(scene.cluster.urls, api_key) as client:
+            passed = 0
+            for gate in GATES:
+                with suppress(TokenTooOld):
+                    await client.gate(gate, token)
+                    passed += 1
+            return passed
+
+    await _until_answered(lambda: count_passed(2))
+    await _set_groups(scene, name, 2)
+    if passed := await _until_answered(lambda: count_passed(1)):
+        raise FaultFailed(f"{passed} gates of pool {name} have passed an old token after it has grown")
+
+
+async def create_pool_with_tenant(cluster: ChaosCluster, name: str, groups: int) -> str:
+    """Create a pool and a tenant with this name, and return an admin key of the tenant."""
+
+    async def create(admin: Admin) -> str:
+        with suppress(Conflict):  # An earlier attempt has succeeded.
+            await admin.create_pool(name, groups=groups)
+        with suppress(Conflict):  # The same, or the pool is not ready, so that the next call fails.
+            await admin.create_tenant(name, plan="unlimited", pool=name)
+        return (await admin.create_key(tenant=name, role=KeyRole.ADMIN)).api_key
+
+    return await _retried(cluster, create)
 
 
 async def change_replicas(scene: Scene) -> None:
     """Reduce each lock group to one replica, and then restore the others."""
     for replicas in (1, NODES):
-        await _retried(scene, lambda admin: admin.set_cluster(replicas=replicas))  # noqa: B023 - it is awaited here
+        await _retried(scene.cluster, lambda admin: admin.set_cluster(replicas=replicas))  # noqa: B023 - it is awaited here
         await _complete(scene, list(scene.cluster.nodes), replicas)
 
 
@@ -68,7 +115,7 @@ async def add_and_remove_node(scene: Scene) -> None:
         if any(node.node == leaving for node in (await admin.cluster()).nodes):
             await admin.remove_node(leaving)
 
-    await _retried(scene, remove)
+    await _retried(scene.cluster, remove)
     await _complete(scene, scene.peers(leaving))
     if (code := await scene.ended(leaving)) != EXIT_DATA:
         raise FaultFailed(f"node {leaving} must exit with code {EXIT_DATA} after its removal, got {code}")
@@ -78,7 +125,7 @@ async def add_and_remove_node(scene: Scene) -> None:
 
 
 async def _join(scene: Scene, replaces: int | None) -> None:
-    token = (await _retried(scene, lambda admin: admin.create_join_token(ttl=CHANGE_S))).token
+    token = (await _retried(scene.cluster, lambda admin: admin.create_join_token(ttl=CHANGE_S))).token
     new = await asyncio.to_thread(scene.cluster.add_node, token, replaces=replaces, timeout_s=CHANGE_S)
     scene.say(f"node {new} joined")
 
@@ -107,16 +154,25 @@ async def _until(scene: Scene, is_done: Callable[[ClusterInfo], bool]) -> None:
         if not is_done(state := await admin.cluster()):
             raise FaultFailed(f"the change is not complete: {state}")
 
-    await _retried(scene, check)
+    await _retried(scene.cluster, check)
 
 
-async def _retried(scene: Scene, call: Callable[[Admin], Awaitable[T]]) -> T:
-    """Repeat an operator's call until it succeeds, because the routers and nodes have faults of their own."""
+async def _retried(cluster: ChaosCluster, call: Callable[[Admin], Awaitable[T]]) -> T:
+    """Repeat an operator's call until it succeeds."""
+
+    async def attempt() -> T:
+        async with connect(cluster.urls, cluster.operator_key) as admin:
+            return await call(admin)
+
+    return await _until_answered(attempt)
+
+
+async def _until_answered(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it succeeds, because the routers and nodes have faults of their own."""
     deadline = asyncio.get_running_loop().time() + CHANGE_S
     while True:
         try:
-            async with connect(scene.cluster.urls, scene.cluster.operator_key) as admin:
-                return await call(admin)
+            return await attempt()
         except (HoldfastError, FaultFailed):
             if asyncio.get_running_loop().time() > deadline:
                 raise

@@ -54,6 +54,15 @@ class ChaosCluster(LocalCluster):
         self._hosts = {number: number for number in range(1, NODES + 1)}
         self._joining = 0
         """The host of the node that has joined last, or is joining."""
+        self._tenant_key = ""
+
+    @property
+    def api_key(self) -> str:
+        """The key of the tenant whose calls are judged. By default this is the tenant that the cluster began with."""
+        return self._tenant_key or super().api_key
+
+    def use_tenant(self, api_key: str) -> None:
+        self._tenant_key = api_key
 
     @property
     def routers(self) -> list[ServerProcess]:

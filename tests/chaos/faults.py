@@ -95,6 +95,7 @@ CHANGES = (
     Fault(changes.replace_node, Lane.NODES, 2),
     Fault(changes.add_and_remove_node, Lane.NODES, 2),
     Fault(changes.change_replicas, Lane.NODES, 1),
-    Fault(changes.change_groups, Lane.SLOTS, 1),
+    Fault(changes.change_groups, Lane.SLOTS, 3),
+    Fault(changes.add_pool, Lane.SLOTS, 1),
 )
 FAULTS = FAILURES + CHANGES

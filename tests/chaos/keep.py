@@ -26,6 +26,7 @@ def keep(plan: Plan, report: Report) -> None:
         "spaced": plan.spaced,
         "round_trip_ms": plan.round_trip_ms,
         "megabits": plan.megabits,
+        "in_pool": plan.in_pool,
         "faults": msgspec.to_builtins(report.spans),
     }
     (plan.directory / "faults.json").write_text(json.dumps(schedule, indent=1))

@@ -11,6 +11,7 @@ import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from holdfast.errors import HoldfastError
 from loadtests.harness.relays import Relays
 
 from .agents import Agent, AgentFailed
+from .changes import create_pool_with_tenant
 from .cluster import NODE_HOSTS, ChaosCluster, libfaketime
 from .coverage import Coverage, coverage_of
 from .events import EventFile, now, read_events
@@ -50,6 +52,14 @@ EVEN_S: Final = 15.0
 """The time within which all replicas must then reach the same index."""
 
 
+class InPool(StrEnum):
+    """The clients whose tenant is in a second pool. The others stay in the default pool."""
+
+    NONE = "none"
+    WORKERS = "workers"
+    STEADY = "steady"
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The parameters of a run, with ``workers`` processes of ``callers`` callers each. ``seed`` determines faults and
@@ -73,6 +83,7 @@ class Plan:
     """The longest round trip between two hosts. Each link gets at least half of it."""
     megabits: float = 0.0
     """The bandwidth of each link in Mbit/s, or 0 for no limit."""
+    in_pool: InPool = InPool.NONE
 
 
 @dataclass(slots=True)
@@ -111,6 +122,7 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     with cluster, ExitStack() as running:
         if isinstance(links, Relays):
             _shape(links, plan)
+        steady_key = _place_tenants(cluster, plan.in_pool)
         agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
         fronts = {
             "HOLDFAST_HTTP_URL": cluster.http_url,
@@ -124,12 +136,24 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
         faults = [fault for fault in plan.faults if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
         agent_urls = [agent.url for agent in agents]
-        steady = SteadyHolders(clients, cluster.guardian, cluster.api_key, cluster.router_addresses, agent_urls)
+        steady = SteadyHolders(clients, cluster.guardian, steady_key, cluster.router_addresses, agent_urls)
         running.enter_context(steady)
         starvation = running.enter_context(Starvation(plan.directory, ignored=lambda: workers.running))
         report = asyncio.run(_Run(plan, cluster, workers, nemesis, steady, starvation).go(progress))
     report.missing = missing
     return report
+
+
+def _place_tenants(cluster: ChaosCluster, in_pool: InPool) -> str:
+    """Give the workers or the steady holders a tenant in a second pool, and return the key of the steady holders."""
+    first_key = cluster.api_key
+    if in_pool == InPool.NONE:
+        return first_key
+    second_key = asyncio.run(create_pool_with_tenant(cluster, "second", cluster.shape.groups))
+    if in_pool == InPool.STEADY:
+        return second_key
+    cluster.use_tenant(second_key)
+    return first_key
 
 
 def _shape(relays: Relays, plan: Plan) -> None:

@@ -48,10 +48,10 @@ class Scene:
     async def node(self) -> int:
         """Choose either a random node or the leader of a random group."""
         number = self.chance.choice(list(self.cluster.nodes))
-        group = self.chance.randint(0, self.cluster.shape.groups)
         if self.chance.random() < 0.7:
             try:
-                number = (await asyncio.to_thread(self.cluster.status)).leaders().get(group, number)
+                leaders = (await asyncio.to_thread(self.cluster.status)).leaders()
+                number = self.chance.choice([leaders[group] for group in sorted(leaders)] or [number])
             except HoldfastError:
                 pass  # the router has a fault of its own
         self.say(f"node {number}")

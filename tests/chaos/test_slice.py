@@ -9,7 +9,7 @@ import pytest
 from .faults import CHANGES, FAILURES, Fault, Lane
 from .keep import keep
 from .nemesis import Nemesis
-from .run import Plan, make
+from .run import InPool, Plan, make
 from .sets import Set
 
 FAULTS = 16
@@ -25,8 +25,9 @@ def _silent(nemesis: Nemesis) -> None:
 @pytest.mark.timeout(300)
 def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     plan = Plan(
-        SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1, faults=FAILURES, spaced=1
-    )
+        SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1, faults=FAILURES, spaced=1,
+        in_pool=InPool.WORKERS,
+    )  # fmt: skip
     report = make(plan, _silent)
     if report.violations:
         keep(plan, report)
@@ -48,7 +49,9 @@ def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_run_on_distant_and_narrow_links_violates_no_guarantee(tmp_path: Path) -> None:
-    plan = Plan(180, SEED, tmp_path / "chaos", faults=FAILURES, spaced=5, round_trip_ms=200, megabits=20)
+    plan = Plan(
+        180, SEED, tmp_path / "chaos", faults=FAILURES, spaced=5, round_trip_ms=200, megabits=20, in_pool=InPool.STEADY
+    )
     report = make(plan, _silent)
     assert report.violations == []
     assert report.keeping.kept > 0
