@@ -13,11 +13,13 @@ import msgspec
 from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
+from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast.servers.formation import FormationError
 from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy
 from tests.simulation.network import SERVICE
 from tests.simulation.plan import Change, Plan
 from tests.simulation.processes import NODE_PORT, NodeMachine
+from tests.simulation.provisioning import pool_name
 from tests.simulation.tables import NarrowTables, even_table
 from tests.simulation.world import Violation
 
@@ -76,6 +78,8 @@ class Changes:
             await asyncio.sleep(change.at - self._world.now)
             self._world.note(f"{change} begins")
             await getattr(self, change.what)(change)
+        self._waits_for = "a pool is not founded"
+        await self._until(lambda: len(self._logs.pools.slots) > len(self._plan.pools))
         while not (info := await self._show()).settled:
             self._waits_for = f"cluster show reports {info.waiting}"
             await asyncio.sleep(LOOK_S)
@@ -111,14 +115,20 @@ class Changes:
         has_old_claims = self._plan.old_claims or self._plan.level < HARDENED_LEVEL
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
         fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": has_old_claims}
-        await self._operator.insist({"type": "cluster.set", **fields})
+        await self._operator.insist({"type": "cluster.set", **fields, **await self._pool_of(change)})
+
+    async def _pool_of(self, change: Change) -> dict[str, str]:
+        """Wait for the pool of a change to be founded, and return the field that names it."""
+        await self._until(lambda: change.pool in self._logs.pools.slots)
+        return {} if change.pool == DEFAULT_POOL else {"pool": pool_name(change.pool)}
 
     async def set_leader_zone(self, change: Change) -> None:
         """Choose the zone or the region of one of the nodes."""
         machine, membership = self._staying(change.number)[0], self._membership
         await self._until(lambda: any(each.zone == machine.zone for each in membership.layout.nodes), PATIENCE_S)
         zone = machine.zone.split("/")[0] if change.number % 2 else machine.zone
-        if await self._operator.insist({"type": "cluster.set", "leader_zone": zone}, unless="conflict") and zone:
+        request = {"type": "cluster.set", "leader_zone": zone, **await self._pool_of(change)}
+        if await self._operator.insist(request, unless="conflict") and zone:
             self._world.count("state: leader zone set")
 
     async def change_zone(self, change: Change) -> None:
@@ -240,10 +250,15 @@ class Changes:
             await self._replace(machine)
 
     def _unsettled(self) -> str | None:
-        membership = self._membership
-        return membership.unsettled(self._nodes) or self._logs.slots.unsettled(
-            self._table(membership.layout.lock_groups)
-        )
+        if why := self._membership.unsettled(self._nodes):
+            return why
+        for pool in self._membership.layout.pools:
+            if not pool.is_founded or len(pool.groups) < pool.size:
+                return f"pool {pool.name} has only the groups {pool.groups}"
+            wanted = [pool.groups[owner - 1] for owner in self._table(pool.size)]
+            if why := self._logs.pools.slots[pool.number].unsettled(wanted):
+                return why
+        return None
 
     # At the end.
 

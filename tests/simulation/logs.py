@@ -25,14 +25,16 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
-from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, RESOURCE_HELD, DelegatedHold
+from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
 from tests.simulation.lateness import Lateness
 from tests.simulation.membership import Membership
+from tests.simulation.pools import Pools
 from tests.simulation.processes import DRIFT
-from tests.simulation.slots import ONE_OWNER, Before, Slots
+from tests.simulation.slots import ONE_OWNER, Before
+from tests.simulation.totals import Totals
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
 
@@ -126,11 +128,8 @@ class _Machine:
 
 
 class Logs:
-    def __init__(self, watch: Watch, total: int) -> None:
+    def __init__(self, watch: Watch) -> None:
         self._watch = watch
-        self._total = total
-        self._held: dict[int, int] = {}
-        """The number of held locks in each group, after the last entry that any replica has applied."""
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
         self._queues: dict[str, list[Place]] = {}
@@ -147,7 +146,8 @@ class Logs:
         self._proposed: dict[tuple[int, int, int], float] = {}
         """The time at which each entry was proposed, by (group, term, index)."""
         self.membership = Membership(watch.world, watch.formation)
-        self.slots = Slots(watch, self._queues.keys(), self.membership.announce_move)
+        self.pools = Pools(watch, self._queues.keys(), self.membership.announce_move)
+        self.totals = Totals(watch)
         self._copies: Counter[bytes] = Counter()
         """For each batch, the number of copies that routers received and did not definitely reject."""
         self._refused: dict[bytes, str] = {}
@@ -160,8 +160,11 @@ class Logs:
         if group != META_GROUP:
             self._lateness[group] = Lateness(self._watch, group, self._nodes.values())
 
-    def inherit(self, earlier: Logs) -> None:
-        """Prepare for a cluster that was restored from the one that ``earlier`` has checked."""
+    def inherit(self, earlier: Logs, meta: MetaMachine) -> None:
+        """Prepare for a cluster with the state ``meta``, restored from the one that ``earlier`` has checked."""
+        self.pools.inherit(earlier.pools, meta)
+        self.totals.recorded(meta, ())
+        self.membership.layout = meta.layout
         for group, costs in self._costs.items():
             costs.inherit(earlier._costs[group])
 
@@ -229,7 +232,8 @@ class Logs:
         log = self._logs.setdefault(group, _Log())
         counters, rows = {}, {}
         if index > log.frontier and isinstance(machine, LockMachine):
-            counters, rows = read_counters(machine), self.slots.before(machine, payload or b"")
+            counters, slots = read_counters(machine), self.pools.slots_of(group)
+            rows = slots.before(machine, payload or b"") if slots is not None else {}
         result = machine.apply(index, term, payload)
         known = log.digests.get(index)
         if known is not None:
@@ -266,30 +270,31 @@ class Logs:
             if log.term:
                 world.count("state: leader elected")
             log.term = term
+        parsed = None if payload is None or result.refused else parse_entry(payload)
+        operations = list(operations_of(parsed[2], result)) if parsed is not None else []
         if isinstance(machine, MetaMachine):
             for added in machine.layout.groups[len(self._entries) :]:
                 self._add_group(added.group, machine.level)
-            self.slots.recorded(machine)
-        if payload is None or not isinstance(machine, LockMachine) or result.refused:
+            self.pools.recorded(machine)
+            self.totals.recorded(machine, operations)
+        if parsed is None or not isinstance(machine, LockMachine):
             return
         log.newest = machine
         self._watch.levels[group] = machine.level
         self._clock(group, log, machine, index, term)
         self._lateness[group].check(machine, index)
-        self._count(group, machine, index)
+        self.pools.check(group, machine, index, operations)
+        self.totals.check(group, machine, index, operations)
         self._turns(group, log, machine, index)
-        parsed = parse_entry(payload)
-        assert parsed is not None
         for frame in parsed[2]:
             for raw in decode_raw_list(frame):
                 why = self._refused.get(bytes(raw))
                 if why is not None:
                     self._violate("what is rejected never happens", f"group {group}, entry {index}, refused as: {why}")
-        operations = list(operations_of(parsed[2], result))
         names = {event.name for event in result.events} | {each.name for each in operations}
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
-        if any(each.kind == Kind.MOVE for each in operations):
-            self.slots.check(group, machine, rows, names)
+        if (slots := self.pools.slots_of(group)) is not None:
+            slots.check(group, machine, rows, names, has_step=any(each.kind == Kind.MOVE for each in operations))
         self._costs[group].check(machine, index, operations, counters)
         self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
@@ -309,20 +314,6 @@ class Logs:
         self._kept(group, machine, index)
         for check in self._watch.on_entry:
             check(machine, group, index)
-
-    def _count(self, group: int, machine: LockMachine, index: int) -> None:
-        """Check that the tenant's total quota holds across all groups at every moment."""
-        if not self._total:
-            return
-        tenant = machine._lock_table.tenant(TENANT)
-        self._held[group] = tenant.held
-        if tenant.refusal_counts[RESOURCE_HELD]:
-            self._world.count("state: share used up")
-        if tenant.version > 1:
-            self._world.count("state: share moved")
-        held = sum(self._held.values())
-        if held > self._total:
-            self._violate("totals are kept", f"{held} of {self._total} are held since entry {index} of group {group}")
 
     def _turns(self, group: int, log: _Log, machine: LockMachine, index: int) -> None:
         """Check that this tenant's ended holds are freed in turn, however many of the other tenant's are pending."""

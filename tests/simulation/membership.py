@@ -332,13 +332,15 @@ class Membership:
                     return f"node {node} still has {files or 'a replica'} of group {group}"
         zones = {each.number: each.zone for each in nodes}
         placement = {group: self.voters(group) for group in self._groups}
-        return better_placement(placement, zones, self.layout.lock_groups) or self._strays(nodes)
+        working = {group for pool in self.layout.pools for group in pool.groups[: pool.size]}
+        return better_placement(placement, zones, working) or self._strays(nodes)
 
     def _strays(self, nodes: list[NodeMachine]) -> str | None:
-        """Describe a leader that is outside the leader zone, although its group has a voter there."""
-        wanted = self.layout.leader_zone
-        inside = {each.number for each in nodes if wanted and wanted in (each.zone, each.zone.split("/")[0])}
+        """Describe a leader that is outside its pool's leader zone, although its group has a voter there."""
+        zones = {group: pool.leader_zone for pool in self.layout.pools for group in pool.groups}
         for group in self._groups:
+            wanted = zones.get(group, self.layout.leader_zone)
+            inside = {each.number for each in nodes if wanted and wanted in (each.zone, each.zone.split("/")[0])}
             leaders = {each.number for each in nodes if group in each.replicas and each.replicas[group].ready}
             if inside.intersection(self.voters(group)) and not inside & leaders:
                 return f"group {group} is led by {leaders}, outside {wanted}"

@@ -26,14 +26,14 @@ DEEP = tuple(f"{ROOT}/{number}{'/folder' * (DEPTH_MAX - 2)}" for number in range
 
 class Neighbour:
     def __init__(self, machine: ClientMachine) -> None:
-        self._machine = machine
+        self.machine = machine
 
     def start(self) -> None:
-        process = self._machine.boot()
+        process = self.machine.boot()
         process.spawn(self._flood(process), "flood")
 
     async def _flood(self, process: Process) -> None:
-        client = await forever_connect(self._machine, process)
+        client = await forever_connect(self.machine, process)
         floods = (self._end_session, self._release_tree, self._end_session, self._leave_marks)
         for flood in islice(cycle(floods), FLOODS):
             with contextlib.suppress(holdfast.HoldfastError, ExceptionGroup):  # Only the other tenant is judged.
@@ -46,7 +46,7 @@ class Neighbour:
             await client.force_release("flood-0", reason="flood")
             async for _ in client.list(page=5):
                 pass
-        self._machine.world.count("state: another tenant ended a large session")
+        self.machine.world.count("state: another tenant ended a large session")
 
     async def _release_tree(self, client: holdfast.Client) -> None:
         """Let one release grant many tree locks."""
@@ -59,13 +59,13 @@ class Neighbour:
             for name in DEEP:
                 group.create_task(wait(name))
             await asyncio.sleep(QUEUED_S)
-        self._machine.world.count("state: another tenant released a tree")
+        self.machine.world.count("state: another tenant released a tree")
 
     async def _leave_marks(self, client: holdfast.Client) -> None:
         """Leave offers with deep names, and gates that expire together."""
         await client.offer(*DEEP)
         await _together(client.gate(f"{ROOT}gate-{number}", 1, keep=1.0) for number in range(LOCKS))
-        self._machine.world.count("state: another tenant left many marks")
+        self.machine.world.count("state: another tenant left many marks")
 
 
 async def _together(calls: Iterable[Coroutine[Any, Any, object]]) -> None:

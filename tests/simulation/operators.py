@@ -24,7 +24,7 @@ PATIENCE_S = 10.0
 class Operator:
     def __init__(self, machine: ClientMachine, idle: Idle, key: str, *, upgrades: bool) -> None:
         """Create an operator that uses the API key ``key``. The machine's own key is the tenant's."""
-        self._machine = machine
+        self.machine = machine
         self._idle = idle
         self._front = Http(key)
         self.upgrades = upgrades
@@ -33,14 +33,14 @@ class Operator:
         """The last error that a request got."""
 
     def start(self) -> None:
-        process = self._machine.boot()
+        process = self.machine.boot()
         process.spawn(self._break(process), "breaking")
         if self.upgrades:
             process.spawn(self._upgrade(), "upgrade")
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        assert self._machine.process is not None
-        self._machine.process.spawn(work, name)
+        assert self.machine.process is not None
+        self.machine.process.spawn(work, name)
 
     async def insist(self, fields: Fields, unless: str = "") -> Any:
         """Repeat an administrative request through any router until it succeeds, and return its result.
@@ -49,7 +49,7 @@ class Operator:
         """
         request = self._front.request("admin", fields, "")
         while True:
-            router = self._machine.chance.choice(self._machine.routers)
+            router = self.machine.chance.choice(self.machine.routers)
             try:
                 async with asyncio.timeout(PATIENCE_S):
                     came = await ask(Call(), router.host, self._front.port, request)
@@ -61,19 +61,19 @@ class Operator:
                 await asyncio.sleep(AGAIN_S)
 
     async def _break(self, process: Process) -> None:
-        client = await forever_connect(self._machine, process)
+        client = await forever_connect(self.machine, process)
         while True:
             for name, token in self._idle.left():
                 try:
                     await client.force_release(name, token=token, now=True, reason="left behind")
-                    self._machine.world.count("state: broken by the operator")
+                    self.machine.world.count("state: broken by the operator")
                 except holdfast.HoldfastError:
                     pass  # it is over, or will be found again
             await asyncio.sleep(LOOK_S)
 
     async def _upgrade(self) -> None:
         """Retry the upgrade until it succeeds. It needs every server to be up, and resumes after an interruption."""
-        await asyncio.sleep(self._machine.chance.uniform(*UPGRADE_S))
+        await asyncio.sleep(self.machine.chance.uniform(*UPGRADE_S))
         await self.insist({"type": "cluster.upgrade"})
         self.upgrades = False
-        self._machine.world.count("state: upgraded")
+        self.machine.world.count("state: upgraded")

@@ -1,4 +1,4 @@
-"""Takes one group down after the other faults, and checks that the healthy groups serve as before.
+"""Takes one group or pool down after the other faults, and checks that the healthy groups serve as before.
 
 Holders in the healthy groups must keep their locks throughout, although each router is replaced in turn, and must then
 be able to release them. Callers must get free locks promptly, while other programs of their tenant lose locks in the
@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
+from unittest import mock
 
 from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast_shard.machine import META_GROUP
@@ -30,6 +31,7 @@ from tests.simulation.workload import TROUBLE, Applier, SdkWorker, Worker
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
+    from holdfast.protocol.layout import Layout
     from tests.simulation.logs import Logs
     from tests.simulation.loop import Process
     from tests.simulation.watch import Watch
@@ -148,6 +150,22 @@ WAYS = {
 }
 
 
+@contextlib.contextmanager
+def fixed_placement(outage: Outage) -> Iterator[None]:
+    """Keep the replicas where the formation has put them, and found further groups by the same rule."""
+
+    def place(layout: Layout, up: Collection[int], down: Any, leaders: Any, new_groups: Iterable[int] = ()) -> Any:
+        new = {group: set(nodes_of(group, outage.groups)).intersection(up) for group in new_groups}
+        return {each.group: each.wanted_voters for each in layout.groups} | new
+
+    with mock.patch("holdfast_shard.node.control.voter_plan.place_replicas", place):
+        yield
+
+
+def nodes_of(group: int, doomed: Collection[int]) -> tuple[int, ...]:
+    return DOOMED_NODES if group in doomed else HEALTHY_NODES
+
+
 class Bulkheads:
     def __init__(
         self, outage: Outage, watch: Watch, logs: Logs, nodes: list[NodeMachine], routers: list[RouterMachine], key: str
@@ -160,8 +178,10 @@ class Bulkheads:
         self._routers = routers
         self._key = key
         self._began = 0.0
-        self._healthy = self._names(lambda group: group != outage.group)
-        self._doomed = self._names(lambda group: group == outage.group)
+        self._healthy = self._names(lambda group: group not in outage.groups)
+        self._doomed = self._names(lambda group: group in outage.groups)
+        self._is_hit = outage.group in watch.owners
+        """Whether the tenant has names in a dead group. It has none in the meta group or in another pool."""
         self._machines: list[ClientMachine] = []
         self._held: dict[str, str] = {}
         """The way in which each holder holds its lock, by name."""
@@ -177,10 +197,13 @@ class Bulkheads:
         self._spawn("limiter", lambda *_: self._limit(operator_key))
         for way in ways:
             self._start(way, "holder", self._hold)
-        if self._outage.group != META_GROUP:
+        if self._is_hit:
             for router in self._routers:
                 self._spawn(f"casualty-of-{router.host}", partial(self._lose_locks, router))
             self._spawn("insistent", self._insist)
+        elif self._outage.group != META_GROUP:
+            self._spawn("accountant", self._read_usage)
+        if self._outage.group != META_GROUP:
             for way in ways:
                 if not WAYS[way].is_split:
                     self._start(way, "caller", self._call)
@@ -195,12 +218,13 @@ class Bulkheads:
         for hold in self._logs.holds():
             if hold.lock.name in self._held:
                 raise Violation(SERVED, f"{self._held[hold.lock.name]} has not released {hold.lock.name}")
-        world.count(f"state: {'meta' if self._outage.group == META_GROUP else 'lock'} group down")
+        what = "meta group" if self._outage.group == META_GROUP else "lock group" if self._is_hit else "another pool"
+        world.count(f"state: {what} down")
         self._repair()
 
     def _applies(self, way: str) -> bool:
         is_meta = self._outage.group == META_GROUP
-        if is_meta and WAYS[way].is_split:
+        if WAYS[way].is_split and not self._is_hit:
             return False
         if min(level for group, level in self._watch.levels.items() if group != META_GROUP) >= HARDENED_LEVEL:
             return True
@@ -317,6 +341,17 @@ class Bulkheads:
         change = {"type": "tenant.set", "tenant": "default", "quotas": {"in_flight": IN_FLIGHT}}
         await self._sleep_until(FAIL_S - 1.0)
         await self._post(operator_key, self._routers[0], "admin", change)
+
+    async def _read_usage(self, machine: ClientMachine, process: Process) -> None:
+        """Read the tenant's usage through every router, which needs no group of another pool."""
+        await self._sleep_until(CALLS_S[0])
+        for router in self._routers:
+            self._calls["usage"] = "accountant", self._world.now
+            try:
+                await self._post(self._key, router, "admin", {"type": "usage.list"})
+            except (Refused, NoAnswer) as error:
+                self._watch.violate(SERVED, f"reading the usage failed with {error!r} {self._when()}")
+            del self._calls["usage"]
 
     async def _lose_locks(self, router: RouterMachine, machine: ClientMachine, process: Process) -> None:
         machine.routers = [router]

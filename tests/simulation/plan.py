@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from holdfast.protocol.levels import COORDINATING_LEVEL, NEWEST
 from holdfast.protocol.limits import FREED_PER_ENTRY_MAX, STEPS_PER_ENTRY_MAX
+from holdfast.protocol.tenants import DEFAULT_POOL
 from tests.simulation.geography import NEAR, Geography
 
 CLIENTS = (4, 6)
@@ -105,6 +106,12 @@ class Outage:
     """Whether the routers that stop during the outage get SIGTERM instead of being killed."""
     ways: tuple[str, ...] = ()
     """The entries of ``outages.WAYS`` to check. If this is empty, all are checked."""
+    others: tuple[int, ...] = ()
+    """The groups that lose their majority together with ``group``, so that a whole pool is down."""
+
+    @property
+    def groups(self) -> tuple[int, ...]:
+        return self.group, *self.others
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +121,32 @@ class Change:
     at: float
     what: str
     number: int = 0
+    pool: int = DEFAULT_POOL
+    """The pool whose groups or leader zone are set."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """A pool that the operator creates during the run."""
+
+    at: float
+    groups: int
+
+
+@dataclass(frozen=True, slots=True)
+class Occupancy:
+    """A tenant that the operator creates during the run, and its use of its quotas (``occupants.py``)."""
+
+    at: float
+    totals: tuple[int, int, int]
+    """The first quotas of held locks, waiters and sessions."""
+    use: float
+    """The part of those quotas that the tenant tries to use."""
+    churn: float = 0.0
+    """The part of its locks that it replaces four times a second during the faults."""
+    quota_changes: tuple[tuple[float, float], ...] = ()
+    """For each change, the seconds since the one before, and the new quotas as a multiple of the first."""
+    pool: int = DEFAULT_POOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +213,13 @@ class Plan:
     """The distances during the fault phase."""
     lasts_s: float = 0.0
     """The minimum duration of the fault phase."""
+    pools: tuple[Pool, ...] = ()
+    """The pools with the numbers from 1."""
+    home: int = DEFAULT_POOL
+    """The pool of the clients' tenant and its neighbour. In an added pool, both are created during the run."""
+    occupants: tuple[Occupancy, ...] = ()
+    has_stray: bool = False
+    """Whether a further router sends the tenant's requests to another pool (``strays.py``)."""
 
     @property
     def faults_end(self) -> float:

@@ -236,6 +236,7 @@ class RouterMachine(Machine):
             self._formation, random_bytes=self.world.stream(f"draws of {process.name}").randbytes, join=self._join
         )
         self.router = router
+        self._prepare(router)
         await router.listen(self.host, ROUTER_PORT, None)
         await router.listen_http(self.host, HTTP_PORT, None)
         await router.listen_resp(self.host, RESP_PORT, None)
@@ -246,6 +247,9 @@ class RouterMachine(Machine):
             process.die()
             self.world.network.died(process, power=False)
 
+    def _prepare(self, router: Router) -> None:
+        """Alter a new router before it listens. Only a subclass does."""
+
 
 class ClientMachine(Machine):
     """A machine that runs an application with the SDK."""
@@ -254,7 +258,12 @@ class ClientMachine(Machine):
         super().__init__(world, host)
         self.routers = routers
         self.key = key
+        """The API key, or an empty string until the tenant has been created."""
         self._link: AsyncTransport | None = None
+
+    async def await_key(self) -> None:
+        while not self.key:
+            await asyncio.sleep(0.05)
 
     @property
     def address(self) -> Address:
@@ -296,6 +305,7 @@ async def known_by_name(host: str, port: int) -> list[str]:
 
 async def forever_connect(machine: ClientMachine, process: Process) -> holdfast.Client:
     """Connect to the service, retrying until it is available."""
+    await machine.await_key()
     while True:
         try:
             return await machine.connect(process)

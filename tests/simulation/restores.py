@@ -22,6 +22,7 @@ from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.servers.formation import FormationFile
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
+from holdfast_shard.machine import META_GROUP, MetaMachine
 from tests.simulation.callers import clocks
 from tests.simulation.disk import SimDisk
 from tests.simulation.faults import Nemesis
@@ -183,7 +184,8 @@ class Disaster:
         self, logs: Logs, nodes: list[NodeMachine], routers: list[RouterMachine], key: str, how: Circumstances
     ) -> None:
         world = self._world = nodes[0].world
-        self._old_logs = logs
+        self.logs = logs
+        """The checker of the old cluster's logs, and later of the restored cluster's."""
         self._nodes = nodes
         self._routers = routers
         self._key = key
@@ -220,7 +222,7 @@ class Disaster:
                 world.network.cut(router.host, cut_off.machine.host)
             for machine in (*self._nodes, *self._routers):
                 machine.kill()
-            logs = self._restore(Path(folder) / "backup")
+            logs = self.logs = self._restore(Path(folder) / "backup")
         newcomer.do(self._take_over(newcomer))
         if self._how.has_keys:
             connected.do(connected.release_key(lasting))
@@ -233,6 +235,8 @@ class Disaster:
             raise Violation("replicas agree", f"after the restore: {logs.settled(self._nodes)}")
         logs.compare_rows(self._nodes)
         world.count("state: restored")
+        if len(logs.pools.slots) > 1:
+            world.count("state: pools restored")
         for each in (cut_off, connected, newcomer):
             each.machine.kill()
         return self._nodes
@@ -280,8 +284,9 @@ class Disaster:
             )  # fmt: skip
             restore.fill(disks)
         formation = restore.formation
-        logs = Logs(Watch(world, formation), 0)
-        logs.inherit(self._old_logs)
+        logs, meta = Logs(Watch(world, formation, self.logs.pools.home)), MetaMachine(formation.meta())
+        meta.restore(restore.chunks(META_GROUP))
+        logs.inherit(self.logs, meta)
         self._nodes = [NodeMachine.formed(world, number, formation, logs.watch_node) for number in disks]
         for node in self._nodes:
             node.disk = disks[node.number]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import gc
 import logging
@@ -21,7 +22,7 @@ import msgspec
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.messages import GroupRecord, NodeRecord
 from holdfast.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
-from holdfast.protocol.tenants import OPERATOR, KeyRole
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, KeyRole
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.formation import FormationFile
 from holdfast_router.dispatch.group import GroupDispatch
@@ -40,7 +41,7 @@ from tests.simulation.lines import is_cut, listen
 from tests.simulation.logs import Logs
 from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
-from tests.simulation.outages import DOOMED_NODES, HEALTHY_NODES, Bulkheads
+from tests.simulation.outages import Bulkheads, fixed_placement, nodes_of
 from tests.simulation.plan import Client, Plan, Step
 from tests.simulation.processes import (
     DAMAGE,
@@ -55,7 +56,9 @@ from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.restores import Disaster, drawn_circumstances
 from tests.simulation.seeds import REMOVALS
+from tests.simulation.strays import MisledRouter, Stray
 from tests.simulation.tables import NarrowTables
+from tests.simulation.tenants import Tenants
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
@@ -92,6 +95,16 @@ class Verdict:
     """The simulated duration of the run."""
     counts: Counter[str]
     trace: list[str]
+
+
+class _Secrets:
+    """A stand-in for the module :mod:`secrets` that draws from the seed."""
+
+    def __init__(self, world: World) -> None:
+        self.token_bytes = world.stream("API keys").randbytes
+
+    def token_urlsafe(self, size: int) -> str:
+        return base64.urlsafe_b64encode(self.token_bytes(size)).rstrip(b"=").decode()
 
 
 class _ReadsTheMachine(AssertionError):
@@ -139,17 +152,17 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
 
 @cache
 def formation_of(
-    count: int, groups: int, total: int, level: int, doomed: int | None, replicas: int, meta_replicas: int
+    count: int, groups: int, total: int, level: int, doomed: tuple[int, ...], replicas: int, meta_replicas: int
 ) -> Formation:
     """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible.
 
-    The group ``doomed`` is placed so that it can lose its majority alone. See ``Plan`` for the other arguments.
+    The ``doomed`` groups are placed so that they alone can lose their majority. See ``Plan`` for the other arguments.
     """
     addresses = [f"node{number}:{NODE_PORT}" for number in range(1, count + 1)]
     formation, *_ = new_formation(addresses, groups, replicas or count, 0)
     placed = list(formation.groups)
-    if doomed is not None:
-        placed = [GroupRecord(group, DOOMED_NODES if group == doomed else HEALTHY_NODES) for group in range(groups + 1)]
+    if doomed:
+        placed = [GroupRecord(group, nodes_of(group, doomed)) for group in range(groups + 1)]
     if meta_replicas:
         placed[META_GROUP] = GroupRecord(META_GROUP, tuple(range(1, meta_replicas + 1)))
     nodes = tuple(NodeRecord(node.node, node.address, f"identity-{node.node}") for node in formation.nodes)
@@ -183,13 +196,16 @@ class Run:
         world.trace = [] if trace else None
         world.network.place(plan.geography)
         formation = formation_of(
-            plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group, plan.replicas,
+            plan.nodes, plan.groups, plan.total, plan.level, plan.outage.groups if plan.outage else (), plan.replicas,
             plan.meta_replicas,
         )  # fmt: skip
         if plan.narrow:
             formation = msgspec.structs.replace(formation, slots=pack_slots(NarrowTables(plan).table(plan.groups)))
-        self.watch = Watch(world, formation)
-        self.logs = Logs(self.watch, plan.total)
+        key, neighbour_key = KEY, NEIGHBOUR_KEY
+        if plan.home != DEFAULT_POOL:
+            formation, key, neighbour_key = msgspec.structs.replace(formation, tenants=formation.tenants[:1]), "", ""
+        self.watch = Watch(world, formation, plan.home)
+        self.logs = Logs(self.watch)
         self.nodes = [
             NodeMachine.formed(world, number, formation, self.logs.watch_node) for number in range(1, plan.nodes + 1)
         ]
@@ -208,7 +224,7 @@ class Run:
         self.applications = [
             Applier(
                 (TunnelMachine if client.tunnel else ClientMachine)(
-                    world, f"client{number}", [self.routers[each - 1] for each in client.routers] or self.routers, KEY
+                    world, f"client{number}", [self.routers[each - 1] for each in client.routers] or self.routers, key
                 ),
                 client.workers,
                 self.watch,
@@ -219,10 +235,13 @@ class Run:
         ]
 
         self.idle = Idle(self.watch, self.logs, self.nodes, self.routers)
-        machine = ClientMachine(world, "operator", self.routers, KEY)
+        machine = ClientMachine(world, "operator", self.routers, key)
         self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
 
-        self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, NEIGHBOUR_KEY))
+        self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, neighbour_key))
+        self.tenants = Tenants(plan, self.operator, self.logs, self.routers)
+        misled = MisledRouter(world, plan.routers + 1, file, join, pool=int(plan.home == DEFAULT_POOL))
+        self._stray = Stray(self.watch, misled) if plan.has_stray else None
 
     def _way_of(self, client: Client) -> Begin:
         if client.is_punctual:
@@ -267,6 +286,7 @@ class Run:
         patches.enter_context(mock.patch("holdfast.agent.tunnel.addresses_of", known_by_name))
         patches.enter_context(mock.patch("holdfast.protocol.limits.FREED_PER_ENTRY_MAX", self.plan.freed_max))
         patches.enter_context(mock.patch("holdfast.protocol.limits.STEPS_PER_ENTRY_MAX", self.plan.steps_max))
+        patches.enter_context(mock.patch("holdfast.protocol.security.api_keys.secrets", _Secrets(self.world)))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         if self.plan.changes:
@@ -278,8 +298,8 @@ class Run:
             patches.enter_context(
                 mock.patch.multiple("holdfast.core.claim", FOLLOWS_SLOT_TABLE=1, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD=0)
             )
-        if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
-            patches.enter_context(mock.patch("holdfast_shard.node.control.placement.MOVES_MAX", 0))
+        if self.plan.outage is not None:
+            patches.enter_context(fixed_placement(self.plan.outage))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:
             random.seed(f"{self.plan.seed}/global")
             yield
@@ -325,6 +345,8 @@ class Run:
         self.operator.start()
         if self.plan.neighbour:
             self.neighbour.start()
+        own = [self.operator.machine, *(application.machine for application in self.applications)]
+        self.tenants.start(own, self.neighbour.machine, self._stray)
         nemesis.on_removed = self.logs.membership.stopped_as_removed
         changes = Changes(world, self.plan, self.operator, nemesis, self.logs, self.nodes)
         if self.plan.changes:
@@ -336,6 +358,7 @@ class Run:
         world.note("no more faults")
         for application in self.applications:
             application.hurry = True
+        self.tenants.calm_down()
         self._await_clients()
         if (missing := self.plan.operations_min - world.counts["operations"]) > 0:
             # Each makes two calls at least.
@@ -346,9 +369,12 @@ class Run:
         if self.plan.recipes:
             world.run(self.plan.faults_end + RESTARTED_S)
             self.recipes.check_when_calm(ANSWERED_S)
+        self.tenants.check()
+        key = self.operator.machine.key
         if self.plan.outage is not None:
             world.run(max(world.now, self.plan.faults_end) + RECOVERED_S)
-            Bulkheads(self.plan.outage, self.watch, self.logs, self.nodes, self.routers, KEY).check(OPERATOR_KEY)
+            Bulkheads(self.plan.outage, self.watch, self.logs, self.nodes, self.routers, key).check(OPERATOR_KEY)
+        self.tenants.stop()
         deadline = world.now + SETTLED_S
         world.run(world.now + 1.0)
         # Leaders keep appending ticks, which followers apply a heartbeat later. A check at fixed intervals could
@@ -359,7 +385,10 @@ class Run:
         self.logs.compare_rows(self.nodes)
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
-            Disaster(self.logs, self.nodes, self.routers, KEY, drawn_circumstances(world, self.plan)).check()
+            disaster = Disaster(self.logs, self.nodes, self.routers, key, drawn_circumstances(world, self.plan))
+            disaster.check()
+            self.tenants.restart(disaster.logs)
+            self.tenants.check()
         for failed in world.unretrieved():
             world.violate(Violation("nothing goes unhandled", failed))
         if world.violation is not None:
@@ -368,12 +397,16 @@ class Run:
     def _await_clients(self) -> None:
         world = self.world
         operator = self.operator
-        if not world.run(
-            world.now + ANSWERED_S, lambda: not operator.upgrades and all(each.over for each in self.applications)
-        ):
+
+        def is_over() -> bool:
+            return not (operator.upgrades or self.tenants.is_busy) and all(each.over for each in self.applications)
+
+        if not world.run(world.now + ANSWERED_S, is_over):
             waiting = "; ".join(each.where() for each in self.applications if not each.over)
             if operator.upgrades:
                 waiting += "; the operator for the end of the upgrade"
+            if self.tenants.is_busy:
+                waiting += f"; the operator for its pools and tenants, after {operator.refusal}"
             raise Violation("everything is answered", f"still waiting after {ANSWERED_S:g} s: {waiting}")
 
 

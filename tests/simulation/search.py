@@ -19,7 +19,9 @@ from tests.simulation.key_plans import has_keys
 from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.run import Verdict, run
 from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, make_plan
+from tests.simulation.tenant_plans import TENANTS_FROM, has_pools
 from tests.simulation.tenures import SURVIVED
+from tests.simulation.totals import RESOURCES
 from tests.simulation.zone_plans import ZONE_FAULTS, is_spaced
 
 FAULTS_MIN = 5
@@ -190,6 +192,24 @@ KEY_STATES = (
 SPACED_STATES = ("covered hold kept", "fault survived by a hold", "rolling restart finished")
 """The states that the runs within the assumptions of guarantee 8 must reach."""
 
+QUOTA_STATES = (
+    *(state.format(each) for each in RESOURCES for state in ("refused by the quota of {}", "total of {} reached")),
+    "quotas changed",
+    "shares at rest",
+    "tenant created",
+)
+"""The states that the runs with further tenants must reach."""
+
+POOL_STATES = (
+    "another pool down",
+    "group refused a tenant of another pool",
+    "pool founded",
+    "pools restored",
+    "slots moved in an added pool",
+    "tenant created in a pool",
+)
+"""The states that the runs with pools must reach."""
+
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -232,6 +252,8 @@ class Tally(msgspec.Struct):
     """The number of runs in which the cluster changed."""
     with_keys: int = 0
     spaced: int = 0
+    with_quotas: int = 0
+    with_pools: int = 0
 
     def add(self, verdict: Verdict) -> None:
         self.following = verdict.seed + 1
@@ -239,6 +261,8 @@ class Tally(msgspec.Struct):
         self.with_changes += has_changes(verdict.seed)
         self.with_keys += has_keys(verdict.seed) and not is_spaced(verdict.seed)
         self.spaced += is_spaced(verdict.seed)
+        self.with_quotas += verdict.seed >= TENANTS_FROM
+        self.with_pools += has_pools(verdict.seed)
         self.simulated_s += verdict.seconds
         for what, times in verdict.counts.items():
             self.counts[what] = self.counts.get(what, 0) + times
@@ -253,7 +277,8 @@ class Tally(msgspec.Struct):
         )
         changing = self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
         spaced = self._missed(SPACED_STATES, ZONE_FAULTS, self.spaced)
-        return ordinary + changing + spaced + self._missed(KEY_STATES, (), self.with_keys)
+        tenants = self._missed(QUOTA_STATES, (), self.with_quotas) + self._missed(POOL_STATES, (), self.with_pools)
+        return ordinary + changing + spaced + tenants + self._missed(KEY_STATES, (), self.with_keys)
 
     def _missed(self, states: Iterable[str], faults: Iterable[str], runs: int) -> list[str]:
         if runs < 5 / SHARE_MIN:

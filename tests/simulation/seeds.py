@@ -11,6 +11,7 @@ from holdfast.protocol.levels import NEWEST
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import has_keys, with_keys
 from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
+from tests.simulation.tenant_plans import with_tenants
 from tests.simulation.zone_plans import draw_spaced_plan, is_spaced, with_distance
 
 CHANGES_FROM = 36_000
@@ -77,10 +78,10 @@ def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
 
 def make_plan(seed: int) -> Plan:
     if is_spaced(seed):
-        return draw_spaced_plan(seed)
+        return with_tenants(draw_spaced_plan(seed))
     plan = _draw_changing_plan(seed) if has_changes(seed) else draw_plan(seed)
     plan = with_hangs(plan)
-    return with_distance(with_keys(plan) if has_keys(seed) else plan)
+    return with_tenants(with_distance(with_keys(plan) if has_keys(seed) else plan))
 
 
 def _draw_changing_plan(seed: int) -> Plan:

@@ -38,6 +38,10 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
         yield replace(plan, ambushes=ambushes)
     for changes in _less(plan.changes):
         yield replace(plan, changes=changes)
+    for occupants in _less(plan.occupants):
+        yield replace(plan, occupants=occupants)
+    if plan.has_stray:
+        yield replace(plan, has_stray=False)
     for clients in _less(plan.clients):
         if clients:
             yield replace(plan, clients=clients)

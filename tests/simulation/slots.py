@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.protocol.frames import MarkKind
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast_shard.formation import unpack_slots
-from holdfast_shard.machine import LockMachine, MetaMachine
+from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move
 from tests.simulation.entries import note_row, row_of
 from tests.simulation.watch import TENANT, Watch
 
 if TYPE_CHECKING:
+    from holdfast.protocol.messages import PoolRecord
     from holdfast_shard.machine.move_records import MoveResult
 
 ONE_OWNER = "a slot has one owner"
@@ -50,11 +52,28 @@ class Before(NamedTuple):
 
 
 class Slots:
-    """``names`` are those that the tenant has used. For their moves, ``announce`` receives each of
-    ``seeds.MOVE_MOMENTS``, with the group that has taken the step and the other group of the move."""
+    """The slots of one pool, which begin with ``owners``.
 
-    def __init__(self, watch: Watch, names: Collection[str], announce: Callable[[str, int, int], None]) -> None:
+    ``names`` are those that the tenant has used there. For their moves, ``announce`` receives each of
+    ``seeds.MOVE_MOMENTS``, with the group that has taken the step and the other group of the move.
+    """
+
+    def __init__(
+        self,
+        watch: Watch,
+        pool: int,
+        owners: list[int],
+        names: Collection[str],
+        announce: Callable[[str, int, int], None],
+    ) -> None:
         self._watch = watch
+        self._pool = pool
+        self.owners, self._in_transit, self._exports = (
+            (watch.owners, watch.in_transit, watch.exports) if pool == watch.pool else ([], {}, Counter[int]())
+        )
+        self.owners[:] = owners
+        self._compared: set[int] = set()
+        """The groups whose own record of their slots has been compared with ``owners``."""
         self._names = names
         self._announce = announce
         self._last: Counter[int] = Counter()
@@ -64,7 +83,7 @@ class Slots:
         """The marks of the names whose slots are in transit."""
         self._keys: dict[str, KeyRow] = {}
         self._move = Move(0, 0, 0, ())
-        self._table = list(watch.owners)
+        self._table = list(owners)
         self._table_version = 0
 
     def before(self, machine: LockMachine, payload: bytes) -> dict[str, Before]:
@@ -76,8 +95,22 @@ class Slots:
             if lock
         }
 
-    def check(self, group: int, machine: LockMachine, before: dict[str, Before], touched: Collection[str]) -> None:
-        """Check an entry with a step of a move. ``touched`` are the names that its other operations have changed."""
+    def check(
+        self, group: int, machine: LockMachine, before: dict[str, Before], touched: Collection[str], *, has_step: bool
+    ) -> None:
+        """Check an entry, which may have a step of a move. ``touched`` are the names of its other operations."""
+        if has_step:
+            self._check_step(group, machine, before, touched)
+        if has_step or group not in self._compared:
+            self._compared.add(group)
+            found = {slot for slot, is_owned in enumerate(machine._lock_table.owned_slots) if is_owned}
+            expected = {slot for slot, owner in enumerate(self.owners) if owner == group} - self._in_transit.keys()
+            if found != expected:
+                self._watch.violate(ONE_OWNER, f"group {group} is wrong about slot {min(found ^ expected)}")
+
+    def _check_step(
+        self, group: int, machine: LockMachine, before: dict[str, Before], touched: Collection[str]
+    ) -> None:
         status = machine.move_status()
         if status.paused > self._paused[group]:
             self._paused[group] = status.paused
@@ -90,7 +123,7 @@ class Slots:
         self._last[group] = last.move
         for obstacle in sorted(set(last.stayed.values())):
             self._watch.world.count(f"state: slot stayed, {obstacle}")
-        if last.slots and self._watch.owners[last.slots[0]] == group and last.slots[0] not in self._watch.in_transit:
+        if last.slots and self.owners[last.slots[0]] == group and last.slots[0] not in self._in_transit:
             self._exported(group, machine, last, {name: row for name, row in before.items() if name not in touched})
         elif last.slots:
             self._imported(group, machine, last, touched)
@@ -106,10 +139,10 @@ class Slots:
     def _exported(self, group: int, machine: LockMachine, result: MoveResult, before: dict[str, Before]) -> None:
         watch, now = self._watch, machine.clock_ms
         for slot in result.slots:
-            if watch.owners[slot] != group or slot in self._watch.in_transit:
+            if self.owners[slot] != group or slot in self._in_transit:
                 watch.violate(ONE_OWNER, f"group {group} has exported slot {slot}, which it did not have")
-            self._watch.in_transit[slot] = result.move
-            watch.exports[slot] += 1
+            self._in_transit[slot] = result.move
+            self._exports[slot] += 1
         for name in self._names_in(result.slots):
             text = f"group {group} has exported {name} in move {result.move}"
             watch.world.note(text)
@@ -127,9 +160,11 @@ class Slots:
     def _imported(self, group: int, machine: LockMachine, result: MoveResult, touched: Collection[str]) -> None:
         watch = self._watch
         for slot in result.slots:
-            if self._watch.in_transit.pop(slot, None) != result.move:
+            if self._in_transit.pop(slot, None) != result.move:
                 watch.violate(ONE_OWNER, f"group {group} has imported slot {slot}, which move {result.move} left alone")
-            watch.owners[slot] = group
+            self.owners[slot] = group
+        if self._pool != DEFAULT_POOL:
+            watch.world.count("state: slots moved in an added pool")
         for name in self._names_in(result.slots):
             watch.world.count("state: name moved")
             expected, found = self._marks.pop(name, {}), _marks_of(machine, name, machine.clock_ms)
@@ -153,24 +188,26 @@ class Slots:
         if (found := _key_of(machine, name, machine.clock_ms)) != expected:
             watch.violate(KEYS, f"{name} had {expected}, and has {found}")
 
-    def recorded(self, meta: MetaMachine) -> None:
-        """Check the slot table after an entry of the meta group."""
-        table, move = meta.table, self._move
+    def recorded(self, pool: PoolRecord, open_move: Move | None) -> None:
+        """Check the pool's slot table after an entry of the meta group."""
+        table, move = pool.table, self._move
         if table.version != self._table_version:
             before, self._table, self._table_version = self._table, list(unpack_slots(table.groups)), table.version
             changed = [slot for slot, group in enumerate(self._table) if group != before[slot]]
-            if any(self._table[slot] != self._watch.owners[slot] for slot in changed):
+            if any(self._table[slot] != self.owners[slot] for slot in changed):
                 self._watch.violate(ONE_OWNER, f"table {table.version} gives away slots that have not been imported")
+            if not set(pool.groups).issuperset(self._table):
+                self._watch.violate(ONE_OWNER, f"table {table.version} of pool {pool.number} names a foreign group")
             self._step("table changed", move.target, move.source, changed)
-        if meta.move is not None and meta.move.number != move.number:
-            move = self._move = meta.move
+        if open_move is not None and open_move.number != move.number:
+            move = self._move = open_move
             self._step("move recorded", move.source, move.target, move.slots)
 
     def unsettled(self, wanted: list[int]) -> str | None:
         """Return how the groups' numbers of slots differ from those in the table ``wanted``, or None if they do not."""
-        if self._watch.in_transit or self._table != self._watch.owners:
+        if self._in_transit or self._table != self.owners:
             return f"{self._move} has not ended"
-        counts, expected = Counter(self._watch.owners), Counter(wanted)
+        counts, expected = Counter(self.owners), Counter(wanted)
         if counts.keys() != expected.keys() or sorted(counts.values()) != sorted(expected.values()):
             return f"the groups have {dict(counts)} slots instead of {dict(expected)}"
         return None

@@ -30,6 +30,7 @@ WITH_RECIPES = (38, 41, 67)
 """Three seeds that together use all recipes."""
 WITH_DISTANCE = (1_000_007, 1_000_010)
 """A seed with dense faults, and one with spaced faults."""
+WITH_POOLS = 2_000_024
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
@@ -80,6 +81,7 @@ def test_simulated_recipes_violate_no_guarantee() -> None:
     [
         WITH_RECIPES[0],
         CHANGES_FROM,
+        WITH_POOLS,
         *(pytest.param(n, marks=pytest.mark.soak) for n in (SHORT, *WITH_RECIPES[1:], *WITH_DISTANCE)),
     ],
 )

@@ -7,8 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast.protocol.limits import WAIT_MS_MAX
+from holdfast.protocol.limits import SLOTS, WAIT_MS_MAX
+from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast_shard.formation import unpack_slots
 from tests.simulation.key_log import KeyLog
 from tests.simulation.loop import Process
@@ -146,11 +148,13 @@ class Ask:
 
 
 class Watch:
-    def __init__(self, world: World, formation: Formation) -> None:
+    def __init__(self, world: World, formation: Formation, pool: int = DEFAULT_POOL) -> None:
         self.world = world
         self.formation = formation
-        self.owners = list(unpack_slots(formation.slots))
-        """The group that has each slot, or has exported it to a group that has not imported it yet."""
+        self.pool = pool
+        """The number of the tenant's pool."""
+        self.owners = list(unpack_slots(formation.slots)) if pool == DEFAULT_POOL else [META_GROUP] * SLOTS
+        """The group that has each slot of that pool, or has exported it to a group that has not imported it yet."""
         self.in_transit: dict[int, int] = {}
         """The move by which each slot has been exported, until it is imported."""
         self.exports: Counter[int] = Counter()

@@ -91,6 +91,7 @@ class Applier:
         process.spawn(self._main(process), "main")
 
     async def _main(self, process: Process) -> None:
+        await self.machine.await_key()
         worker = await self._begin(self, process)
         async with asyncio.TaskGroup() as group:
             for number in range(len(self._steps)):
