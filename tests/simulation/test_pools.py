@@ -35,6 +35,7 @@ def test_groups_of_another_pool_refuse_what_a_misled_router_sends_them() -> None
     _check(has_stray=True, reaches=("group refused a tenant of another pool",))
 
 
+@pytest.mark.long
 def test_pool_grows_and_drains_without_an_error_while_the_default_pool_does_the_opposite() -> None:
     clients = (
         Client(True, _steps("hold", MOVING[0])),

@@ -30,7 +30,7 @@ WITH_RECIPES = (38, 41, 67)
 """Three seeds that together use all recipes."""
 WITH_DISTANCE = (1_000_007, 1_000_010)
 """A seed with dense faults, and one with spaced faults."""
-WITH_POOLS = 2_000_024
+WITH_POOLS = 2_000_033
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
