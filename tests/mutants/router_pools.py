@@ -12,7 +12,9 @@ from holdfast_router.sdk.requests import Requests
 from .mutant import Mutant, Promise, Selection, patch
 
 _ANNOUNCEMENTS = Selection(("tests/router/sdk/test_pool_announcements.py",))
-_POOLS = Selection(("tests/system/isolation/test_pools.py",), children=True)
+_POOL_TESTS = "tests/system/isolation/test_pools.py"
+_POOLS = Selection((_POOL_TESTS,), children=True)
+_HANDSHAKE = Selection((f"{_POOL_TESTS}::test_client_learns_only_table_and_leaders_of_its_pool",), children=True)
 _OUTAGE = Selection(("tests/system/isolation/test_pool_outage.py",), children=True)
 
 _BROADCAST, _ROUTING_MESSAGES = ClientListener._broadcast, ClientListener._routing_messages
@@ -34,7 +36,7 @@ MUTANTS = (
     ),
     Mutant(
         "router pools: a new client gets the default table", Promise.APART,
-        patch(ClientListener, "_routing_messages", lambda self, _: _ROUTING_MESSAGES(self, 0)), (_POOLS,),
+        patch(ClientListener, "_routing_messages", lambda self, _: _ROUTING_MESSAGES(self, 0)), (_HANDSHAKE,),
     ),
     Mutant(
         "router pools: requests reach other pools' groups", Promise.APART,
