@@ -1,20 +1,32 @@
-"""Bugs in how routers serve a session while one of its shard groups is down."""
+"""Bugs in how a session is served while one of its shard groups is down, and in how it counts against its quota."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from holdfast.core.session import SessionCore, SessionPart
 from holdfast.protocol.session_notes import Note
 from holdfast_router.operations import session_parts, sessions
+from holdfast_router.operations.session_groups import PoolGroups
 from holdfast_router.operations.session_parts import PartsSurvey, SessionParts
+from holdfast_router.sdk import requests
+from holdfast_shard.machine.handlers.leases import Leases
+from holdfast_shard.machine.table.lease_table import LeaseTable
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _OUTAGES = (Selection(("tests/router/operations/test_session_outages.py",)),)
+_COUNTING = (Selection(("tests/router/operations/test_session_counting.py",)),)
+_SDK_COUNTING = (Selection(("tests/sdk/core/test_session_quota.py",)),)
+_MODEL = (Selection(("tests/shard/machine/test_model.py",)),)
 
 
 async def _announces_nothing(self: SessionParts, group: object) -> dict[int, Note]:
     return {}
+
+
+async def _counts_nowhere(self: SessionParts, groups: object) -> None:
+    pass
 
 
 def _trusts_the_notes(self: PartsSurvey, group: int, known: dict[int, int] | None) -> bool:
@@ -45,6 +57,34 @@ def _formed_like_the_table(self: SessionParts, core: Any, key: Any, leaders: Any
 _INIT = SessionParts.__init__
 
 MUTANTS = (
+    Mutant(
+        "an HTTP session counts in every group", Promise.COUNTED,
+        patch(PoolGroups, "counts_once", lambda self, position: False), _COUNTING,
+    ),
+    Mutant(
+        "a session that one share rejects counts nowhere", Promise.COUNTED,
+        patch(SessionParts, "count", _counts_nowhere), _COUNTING,
+    ),
+    Mutant(
+        "a client chooses its own limit on uncounted parts", Promise.COUNTED,
+        patch(requests, "limit_uncounted_parts", lambda batch, sessions_max: False), _COUNTING,
+    ),
+    Mutant(
+        "a group keeps any number of uncounted parts", Promise.COUNTED,
+        patch(Leases, "_uncounted_parts", lambda self, tenant: 0), _MODEL,
+    ),
+    Mutant(
+        "COUNT succeeds without counting", Promise.COUNTED,
+        patch(LeaseTable, "count_session", lambda self, lease: None), _MODEL,
+    ),
+    Mutant(
+        "an SDK session stops counting with its first lock", Promise.COUNTED,
+        patch(SessionCore, "counts_for_others", lambda self, part: False), _SDK_COUNTING,
+    ),
+    Mutant(
+        "an SDK session is lost with a part that only counts", Promise.HEALTHY,
+        patch(SessionPart, "on_timer", lambda self, now_ms: super(SessionPart, self).on_timer(now_ms)), _SDK_COUNTING,
+    ),
     Mutant(
         "a session uses a new group of which its other parts know nothing", Promise.ONE_HOLDER,
         patch(SessionParts, "_note_new_group", _introduces_nothing), _OUTAGES,

@@ -1,17 +1,23 @@
 """Sessions. A session has one id, and one lease (a *part*) in each shard group in which it holds or awaits a lock.
 
 A session survives the loss of the router connection: requests in flight are sent again over the next connection.
+
+From level 6 on, only the first part counts against the tenant's quota. The others are opened after it, and it is kept
+for as long as they exist.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Rejected, SessionLost, Unavailable
 from holdfast.protocol.frames import HoldsView, Kind, Options, Reason, Status
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, HOLDS_PAGE_MAX
+from holdfast.protocol.session_notes import UNCOUNTED
 
 from .client import ClientCore
 from .grant import LOST, Grant, LockLease
@@ -19,6 +25,7 @@ from .lease import END, MOVED_RETRY_MS, SESSION_RENEWAL_MS_MAX, GroupClient, val
 from .lock import Hold
 from .refusals import refusal, share_pause_ms
 from .runtime import RETRY_MS_MAX, Waiter, complete, fail
+from .trace import TraceContext
 
 OPEN: Final = int(Kind.OPEN)
 _OK = int(Status.OK)
@@ -26,6 +33,10 @@ _MOVED = int(Status.MOVED)
 _UNREGISTERED = int(Status.UNREGISTERED)
 LOST_REMEMBERED_MAX: Final = 1000
 """The length at which a group may truncate its list of the locks that a lease has lost."""
+COUNTED_WAIT_MS_MAX: Final = 1000.0
+COUNTED_WAIT_DIVISOR: Final = 4
+"""Parts wait for the counted part to open for ``1 / COUNTED_WAIT_DIVISOR`` of the client's timeout, up to the limit.
+Then one of them counts instead, so that a group that is down does not block the others."""
 
 
 class SessionListener(Protocol):
@@ -49,6 +60,10 @@ class SessionCore:
         locks."""
         self.reason_text = ""
         self._parts: dict[int, SessionPart] = {}
+        self.counted_part: SessionPart | None = None
+        """The part that counts against the tenant's quota, or that will once it is open."""
+        self._awaiting_count: list[Callable[[], None]] = []
+        """The callbacks that open the parts which wait for ``counted_part``."""
         self._end_waiters: list[Waiter] = []
 
     def send_acquire(self, hold: Hold, wait_ms: int) -> None:
@@ -82,6 +97,35 @@ class SessionCore:
         for hold, wait_ms in deferred.items():
             self.send_acquire(hold, wait_ms)
 
+    def await_count(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` once the counted part is open, or another part must count instead."""
+        if not self._awaiting_count:
+            wait_ms = min(self.core.timeout_ms / COUNTED_WAIT_DIVISOR, COUNTED_WAIT_MS_MAX)
+            self.core.after(wait_ms, partial(self._on_count_timeout, self._awaiting_count))
+        self._awaiting_count.append(callback)
+
+    def _on_count_timeout(self, callbacks: list[Callable[[], None]]) -> None:
+        if callbacks is self._awaiting_count:
+            self.set_counted_part(None)
+
+    def set_counted_part(self, part: SessionPart | None) -> None:
+        """Record the open part that counts, or that there is none, and open the parts that have waited for this."""
+        self.counted_part = part
+        callbacks, self._awaiting_count = self._awaiting_count, []
+        for callback in callbacks:
+            callback()
+
+    def stop_counting(self, part: SessionPart) -> None:
+        """Let the next part that opens count, if ``part`` was meant to."""
+        if self.counted_part is part:
+            self.set_counted_part(None)
+
+    def counts_for_others(self, part: SessionPart) -> bool:
+        """Return whether ``part`` counts against the quota on behalf of other parts."""
+        return self.counted_part is part and any(
+            other is not part and not other.is_ending for other in self._parts.values()
+        )
+
     def refusal(self) -> HoldfastError:
         """Return the error that explains why this session cannot acquire locks any more."""
         if self.core.closing:
@@ -93,6 +137,7 @@ class SessionCore:
             del self._parts[part.group.number]
             if not self._parts:
                 self.core.sessions.pop(self.id, None)
+        self.stop_counting(part)
         self._settle_end_waiters()
 
     def on_part_lost(self, part: SessionPart, names: tuple[str, ...]) -> None:
@@ -209,9 +254,16 @@ class SessionPart(LockLease):
         return ""
 
     @property
+    def is_ending(self) -> bool:
+        return self._ending
+
+    @property
+    def _is_used(self) -> bool:
+        return bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased_holds)
+
+    @property
     def needs_renewal(self) -> bool:
-        is_used = bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased_holds)
-        return is_used and not self._ending
+        return not self._ending and (self._is_used or self.session.counts_for_others(self))
 
     # Opening.
 
@@ -242,8 +294,18 @@ class SessionPart(LockLease):
     def _open(self) -> None:
         self._opening = True
         self.group.opening_leases[self] = None
-        options = Options(session=self.session.id, metadata=self.session.metadata)
-        self.group.writes.call(self, OPEN, ttl_ms=self.ttl_ms, options=options)
+        session, token = self.session, 0
+        if self.group.level >= DISTRIBUTED_LEVEL:
+            counted = session.counted_part
+            if counted is None or counted is self:
+                session.counted_part = self
+            elif counted.number:
+                token = UNCOUNTED
+            else:
+                session.await_count(self._open_again)
+                return
+        options = Options(session=session.id, metadata=session.metadata)
+        self.group.writes.call(self, OPEN, token=token, ttl_ms=self.ttl_ms, options=options)
 
     def _on_open_response(self, status: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> None:
         if status == _UNREGISTERED:
@@ -264,6 +326,8 @@ class SessionPart(LockLease):
         if self._ending:
             self._send_end()
             return
+        if self.session.counted_part is self:
+            self.session.set_counted_part(self)
         self.schedule()
         if sent_ms < self.group.runtime.clock_jumped_at_ms:
             self.distrust_deadline()
@@ -273,6 +337,7 @@ class SessionPart(LockLease):
                 hold.issue(seq, wait_ms)
 
     def _on_open_refused(self, status: int, detail: Any) -> None:
+        self.session.stop_counting(self)  # Another group's share may have room.
         core, round_trip_s = self.group.runtime, self.group.writes.round_trip_s
         pause_ms = None if self._ending else share_pause_ms(status, self._quota_retries, core.rng, round_trip_s)
         if pause_ms is not None:
@@ -346,7 +411,17 @@ class SessionPart(LockLease):
         for hold, until_ms in list(self._unreleased_holds.items()):
             if hold.state is not LOST or until_ms <= now_ms:
                 del self._unreleased_holds[hold]
-        super().on_timer(now_ms)
+        is_overdue = bool(self._pending_ttl_ms) or self._is_fetching_holds or now_ms >= self.until_ms
+        if is_overdue and self.session.counted_part is self and not self._is_used:
+            self.finish()  # The session must not be lost with a lease that it keeps only for the quota.
+        else:
+            super().on_timer(now_ms)
+
+    def renew(self, waiter: Waiter | None = None, trace: TraceContext | None = None) -> None:
+        super().renew(waiter, trace)
+        if not self._is_used:
+            # Give up early, before a new acquire could depend on a lease that is about to expire.
+            self.group.lease_timers.add(self, (self.renewal_ms + self.until_ms) / 2)
 
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -458,6 +533,7 @@ class SessionPart(LockLease):
         if self._ending:
             return
         self._ending = True
+        self.session.stop_counting(self)
         for hold in list(self._active_holds):
             hold.on_session_closed()
         if self.number:

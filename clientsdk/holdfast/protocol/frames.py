@@ -69,6 +69,8 @@ class Kind(enum.IntEnum):
     """Grant a free name as the key of a Redis client (level 5 and up; see ``holdfast.protocol.redis_keys``)."""
     UPDATE = 28
     """Change or delete the key of a Redis client, if it is in the expected state (level 5 and up)."""
+    COUNT = 29
+    """Count a session's lease in this group against the tenant's quota, if it does not count yet (level 6 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34

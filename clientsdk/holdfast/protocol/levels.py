@@ -23,7 +23,8 @@ HARDENED_LEVEL: Final = 5
 """The level that adds FINISH, sealed sessions, releases that state on whose behalf they are made, remembered request
 ids, a work budget per entry, and label checks that do not depend on the interpreter."""
 DISTRIBUTED_LEVEL: Final = 6
-"""The level that lets a client register in its first batch, and adds pools and API keys that expire."""
+"""The level that lets a client register in its first batch, counts a session once against its quota, and adds pools
+and API keys that expire."""
 NEWEST: Final = DISTRIBUTED_LEVEL
 
 SUPPORTED_LEVELS: Final = (OLDEST, NEWEST)

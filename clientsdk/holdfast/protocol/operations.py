@@ -73,6 +73,7 @@ OPERATIONS: Final = {
     Kind.PROCLAIM: Operation(KeyRole.LOCKS, is_ordered=True),
     Kind.FINISH: Operation(KeyRole.LOCKS, has_priority=True, ends=True, parks=True),
     Kind.SEAL: Operation(KeyRole.LOCKS, stores_notes=True),
+    Kind.COUNT: Operation(KeyRole.LOCKS, needs_meta=True),
     Kind.CREATE: Operation(KeyRole.LOCKS, needs_meta=True, parks=True),
     Kind.UPDATE: Operation(KeyRole.LOCKS, has_priority=True, is_ordered=True),
     Kind.GET: Operation(KeyRole.READ),

@@ -12,12 +12,17 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from holdfast.protocol.limits import TOKEN_MAX
+
 PART_VIEW_FLAG: Final = 2
 """The value in the token column of a HOLDS by session id that requests a :class:`PartView`."""
 NOTES_MAX: Final = 4096
 """The highest group number that a note can describe."""
 OWN_PART: Final = 0
 """The group number of a note that is about the receiving part itself. Such a note is not stored."""
+UNCOUNTED: Final = TOKEN_MAX
+"""The value in the token column of an OPEN whose session counts against the quota in another group. Routers lower it to
+the number of such parts that a group may keep for the tenant."""
 
 _MAGIC: Final = b"\xff"
 _NOTE: Final = Layout("<HQ??")
@@ -46,6 +51,10 @@ class PartView(Struct, array_like=True, frozen=True):
     is_announced: bool
     """Whether the part holds locks, and another part has noted that since the part was last empty."""
     process: str = ""
+    is_counted: bool = True
+    """Whether the part counts against the tenant's quota. Below level 6, every part does."""
+    can_count: bool = False
+    """Whether the group's share of that quota has room for another session."""
 
 
 def pack_notes(notes: Mapping[int, Note]) -> bytes:

@@ -25,6 +25,7 @@ missing until they are sealed. For that reason, one of the session's first parts
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
@@ -33,12 +34,13 @@ import msgspec
 
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import reason_of
-from holdfast.core.refusals import refusal
+from holdfast.core.refusals import refusal, share_pause_ms
 from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import PROCESS_SEPARATOR, Kind, Options, Reason, Status
 from holdfast.protocol.session_notes import (
     OWN_PART,
     PART_VIEW_FLAG,
+    UNCOUNTED,
     Note,
     PartView,
     later_note,
@@ -53,8 +55,8 @@ from .signed_text import SessionKey
 OPENING_MS: Final = 5_000
 """The TTL of a part until it is sealed.
 
-The TTL is longer than a leader election. It is kept short because a session that one group rejects still counts against
-the quota in the other groups until it expires.
+The TTL is longer than a leader election. It is kept short because a session that one group rejects still has its parts
+in the other groups until they expire.
 """
 STRAGGLER_WAIT_DIVISOR: Final = 8
 STRAGGLER_WAIT_MS_MIN: Final = 250
@@ -342,12 +344,53 @@ class SessionParts:
             wait_longer=wait_longer,
         )
 
-    async def open(self, group: PoolGroup, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
-        """Create the session's lease in one group. The ``change`` option carries the description of the process."""
+    async def open(
+        self, group: PoolGroup, metadata: bytes, process: bytes, ttl_ms: int, counted_group: int = 0
+    ) -> Answer:
+        """Create the session's lease in one group. From level 6 on, it counts only if that is ``counted_group``.
+
+        The ``change`` option carries the description of the process.
+        """
         options = Options(
             session=self.key.session, metadata=metadata, change=process and PROCESS_SEPARATOR.encode() + process
         )
-        return await ask(self.core, Kind.OPEN, options=options, group=group.client, ttl_ms=ttl_ms)
+        token = UNCOUNTED if group.number != counted_group and self.groups.counts_once(group.number) else 0
+        return await ask(self.core, Kind.OPEN, "", token, options, group=group.client, ttl_ms=ttl_ms)
+
+    def counting_order(self, groups: Iterable[int]) -> list[int]:
+        """Return the order in which to try to count the session in these groups. Those that are down come last.
+
+        It depends on the session's id, so sessions spread over the groups and all attempts to create one agree.
+        """
+        ordered = sorted(groups)
+        start = int.from_bytes(self.key.session, "big") % len(ordered)
+        return sorted([*ordered[start:], *ordered[:start]], key=self.is_down)
+
+    async def count(self, groups: Collection[int]) -> None:
+        """Count the session against the quota in one of these groups, unless it already counts in one.
+
+        Raises ``QuotaExceeded`` if no share has room, even after the time that unused quota takes to move.
+        """
+        options = Options(session=self.key.session)
+        for retries in itertools.count():
+            reads = await self.call_groups(self.read_by_id, groups)
+            reads.raise_unless_status(Status.OK)
+            if not reads.answers:
+                reads.raise_if_unreachable(groups)
+                raise session_ended_error()
+            views = {group_id: msgspec.convert(answer.detail, PartView) for group_id, answer in reads.answers.items()}
+            if any(view.is_counted for view in views.values()):
+                return
+            order = self.counting_order(views)
+            # A group without room is asked if there is no other, because its rejection requests a larger share.
+            for group_id in [group_id for group_id in order if views[group_id].can_count] or order[:1]:
+                answer = await ask(self.core, Kind.COUNT, options=options, group=self.groups.group(group_id).client)
+                if answer.status == Status.OK:
+                    return
+            pause_ms = share_pause_ms(answer.status, retries, self.core.rng, self.groups.round_trip_s(group_id))
+            if pause_ms is None:
+                raise session_error(answer)
+            await asyncio.sleep(pause_ms / 1000)
 
     async def seal(self, group: PoolGroup, part: PartView, notes: Mapping[int, Note]) -> Answer:
         """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it.
@@ -472,6 +515,8 @@ class SessionParts:
             for n, answer in reads.answers.items()
             if answer.status == Status.OK
         }
+        if views and not any(part.is_counted for part in (*survey.parts.values(), *views.values())):
+            await self.count([*survey.parts, *views])  # The part that counted was among the missing ones.
         if views and max(views) > self.original_group_count:
             await self._note_new_group(max(views), survey)
         # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.

@@ -246,20 +246,30 @@ def _undo_create(parts: SessionParts, groups: range) -> None:
 
 
 async def _open(parts: SessionParts, groups: range, metadata: bytes, process: bytes, *, is_idempotent: bool) -> float:
-    """Open a session, complete ``parts.key``, and return the lease deadline.
+    """Open a session, complete ``parts.key``, and return the lease deadline. No part is sealed before one counts.
 
     ``is_idempotent`` means that all attempts of the request open the same session. A failure is then not rolled back,
     because the caller of another attempt may already hold locks in the session. Instead, the session starts with a
     short TTL. If one group rejects the session, it soon expires in the others.
     """
     ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_idempotent else parts.key.ttl_ms
-    opened = await parts.call_groups(lambda group: parts.open(group, metadata, process, ttl_ms), groups)
+    counted_group = parts.counting_order(groups)[0]
+    is_counted = False
+
+    async def open_part(group: PoolGroup) -> Answer:
+        nonlocal is_counted
+        answer = await parts.open(group, metadata, process, ttl_ms, counted_group)
+        if group.number == counted_group:
+            is_counted = answer.status == Status.OK
+            if answer.status == Status.QUOTA_SESSIONS and parts.groups.counts_once(group.number):
+                return await parts.open(group, metadata, process, ttl_ms)  # Another group's share may have room.
+        return answer
+
+    opened = await parts.call_groups(open_part, groups)
     can_seal = _can_seal(parts, groups, opened)
     with opened.indefinite_if_applied():
         if opened.answers and len(opened.unreachable) > (1 if can_seal else 0):
-            retried = await parts.call_groups(
-                lambda group: parts.open(group, metadata, process, ttl_ms), opened.unreachable, wait_longer=True
-            )
+            retried = await parts.call_groups(open_part, opened.unreachable, wait_longer=True)
             opened.answers |= retried.answers
             opened.unreachable = retried.unreachable
             can_seal = _can_seal(parts, groups, opened)
@@ -270,6 +280,8 @@ async def _open(parts: SessionParts, groups: range, metadata: bytes, process: by
             opened.raise_if_unreachable(opened.unreachable)
     try:
         with after_a_change():
+            if not is_counted and all(map(parts.groups.counts_once, opened.answers)):
+                await parts.count(opened.answers)
             if can_seal:
                 renewals = await _seal(parts, groups[-1], opened, is_idempotent=is_idempotent)
             else:

@@ -1,4 +1,4 @@
-"""Puts a tenant's own limits into the responses and events of a group, which knows only its share of each quota."""
+"""Puts a tenant's own limits into the messages to and from a group, which knows only its share of each quota."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.protocol.frames import Event, EventKind, Reason, Status, decode_answers, encode
+from holdfast.protocol.frames import Event, EventKind, Kind, OperationBatch, Reason, Status, decode_answers, encode
 from holdfast.protocol.tenants import Quotas
 
 _QUOTA_BY_STATUS: Final[dict[int, str]] = {
@@ -18,8 +18,22 @@ find_quota_status: Final = re.compile(b"[%s]" % re.escape(bytes(_QUOTA_BY_STATUS
 """Searches encoded responses for a byte that may be the status of an exhausted quota."""
 STATUSES_OFFSET_MAX: Final = 4
 """The largest offset of the statuses in encoded responses."""
+UNCOUNTED_PARTS_PER_SESSION: Final = 2
+"""The uncounted parts that a group keeps for each session of a tenant's quota. The second one leaves room for sessions
+that are being rejected or ended."""
+_OPEN: Final = int(Kind.OPEN)
 _ENDED: Final = int(EventKind.ENDED)
 _REFUSED: Final = int(Reason.REFUSED)
+
+
+def limit_uncounted_parts(batch: OperationBatch, sessions_max: int) -> bool:
+    """Put the tenant's limit into each OPEN of a part that does not count, and return whether there was any."""
+    if _OPEN not in batch.kinds:
+        return False
+    indexes = [index for index, kind in enumerate(batch.kinds) if kind == _OPEN and batch.tokens[index]]
+    for index in indexes:
+        batch.tokens[index] = UNCOUNTED_PARTS_PER_SESSION * sessions_max
+    return bool(indexes)
 
 
 def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 from random import random
 from time import perf_counter
@@ -49,7 +50,7 @@ from holdfast.protocol.operations import (
     has_new_work,
 )
 from holdfast.protocol.security.permissions import check_operations, check_permission, check_tenant
-from holdfast.protocol.tenants import DEFAULT_POOL, KeyRole, Principal
+from holdfast.protocol.tenants import DEFAULT_POOL, KeyRole, Principal, Quotas
 from holdfast.protocol.tracing import decode_traced_request
 
 from ..admin.audit import Auditor, audited_indexes
@@ -67,7 +68,7 @@ from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
 from .priority import is_needed_for_renewal, lease_keys, only_withdraws_offers, results_of
-from .quota_limits import STATUSES_OFFSET_MAX, find_quota_status, with_tenant_limits
+from .quota_limits import STATUSES_OFFSET_MAX, find_quota_status, limit_uncounted_parts, with_tenant_limits
 from .watches import Watches
 
 CLAIMED_NAMES_PER_OPERATION: Final = 16
@@ -132,7 +133,7 @@ class Requests:
 
     def set_table(self, table: SlotTable, pool: int = DEFAULT_POOL) -> None:
         """Use ``table`` from now on to check which group a watch in ``pool`` must go to."""
-        self._checkers[pool] = RequestChecker(table)
+        self._checkers[pool] = RequestChecker(table, self._directory.quotas)
 
     def _dispatch_of(self, caller: ClientConnection, group: int) -> GroupDispatch | None:
         """Return the dispatcher of a group, or None unless the group is in the caller's pool."""
@@ -522,7 +523,8 @@ class RequestChecker:
     other batches in the same group request would fail too.
     """
 
-    def __init__(self, table: SlotTable) -> None:
+    def __init__(self, table: SlotTable, quotas: Mapping[int, Quotas] | None = None) -> None:
+        self._quotas = {} if quotas is None else quotas
         self.version = table.version
         self._groups = slot_owners(table)
 
@@ -561,6 +563,10 @@ class RequestChecker:
         if decoded.options or kinds.translate(None, allowed):
             check_operations(principal, kinds, decoded.names, decoded.options)
         tenant = principal.tenant
+        if decoded.options:
+            quotas = self._quotas.get(tenant)
+            if limit_uncounted_parts(decoded, 0 if quotas is None else quotas.sessions):
+                data = encode(decoded)
         slots = self._slots(tenant, kinds, decoded.names)
         if caller:
             return encode((tenant, slots, msgspec.Raw(data), caller)), decoded

@@ -119,7 +119,7 @@ def check_rows(machine: LockMachine) -> None:
         assert tenant_row.held == held.get(number, 0)
         assert list(tenant_row.delegated_holds) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
         assert tenant_row.waiters == waiting.get(number, 0)
-        assert tenant_row.sessions == len(lock_table.sessions.get(number, {}))
+        assert tenant_row.sessions == sum(part.is_counted for part in lock_table.sessions.get(number, {}).values())
         locks = rows.get(number, [])
         assert set(tenant_row.awaited_locks) == {lock for lock in locks if lock.queue}
         assert tenant_row.stats.active_holds == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)

@@ -237,6 +237,7 @@ class World:
                 op.options = op.options or Options(session=SESSIONS[step.back % len(SESSIONS)])
                 caller.leases.append(op.seq)
                 caller.sessions.append(op.seq)
+                op.token = step.lease
             case Kind.ACQUIRE | Kind.CLAIM:
                 op.lease = back_in(caller.sessions, step.lease - 1) if step.lease else 0
                 op.token = FLAGS[step.back]
@@ -426,7 +427,7 @@ class World:
             assert counts == {
                 "held": reference.held(tenant),
                 "waiters": reference.waiting(tenant),
-                "sessions": len(reference.sessions(tenant)),
+                "sessions": reference.counted_sessions(tenant),
             }, f"counts of tenant {tenant}"
         assert machine.counts()["clients"] == len(reference.clients)
         for caller in self.callers:

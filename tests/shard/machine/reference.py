@@ -200,12 +200,12 @@ class Reference(Book):
             Kind.RENEW: self._renew, Kind.SETTLE: self._settle_hold,
             Kind.MARK: self._mark, Kind.WITHDRAW: self._withdraw, Kind.UNMARK: self._unmark, Kind.CLAIM: self._claim,
             Kind.PROCLAIM: self._proclaim, Kind.FINISH: self._finish, Kind.SEAL: self._seal,
-            Kind.CREATE: Keys(self).create, Kind.UPDATE: Keys(self).update,
+            Kind.CREATE: Keys(self).create, Kind.UPDATE: Keys(self).update, Kind.COUNT: self._count_session,
         }.get(Kind(asked.kind))  # fmt: skip
         since = 5 if asked.kind >= Kind.FINISH else 4 if asked.kind >= Kind.MARK else 3 * (asked.kind == Kind.SETTLE)
-        if operation is None or self.level < since:
+        if operation is None or self.level < since + (asked.kind == Kind.COUNT):
             return INVALID
-        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL)
+        named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL, Kind.COUNT)
         needs_share = asked.kind in (Kind.OPEN, Kind.CLAIM)
         if (named and not self.owns((client.tenant, asked.name))) or (needs_share and self.is_stranger(client.tenant)):
             if self.level >= 5:
@@ -243,11 +243,27 @@ class Reference(Book):
         if self.lease(client, number) or self.session(client.tenant, options.session):
             return INVALID
         sessions_max = self.quota_share(client.tenant).sessions
-        if len(self.sessions(client.tenant)) >= sessions_max:
+        part = Lease(client, number, self.clock + asked.ttl, options.session, asked.ttl, options.metadata)
+        part.counted = self.level < 6 or asked.token <= 0
+        alike = sum(lease.counted == part.counted for lease in self.sessions(client.tenant))
+        if part.counted and alike >= sessions_max:
             return self.refuse(client.tenant, Status.QUOTA_SESSIONS, sessions_max)
-        deadline = self.clock + asked.ttl
-        self.leases.append(Lease(client, number, deadline, options.session, asked.ttl, options.metadata))
+        if not part.counted and alike >= asked.token:
+            return (Status.QUOTA_SESSIONS, 0, 0, sessions_max)
+        self.leases.append(part)
         return (Status.OK, 0, asked.ttl, None)
+
+    def _count_session(self, client: Client, asked: Asked) -> Answer:
+        part, sessions_max = (
+            self.session(client.tenant, asked.options.session),
+            self.quota_share(client.tenant).sessions,
+        )
+        if part is None or part.revoked:
+            return self._ended(client, 0, part)
+        if not part.counted and self.counted_sessions(client.tenant) >= sessions_max:
+            return self.refuse(client.tenant, Status.QUOTA_SESSIONS, sessions_max)
+        part.counted = True
+        return (Status.OK, 0, 0, None)
 
     def _seal(self, client: Client, asked: Asked) -> Answer:
         if len(asked.options.session) != 24:

@@ -79,6 +79,9 @@ class Book:
     def sessions(self, tenant: int) -> list[Lease]:
         return [lease for lease in self.leases if lease.session and not lease.dead and lease.client.tenant == tenant]
 
+    def counted_sessions(self, tenant: int) -> int:
+        return sum(lease.counted for lease in self.sessions(tenant))
+
     def holders(self, name: Name) -> list[Hold]:
         return [hold for hold in self.holds if hold.name == name]
 

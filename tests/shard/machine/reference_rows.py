@@ -44,6 +44,7 @@ class Lease:
     """The (change number, name, token, reason) of each lost hold. At level 1 the first field is a time."""
     forgotten: int = 0
     incarnation: bytes = b""
+    counted: bool = True
 
 
 @dataclass(slots=True, eq=False)

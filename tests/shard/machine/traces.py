@@ -123,6 +123,20 @@ def moving_trace(rng: Random, length: int) -> list[Step]:
     return moved
 
 
+def sessions_trace(rng: Random, length: int) -> list[Step]:
+    """Return a trace in which small quota shares meet sessions that count here, in another group, or here later."""
+    steps: list[Step] = []
+    for step in trace(rng, length):
+        while isinstance(step, Do) and rng.random() < 0.4:
+            options = Options(session=rng.choice(SESSIONS), now=True)
+            kind = rng.choice([Kind.OPEN, Kind.OPEN, Kind.COUNT, Kind.END])
+            steps.append(Do(kind, step.who, lease=rng.randrange(3) * (kind == Kind.OPEN), options=options))
+        if rng.random() < 0.05:
+            steps.append(Allot(1, 100, 100, rng.randrange(3)))
+        steps.append(step)
+    return steps
+
+
 def keys_trace(rng: Random, length: int) -> list[Step]:
     """Return any other trace, with writes of Redis clients to the names that it uses."""
     steps: list[Step] = []

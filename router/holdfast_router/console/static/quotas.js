@@ -39,7 +39,7 @@ export const quotas = {
         mayEdit && h("button", { type: "button", onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
       ),
       table("Quotas", [["Quota"], ["Used now", "figure"], ["Limit", "figure"], ["Utilization", "part"]], rows, ""),
-      hint("A session counts once in each group that it uses."),
+      hint("A session counts once, however many groups it uses."),
       chart && rangeChoice(scope, "quotas"),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];

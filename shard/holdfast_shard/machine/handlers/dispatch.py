@@ -21,7 +21,14 @@ from holdfast.protocol.frames import (
     StampedWithCaller,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, HARDENED_LEVEL, OLDEST, REVOKING_LEVEL
+from holdfast.protocol.levels import (
+    COORDINATING_LEVEL,
+    DELEGATING_LEVEL,
+    DISTRIBUTED_LEVEL,
+    HARDENED_LEVEL,
+    OLDEST,
+    REVOKING_LEVEL,
+)
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     SLOTS,
@@ -67,6 +74,7 @@ _MARK: Final = int(Kind.MARK)
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _UNMARK: Final = int(Kind.UNMARK)
 _FINISH: Final = int(Kind.FINISH)
+_COUNT: Final = int(Kind.COUNT)
 _CREATE: Final = int(Kind.CREATE)
 _UPDATE: Final = int(Kind.UPDATE)
 
@@ -75,6 +83,7 @@ _MIN_LEVEL_BY_KIND: Final = {
     _SETTLE: DELEGATING_LEVEL,
     **dict.fromkeys((_PROCLAIM, _CLAIM, _MARK, _WITHDRAW, _UNMARK), COORDINATING_LEVEL),
     **dict.fromkeys((_SEAL, _FINISH, _CREATE, _UPDATE), HARDENED_LEVEL),
+    _COUNT: DISTRIBUTED_LEVEL,
 }
 """The kinds of write that a client may send, each with the level that introduced it."""
 KINDS_WITH_NAME: Final = frozenset(
@@ -250,7 +259,7 @@ class Dispatcher:
         if kind == _CANCEL:
             return self._release.cancel(client, seq, slot, name, lease, acquire_seq=token)
         if kind == _OPEN:
-            return self._leases.open(client, lease or seq, ttl, options)
+            return self._leases.open(client, lease or seq, ttl, options, uncounted_max=token)
         if kind == _END:
             return self._leases.end(client, lease, options)
         if kind == _FORCE:
@@ -271,6 +280,8 @@ class Dispatcher:
             return self._leases.set_metadata(client, slot, name, token, options)
         if kind == _SEAL:
             return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, options=options)
+        if kind == _COUNT:
+            return self._leases.count(client, options.session)
         if kind == _CLAIM:
             return self.claims.claim(client, seq, name, lease, ttl, wait, options, flags=token)
         if kind == _MARK:

@@ -471,6 +471,8 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
         notes=part.notes,
         is_announced=is_announced,
         process=part.process,
+        is_counted=part.is_counted,
+        can_count=part.client.tenant.sessions < part.client.tenant.sessions_max,
     )
     return (int(Status.OK), 0, 0, view)
 

@@ -11,7 +11,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
+from holdfast.protocol.levels import DELEGATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     INCARNATION_BYTES,
     LEASES_PER_CLIENT_MAX,
@@ -31,6 +31,7 @@ from holdfast_shard.machine.table.rows import (
     DelegatedHold,
     Hold,
     Session,
+    Tenant,
 )
 
 from .responses import (
@@ -55,15 +56,19 @@ than the change numbers of all earlier parts of the session in this group."""
 
 
 class Leases:
-    """The handlers for OPEN, SEAL, KEEPALIVE, END, RENEW and PROCLAIM."""
+    """The handlers for OPEN, COUNT, SEAL, KEEPALIVE, END, RENEW and PROCLAIM."""
 
     __slots__ = ("_lock_table",)
 
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
 
-    def open(self, client: Client, lease_number: int, ttl: int, options: Options) -> Answer:
-        """Open the session ``options.session`` in this group, as the client's lease number ``lease_number``."""
+    def open(self, client: Client, lease_number: int, ttl: int, options: Options, uncounted_max: int = 0) -> Answer:
+        """Open the session ``options.session`` in this group, as the client's lease number ``lease_number``.
+
+        With a positive ``uncounted_max``, the session counts against its quota in another group. This group then keeps
+        at most that many uncounted parts for the tenant.
+        """
         lock_table = self._lock_table
         tenant = client.tenant
         if len(options.session) != SESSION_ID_BYTES:
@@ -75,14 +80,37 @@ class Leases:
             return invalid("this session is open already")
         if len(client.leases) >= LEASES_PER_CLIENT_MAX:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
-        if tenant.sessions >= tenant.sessions_max:
-            lock_table.count_quota_refusal(tenant, RESOURCE_SESSIONS)
-            return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
+        is_counted = uncounted_max <= 0 or lock_table.level < DISTRIBUTED_LEVEL
+        if is_counted and tenant.sessions >= tenant.sessions_max:
+            return self._refuse_session(tenant)
+        if not is_counted and self._uncounted_parts(tenant) >= uncounted_max:
+            return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)  # A larger share would not help.
         process = ""
         if lock_table.level >= HARDENED_LEVEL:
             process = client.process or lock_table.caller.partition(PROCESS_SEPARATOR)[2]
-        lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process)
+        lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process, is_counted)
         return (OK, 0, ttl, None)
+
+    def _uncounted_parts(self, tenant: Tenant) -> int:
+        parts = self._lock_table.sessions.get(tenant.number)
+        return 0 if parts is None else len(parts) - tenant.sessions
+
+    def _refuse_session(self, tenant: Tenant) -> Answer:
+        """Reject a session for which the tenant's share has no room, and request a larger share."""
+        self._lock_table.count_quota_refusal(tenant, RESOURCE_SESSIONS)
+        return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
+
+    def count(self, client: Client, session_id: bytes) -> Answer:
+        """Count a session against the tenant's share in this group, unless it already counts here."""
+        tenant = client.tenant
+        part = self._lock_table.session(tenant, session_id)
+        if part is None or part.revoke_reason:
+            return lease_ended(client, 0, part)
+        if not part.is_counted:
+            if tenant.sessions >= tenant.sessions_max:
+                return self._refuse_session(tenant)
+            self._lock_table.count_session(part)
+        return DONE
 
     def seal(self, client: Client, opener: int, lease_number: int, ttl: int, options: Options) -> Answer:
         """Set a session's incarnation, which distinguishes it from other sessions with the same id, and extend the

@@ -115,6 +115,8 @@ class SessionRow(Row):
     notes: bytes = b""
     is_announced: bool = False
     process: str = ""
+    # From level 6 on:
+    is_counted: bool = True
 
 
 class ClientRow(Row):

@@ -280,6 +280,7 @@ class _SnapshotReader:
         lease.metadata, lease.lost_holds = row.metadata, row.lost
         lease.last_pruned_change, lease.incarnation = row.forgotten, row.incarnation
         lease.notes, lease.is_announced, lease.process = row.notes, row.is_announced, row.process
+        lease.is_counted = row.is_counted
         client.leases[lease.number] = lease
         if not lease.end_reason:
             self._lock_table.put_session(lease)

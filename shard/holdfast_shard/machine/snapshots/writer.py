@@ -334,7 +334,8 @@ def _session_row(lease: Session, level: int) -> _Fields:
     )  # fmt: skip
     if level < HARDENED_LEVEL:
         return row
-    return (*row, lease.last_pruned_change, lease.incarnation, lease.notes, lease.is_announced, lease.process)
+    hardened = (*row, lease.last_pruned_change, lease.incarnation, lease.notes, lease.is_announced, lease.process)
+    return hardened if lease.is_counted else (*hardened, False)
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:

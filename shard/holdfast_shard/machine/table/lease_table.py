@@ -54,21 +54,35 @@ class LeaseTable(RowTable):
         return lease
 
     def open_session(
-        self, client: Client, number: int, session: bytes, ttl: int, metadata: bytes, process: str
+        self,
+        client: Client,
+        number: int,
+        session: bytes,
+        ttl: int,
+        metadata: bytes,
+        process: str,
+        is_counted: bool = True,
     ) -> None:
         lease = Session(client, number, session, ttl, self.clock + ttl)
-        lease.metadata, lease.process = metadata, process
+        lease.metadata, lease.process, lease.is_counted = metadata, process, is_counted
         client.leases[number] = lease
         self.put_session(lease)
 
     def put_session(self, lease: Session) -> None:
         """Add a live session to its tenant."""
         tenant = lease.client.tenant
-        tenant.sessions += 1
+        if lease.is_counted:
+            tenant.sessions += 1
         sessions = self.sessions.setdefault(tenant.number, {})
         sessions[lease.session] = lease
         self.session_order.on_added(tenant.number, 0, sessions, lease.session)
         tenant.timers.add(lease, lease.deadline)
+
+    def count_session(self, lease: Session) -> None:
+        """Make a live session that did not count against its tenant's quota do so."""
+        self.before_lease_change(lease)
+        lease.is_counted = True
+        lease.client.tenant.sessions += 1
 
     def extend(self, lease: Lease, ttl: int) -> None:
         self.before_lease_change(lease)
@@ -128,7 +142,8 @@ class LeaseTable(RowTable):
 
     def _remove_session(self, lease: Session, reason: int, text: str) -> None:
         tenant = lease.client.tenant
-        tenant.sessions -= 1
+        if lease.is_counted:
+            tenant.sessions -= 1
         sessions = self.sessions[tenant.number]
         del sessions[lease.session]
         self.session_order.on_removed(tenant.number, 0, sessions, lease.session)

@@ -366,6 +366,7 @@ class Session(Lease):
         "held_by_seq",
         "incarnation",
         "is_announced",
+        "is_counted",
         "last_pruned_change",
         "lost_holds",
         "metadata",
@@ -410,6 +411,8 @@ class Session(Lease):
         """The value that distinguishes this session from others with the same id. SEAL sets it once."""
         self.notes = b""
         """The encoded notes about the session's parts in other groups (level 5 and later)."""
+        self.is_counted = True
+        """Whether this part counts against the tenant's quota. From level 6 on, one part of a session does."""
         self.is_announced = False
         """Whether another part has noted that this part holds locks, and this part has not been empty since."""
         self.original_acquires: dict[int, tuple[int, int]] = {}
