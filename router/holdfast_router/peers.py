@@ -7,9 +7,10 @@ import contextlib
 import itertools
 import logging
 import socket
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
 from msgspec.structs import replace
@@ -77,6 +78,10 @@ class Peers:
         """The connections to the nodes that relay messages."""
         self._routers_by_node: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
+        self._listings: Counter[RouterRecord] = Counter()
+        """The number of nodes that list each record. Most lists repeat what another node has already reported."""
+        self._reached_by_node: dict[int, set[str]] = {}
+        """The routers to which each node can relay, in the order in which this router prefers the nodes."""
         self._cached_others: list[RouterRecord] | None = None
         """The result of :meth:`others`, until a list changes."""
         self._listeners: dict[str, Callable[[str, bytes], None]] = {}
@@ -99,7 +104,7 @@ class Peers:
     def _merge_lists(self) -> list[RouterRecord]:
         """Merge the nodes' lists of routers, without this router and failed ones whose address has been reused."""
         best: dict[str, RouterRecord] = {}
-        for record in dict.fromkeys(itertools.chain.from_iterable(self._routers_by_node.values())):
+        for record in self._listings:
             best[record.identity] = max(record, best.get(record.identity, record), key=_record_rank)
         best.pop(self.own_record.identity, None)
         running = [each for each in best.values() if each.state is RouterState.UP]
@@ -175,19 +180,38 @@ class Peers:
 
     def node_down(self, node: int) -> None:
         self._relay_connections.pop(node, None)
-        self._routers_by_node.pop(node, None)
-        self._on_routers_changed()
+        self._reached_by_node.pop(node, None)
+        self._replace_listings(self._routers_by_node.pop(node, []), [])
 
-    def _on_routers_changed(self) -> None:
-        self._cached_others = None
-        for observer in self._observers:
-            observer()
+    def _on_list(self, node: int, records: list[RouterRecord]) -> None:
+        """Store the routers that a node lists."""
+        is_new_node = node not in self._reached_by_node
+        self._reached_by_node[node] = {each.identity for each in records if _is_receiver(each)}
+        if is_new_node:
+            # Each router prefers other nodes, so that no node relays all messages.
+            order = sorted(self._reached_by_node, key=lambda each: _preference(self.own_record.identity, each))
+            self._reached_by_node = {each: self._reached_by_node[each] for each in order}
+        before, self._routers_by_node[node] = self._routers_by_node.get(node, []), records
+        self._replace_listings(before, records)
+
+    def _replace_listings(self, before: list[RouterRecord], after: list[RouterRecord]) -> None:
+        """Replace one node's records, and notify the observers if a record has appeared or disappeared."""
+        has_changed = any(record not in self._listings for record in after)
+        self._listings.update(after)
+        for record in before:
+            self._listings[record] -= 1
+            if not self._listings[record]:
+                del self._listings[record]
+                has_changed = True
+        if has_changed:
+            self._cached_others = None
+            for observer in self._observers:
+                observer()
 
     def on_message(self, node: int, kind: int, body: bytes) -> None:
         """Handle a ROUTERS or RELAY message from a node."""
         if kind == Msg.ROUTERS:
-            self._routers_by_node[node] = decode_routers(body)
-            self._on_routers_changed()
+            self._on_list(node, decode_routers(body))
             return
         # The connection also carries lock operations, so no error in another router's message may close it.
         try:
@@ -246,7 +270,7 @@ class Peers:
 
     def _receivers(self) -> list[str]:
         """Return the identities of the other running routers whose release can receive relayed messages."""
-        return [each.identity for each in self.others() if each.is_peer and each.state is RouterState.UP]
+        return [each.identity for each in self.others() if _is_receiver(each)]
 
     def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, query_id: int, payload: bytes) -> list[str]:
         """Send a message to each receiver through one node that reaches it. Return the receivers that have one."""
@@ -254,18 +278,25 @@ class Peers:
             log.warning("a message for other routers is too large", extra={"topic": topic, "bytes": len(payload)})
             return []
         remaining = set(receivers)
-        by_node: defaultdict[int, list[str]] = defaultdict(list)
-        for node, records in self._routers_by_node.items():
-            for record in () if self._relay_connections[node].paused else records:
-                if record.identity in remaining and record.is_peer and record.state is RouterState.UP:
-                    remaining.remove(record.identity)
-                    by_node[node].append(record.identity)
+        by_node: dict[int, list[str]] = {}
+        for node, routers in self._reached_by_node.items():
+            if not self._relay_connections[node].paused and (reached := sorted(remaining & routers)):
+                by_node[node] = reached
+                remaining.difference_update(reached)
             if not remaining:
                 break
         for node, reached in by_node.items():
             message = Relayed(self.own_record.identity, reached, purpose, topic, query_id, payload)
             self._relay_connections[node].send(Msg.RELAY, 0, 0, encode(message))
         return list(itertools.chain.from_iterable(by_node.values()))
+
+
+def _preference(identity: str, node: int) -> bytes:
+    return blake2b(f"{identity} {node}".encode(), digest_size=8).digest()
+
+
+def _is_receiver(record: RouterRecord) -> bool:
+    return record.is_peer and record.state is RouterState.UP
 
 
 def _record_rank(record: RouterRecord) -> tuple[int, bool, bool]:

@@ -15,11 +15,12 @@ from .limiter import LocalLimiter
 CLAIM_S: Final = 1.0
 """The time after its arrival for which a claim is valid. A router repeats its claim after half of this time."""
 CLAIM: Final = Notice("rates.in_flight", int)
-"""The sender needs more than its equal share of this tenant's operations in flight."""
+"""The sender needs more than its equal share of this tenant's operations in flight. Only routers of 0.5.0 send or
+need this notice. Later ones put all their claims into one report."""
 
 
 class InFlightClaims:
-    """Sends this router's claims, and counts those of the others."""
+    """Passes this router's claims to ``announce``, and counts those of the others."""
 
     def __init__(
         self,
@@ -27,7 +28,9 @@ class InFlightClaims:
         peers: Peers,
         clock: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        announce: Callable[[int], None],
     ) -> None:
+        self._announce = announce
         self._local = local
         self._peers = peers
         self._clock = clock
@@ -37,7 +40,7 @@ class InFlightClaims:
         self._timer: asyncio.TimerHandle | None = None
         self._claims: dict[int, dict[str, float]] = {}
         """The time of each router's last claim, including this router's, by tenant."""
-        peers.listen(CLAIM, self._record)
+        peers.listen(CLAIM, self.record)
 
     def claim(self, tenant: int, quotas: Quotas) -> int:
         """Claim more than the equal share of a tenant's operations in flight, and return this router's limit.
@@ -58,10 +61,10 @@ class InFlightClaims:
 
     def _send(self, tenant: int) -> None:
         """Announce to all routers that this one needs more than an equal share of the tenant's in-flight quota."""
-        self._record(self._peers.own_record.identity, tenant)
-        self._peers.publish(CLAIM, tenant)
+        self.record(self._peers.own_record.identity, tenant)
+        self._announce(tenant)
 
-    def _record(self, router: str, tenant: int) -> None:
+    def record(self, router: str, tenant: int) -> None:
         """Remember that a router currently needs more than an equal share of the tenant's in-flight quota."""
         self._claims.setdefault(tenant, {})[router] = self._clock()
         if self._timer is None:

@@ -2,13 +2,16 @@
 
 Each router decides from its own copy of the tenant's whole bucket, and reports what it has admitted in the background.
 The routers whose reports arrive are its *partners*. It leaves an equal share of the quota to each of the others.
+
+The copies of a bucket that is nearly full need no updates. Reports about such a tenant therefore go only to the routers
+that serve it too.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from heapq import nlargest
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
 from math import ceil, inf
 from typing import Final
 
@@ -18,8 +21,9 @@ from holdfast.protocol.relay import RouterState
 from holdfast.protocol.tenants import Quotas
 
 from ..peers import Notice, Peers
+from ._audience import Audiences
 from ._balance import Balance
-from ._in_flight import InFlightClaims
+from ._in_flight import CLAIM, InFlightClaims
 from .decision import RATE, Decision, Denied
 from .limiter import LocalLimiter, TokenBucket
 
@@ -36,13 +40,17 @@ SILENCE_S: Final = 6.0
 """The time after its last report for which a router remains a partner. Nodes drop a failed router sooner, so no share
 is set aside for it while its clients move to the others."""
 ENTRIES_PER_S: Final = 10_000
-"""The number of tenant entries per second that a router receives from all its partners together."""
+"""The number of tenant entries per second that a router sends to all its partners together."""
+NEARLY_FULL_S: Final = 0.5
+"""A tenant whose bucket needs longer than this to fill is reported to all routers."""
 
 
 class _Report(Struct, array_like=True, frozen=True):
     used: dict[int, float]
     """The operations that the sender has admitted and not reported before, by tenant."""
     has_redis: bool
+    claims: list[int] = []
+    """The tenants for which the sender needs more than its equal share of the operations in flight."""
 
 
 class Request(Struct, array_like=True, frozen=True):
@@ -86,7 +94,9 @@ class Sharing:
         self._peers = peers
         self._clock = clock
         self._call_later = call_later
-        self._in_flight_claims = InFlightClaims(local, peers, clock, call_later)
+        self._in_flight_claims = InFlightClaims(local, peers, clock, call_later, self._announce_claim)
+        self._unsent_claims: set[int] = set()
+        self._audiences = Audiences(clock())
         self._meta_router_count = 1
         self._running_routers: set[str] = set()
         """The other routers that the nodes list as running."""
@@ -95,6 +105,12 @@ class Sharing:
         self._without_redis: set[str] = set()
         self._balances: dict[int, Balance] = {}
         self._unreported: dict[int, float] = {}
+        self._urgent_tenants: set[int] = set()
+        """The tenants whose unreported operations cannot wait for the regular report."""
+        self._must_reach_all = False
+        """Whether the next report goes to all routers even if it is empty."""
+        self._older_routers: list[str] = []
+        """The routers that receive notices, but send no reports."""
         self._entry_budget = TokenBucket(ENTRIES_PER_S, ENTRIES_PER_S, clock())
         self._report_gap_s = GAP_S
         self._sent_at = -inf
@@ -109,7 +125,7 @@ class Sharing:
         self._local.sharing = None
         self._in_flight_claims.close()
         self._regular_timer.cancel()
-        self._send_report()
+        self._send_regular_report()
 
     # Partners.
 
@@ -131,13 +147,14 @@ class Sharing:
         if receivers > self._in_flight_claims.peer_count:
             self.report_early(now)
         self._in_flight_claims.peer_count = receivers
+        self._older_routers = [
+            each.identity for each in running if each.is_peer and each.identity not in self._partners
+        ]
         # Nodes of 0.4.0 list no routers, and the leader does not count a router that reaches only other nodes.
         routers = max(self._meta_router_count, len(running) + 1)
         partners = min(len(self._partners), routers - 1 - len(self._running_routers - self._partners.keys()))
         self._local.set_routers(routers, partners)
         self._report_gap_s = min(GAP_S * partners, GAP_S_MAX)
-        entries = ENTRIES_PER_S / max(partners, 1)
-        self._entry_budget.resize(entries, entries, now)
         self._without_redis &= self._partners.keys()
         self._local.bypass_redis(bool(self._without_redis))
 
@@ -181,37 +198,71 @@ class Sharing:
     def _add_unreported(self, tenant: int, local_bucket: TokenBucket, operations: float, now: float) -> None:
         unreported = self._unreported[tenant] = self._unreported.get(tenant, 0) + operations
         if unreported * (self._local.partners + 1) >= local_bucket.rate * UNREPORTED_USAGE_S:
-            self.report_early(now)
+            self._urgent_tenants.add(tenant)
+            self._schedule_early_report(now)
+
+    def _announce_claim(self, tenant: int) -> None:
+        self._unsent_claims.add(tenant)
+        self._schedule_early_report(self._clock())
+        for router in self._older_routers:
+            self._peers.publish(CLAIM, tenant, to=router)
 
     def report_early(self, now: float) -> None:
+        """Send a report to all routers soon, even if it is empty."""
+        self._must_reach_all = True
+        self._schedule_early_report(now)
+
+    def _schedule_early_report(self, now: float) -> None:
         if self._early_report_timer is None:
             self._early_report_timer = self._call_later(
-                max(self._sent_at + self._report_gap_s - now, 0.0), self._send_report
+                max(self._sent_at + self._report_gap_s - now, 0.0), lambda: self._send_report(self._urgent_tenants)
             )
 
     def _tick(self) -> None:
         self._regular_timer = self._call_later(REPORT_S, self._tick)
         self._update_partners()
-        self._send_report()
+        self._send_regular_report()
         now = self._clock()
+        self._audiences.expire(now)
         self._balances = {
             tenant: each for tenant, each in self._balances.items() if each.expire(now) or tenant in self._unreported
         }
 
-    def _send_report(self) -> None:
-        """Send a report. If not all tenants fit, prefer those that have used the largest part of their rates."""
+    def _send_regular_report(self) -> None:
+        self._must_reach_all = True
+        self._send_report(self._unreported)
+
+    def _send_report(self, tenants: Iterable[int]) -> None:
+        """Report these tenants. If not all of them fit, prefer those that have used the largest part of their rates."""
         if self._early_report_timer is not None:
             self._early_report_timer.cancel()
             self._early_report_timer = None
         now = self._sent_at = self._clock()
         self._entry_budget.refill(now)
         unreported, balances = self._unreported, self._balances
-        tenants = nlargest(
-            int(self._entry_budget.tokens), unreported, lambda tenant: unreported[tenant] / balances[tenant].total.rate
-        )
-        self._entry_budget.charge(len(tenants), now)
-        used = {tenant: unreported.pop(tenant) for tenant in tenants}
-        self._peers.publish(REPORT, _Report(used, self._local.has_redis))
+        for_all: dict[int, float] = {}
+        by_router: defaultdict[str, dict[int, float]] = defaultdict(dict)
+        for tenant in sorted(tenants, key=lambda tenant: -unreported[tenant] / balances[tenant].total.rate):
+            is_for_all = (
+                self._audiences.must_announce(tenant, now) or balances[tenant].total.full_after_s(now) > NEARLY_FULL_S
+            )
+            routers = () if is_for_all else self._audiences.of(tenant)
+            entries = self._local.partners if is_for_all else len(routers)
+            if entries > self._entry_budget.tokens:
+                break
+            self._entry_budget.charge(entries, now)
+            self._urgent_tenants.discard(tenant)
+            operations = unreported.pop(tenant)
+            if is_for_all:
+                for_all[tenant] = operations
+                self._audiences.on_announced(tenant, now)
+            for router in routers:
+                by_router[router][tenant] = operations
+        if for_all or self._unsent_claims or self._must_reach_all:
+            self._peers.publish(REPORT, _Report(for_all, self._local.has_redis, list(self._unsent_claims)))
+            self._unsent_claims, self._must_reach_all = set(), False
+        for router, used in sorted(by_router.items()):
+            self._peers.publish(REPORT, _Report(used, self._local.has_redis), to=router)
 
     def _on_report(self, router: str, report: _Report) -> None:
         """Deduct the operations that another router has admitted, and note that it still shares the rate limits."""
@@ -221,8 +272,11 @@ class Sharing:
         if has_changed:
             (self._without_redis.discard if report.has_redis else self._without_redis.add)(router)
             self._update_partners()
+        for tenant in report.claims:
+            self._in_flight_claims.record(router, tenant)
         for tenant, operations in report.used.items():
             if (quotas := self._quotas.get(tenant)) is not None:
+                self._audiences.add(tenant, router)
                 self._balance(tenant, self._local.cached_bucket(tenant, quotas, now), now).add_report(
                     router, operations, now
                 )

@@ -15,6 +15,10 @@ from holdfast.servers.connections import host_of
 
 DEPARTED_MAX: Final = 256
 """The maximum number of disconnected routers that a node remembers."""
+BROADCASTS_MAX: Final = 8
+BROADCAST_WINDOW_S: Final = 0.25
+"""The list of routers is sent at most :data:`BROADCASTS_MAX` times within this time, and once more at its end. When all
+routers connect to a node that has started, the traffic would otherwise grow with the cube of their number."""
 
 
 class Relay:
@@ -24,13 +28,15 @@ class Relay:
         self._call_later = call_later
         self._connected: dict[str, tuple[Connection, RouterRecord]] = {}
         self._departed: dict[str, RouterRecord] = {}
+        self._recent_changes = 0
+        """The number of changes of the list in the current window."""
 
     def on_connected(self, identity: str, connection: Connection) -> None:
         """Add a router. It counts as a router of an earlier release until it describes itself."""
         if identity not in self._connected or not self._connected[identity][1].is_peer:
             self._connected[identity] = connection, RouterRecord(identity, host_of(connection), is_peer=False)
             self._departed.pop(identity, None)
-            self._broadcast_routers()
+            self._on_list_changed()
 
     def on_description(self, identity: str, connection: Connection, body: bytes) -> None:
         """Store a router's description of itself. Raise one of ``DECODE_ERRORS`` if it is malformed.
@@ -43,7 +49,7 @@ class Relay:
         # A failed router that this one replaces must not reappear when this one is shut down.
         endpoint = record.host, record.address
         self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != endpoint}
-        self._broadcast_routers()
+        self._on_list_changed()
 
     def on_disconnected(self, identity: str, connection: Connection) -> None:
         if not self._is_current(identity, connection):
@@ -57,11 +63,13 @@ class Relay:
             if len(self._departed) > DEPARTED_MAX:
                 del self._departed[next(iter(self._departed))]
             self._call_later(ROUTER_RETENTION_S, lambda: self._forget(record))
-        self._broadcast_routers()
+        self._on_list_changed()
 
     def forward(self, body: bytes) -> None:
         """Send a message to its receivers that are reading. Raise one of ``DECODE_ERRORS`` if it is malformed."""
-        for receiver in decode_relayed(body).receivers:
+        message = decode_relayed(body)
+        body = encode(replace(message, receivers=[]))  # The list can be much longer than the payload.
+        for receiver in message.receivers:
             connection, _ = self._connected.get(receiver, (None, None))
             if connection is not None and not connection.paused:
                 connection.send(Msg.RELAY, 0, 0, body)
@@ -73,9 +81,21 @@ class Relay:
     def _forget(self, record: RouterRecord) -> None:
         if self._departed.get(record.identity) is record:
             del self._departed[record.identity]
-            self._broadcast_routers()
+            self._on_list_changed()
 
-    def _broadcast_routers(self) -> None:
+    def _on_list_changed(self) -> None:
+        if not self._recent_changes:
+            self._call_later(BROADCAST_WINDOW_S, self._end_window)
+        self._recent_changes += 1
+        if self._recent_changes <= BROADCASTS_MAX:
+            self._send_list()
+
+    def _end_window(self) -> None:
+        changes, self._recent_changes = self._recent_changes, 0
+        if changes > BROADCASTS_MAX:
+            self._send_list()
+
+    def _send_list(self) -> None:
         """Send the list of connected and departed routers to those new enough to understand it (``is_peer``)."""
         body = encode([*(record for _, record in self._connected.values()), *self._departed.values()])
         for connection, record in self._connected.values():

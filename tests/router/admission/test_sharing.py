@@ -10,6 +10,8 @@ import pytest
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.relay import RouterRecord
+from holdfast_router.admission._audience import ANNOUNCE_S, REMEMBERED_S
+from holdfast_router.admission._in_flight import CLAIM
 from holdfast_router.admission.decision import IN_FLIGHT
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
 from holdfast_router.admission.sharing import ENTRIES_PER_S, REPORT, REQUEST, RESPONSE, SILENCE_S, Request, Sharing
@@ -306,6 +308,40 @@ def test_reports_are_bounded_and_begin_with_the_heaviest_tenant():
     world.run(0.3)
     assert world.entries == ENTRIES_PER_S // 49
     assert receiver.limiter.rate_limit_status(5000).remaining == 100
+
+
+def test_tenant_within_its_rate_is_reported_to_the_routers_that_serve_it_and_rarely_to_the_others():
+    world, seconds = World(20, 100, 200), int(ANNOUNCE_S)
+    turns = itertools.cycle(world.routers[:2])
+    world.offer(lambda: next(turns), 50, 1)
+    heard, world.entries = [], 0
+    world.routers[-1].listen(REPORT, lambda _, report: heard.extend(report.used))
+    assert world.offer(lambda: next(turns), 50, seconds) == 0
+    assert len(heard) == 2
+    assert world.entries >= 2 * 18 + 2 * 4 * seconds
+
+
+def test_routers_that_each_stay_below_the_rate_find_each_other_after_any_pause():
+    for pause_s in (0, ANNOUNCE_S / 2, REMEMBERED_S, 3 * REMEMBERED_S):
+        world = World(5, 20, 20)
+        steady, returning = world.routers[:2]
+        returning.send()
+        world.offer(lambda: steady, 2, pause_s)  # noqa: B023 - called at once
+        world.admitted.clear()
+        world.offer(itertools.cycle((steady, returning)).__next__, 36, 10)
+        assert len(world.admitted) <= 20 + 20 * 11
+
+
+def test_claims_of_many_tenants_share_a_message_except_for_a_router_of_0_5_0():
+    world, claimed = World(3, 100, 100, old=1, in_flight=3), []
+    world.routers[2].own_record = msgspec.structs.replace(world.routers[2].own_record, is_peer=True)
+    world.routers[2].listen(CLAIM, lambda _, tenant: claimed.append(tenant))
+    world.run(1)
+    world.messages = 0
+    for tenant in range(1, 101):
+        assert [world.routers[0].limiter.ask(tenant, 1) for _ in range(2)] == [None] * 2
+    world.run(0.1)
+    assert (world.messages - len(claimed), sorted(claimed)) == (1, list(range(1, 101)))
 
 
 def test_router_of_0_5_0_keeps_its_share_and_gets_spare_tokens():
