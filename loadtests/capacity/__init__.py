@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast.bench import Report
 from holdfast.bench.work import OPERATIONS_PER_CYCLE
+from holdfast.protocol.limits import GROUP_POOLS_MAX
 from loadtests.bench import CYCLES, WORK, cycle_tables
 from loadtests.harness.tables import Recorded
 from loadtests.measure.results import Result, Results, Setup
@@ -19,7 +20,9 @@ BENCHMARK = "bench"
 """The name under which the result file has the measurements."""
 LARGE_BATCH = 200
 REPLICAS = 3
-RATES = (1e6, 1e7, 1e8)
+RATES = (1e6, 2e6)
+LOCK_BYTES = 700
+"""The memory of a held lock in one replica, which the benchmark ``rows`` measures."""
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -59,9 +62,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     busy: float = 0.5
     cores: int = 16
     gather_ms: float = 10.0
-    """The longest time for which a router may collect operations for one group request. This limits cluster size."""
+    """The longest time for which a router may collect operations for one group request. This limits a pool's size."""
     bytes_each: float = 40.0
     """The size of one operation in a batch, assuming a name of 20 bytes."""
+    process_mb: float = 250.0
+    """The memory of a node or a router that serves 10,000 tenants, without held locks."""
+    hold_s: float = 10.0
 
 
 USUAL_PLAN = Plan()
@@ -69,15 +75,14 @@ USUAL_PLAN = Plan()
 
 class Fleet(msgspec.Struct, frozen=True):
     operations_per_s: float
-    clusters: int
+    pools: int
     groups: int
     nodes: int
     routers: int
     machines: int
     client_cores: float
-    entries_per_group_s: float
-    gather_ms: float
-    disk_mb_per_node_s: float
+    memory_gb_per_machine: float
+    syncs_per_machine_s: float
     network_gbit_per_machine_s: float
 
 
@@ -102,11 +107,11 @@ def costs_of(points: Sequence[Point]) -> Costs:
     )
 
 
-def largest_cluster(costs: Costs, plan: Plan) -> float:
-    """Return the most operations per second that one cluster can serve within ``plan.gather_ms``.
+def largest_pool(costs: Costs, plan: Plan) -> float:
+    """Return the most operations per second that one pool can serve within ``plan.gather_ms``.
 
-    Each router collects a separate request for each group. With more routers and groups, a request takes longer to
-    fill.
+    Each of the pool's routers collects a separate request for each of its groups. With more routers and groups, a
+    request takes longer to fill.
     """
     routers, groups = costs.router.of(plan.per_frame) / plan.busy, costs.nodes.of(plan.per_entry) / plan.busy
     # gather_s = routers * groups * per_frame / operations; routers and groups grow with the operations.
@@ -114,28 +119,34 @@ def largest_cluster(costs: Costs, plan: Plan) -> float:
 
 
 def fleet(costs: Costs, plan: Plan, operations_per_s: float) -> Fleet:
-    clusters = math.ceil(operations_per_s / largest_cluster(costs, plan))
-    share = operations_per_s / clusters
-    nodes = max(REPLICAS, math.ceil(share * costs.nodes.of(plan.per_entry) / 1e6 / plan.busy))
-    routers = max(2, math.ceil(share * costs.router.of(plan.per_frame) / 1e6 / plan.busy))
-    groups = nodes  # Each node process leads one group and follows two.
+    """Return a layout of equal pools, each with its own routers."""
+    pools = math.ceil(operations_per_s / largest_pool(costs, plan))
+    share = operations_per_s / pools
+    groups = pools * math.ceil(share * costs.nodes.of(plan.per_entry) / 1e6 / plan.busy)
+    routers = pools * max(2, math.ceil(share * costs.router.of(plan.per_frame) / 1e6 / plan.busy))
+    nodes = max(REPLICAS, groups)  # Each node process leads one group and follows two.
     machines = max(REPLICAS, math.ceil((nodes + routers) / plan.cores))
-    moved = share * plan.bytes_each
+    held = operations_per_s / OPERATIONS_PER_CYCLE * plan.hold_s
     # An operation goes to a router, the leader and two followers. Each hop is sent once and received once.
-    network = moved * (2 + REPLICAS - 1) * 2 * 8 / 1e9 / machines
+    network_bits = operations_per_s * plan.bytes_each * (2 + REPLICAS - 1) * 2 * 8
     return Fleet(
         operations_per_s,
-        clusters,
-        clusters * groups,
-        clusters * nodes,
-        clusters * routers,
-        clusters * machines,
-        round(operations_per_s * costs.client.of(plan.per_section) / 1e6, 1),
-        round(share / groups / plan.per_entry),
-        round(1e3 * routers * groups * plan.per_frame / share, 1),
-        round(moved * REPLICAS / nodes / 1e6, 1),
-        round(network, 2),
+        pools,
+        groups,
+        nodes,
+        routers,
+        machines,
+        operations_per_s * costs.client.of(plan.per_section) / 1e6,
+        ((nodes + routers) * plan.process_mb / 1e3 + held * REPLICAS * LOCK_BYTES / 1e9) / machines,
+        operations_per_s / plan.per_entry * REPLICAS / machines,
+        network_bits / 1e9 / machines,
     )
+
+
+def rate_of_three_machines(costs: Costs, plan: Plan) -> float:
+    """Return the highest rate, with two significant digits, for which three machines are enough."""
+    rates = (digits * 10**zeros for zeros in range(6) for digits in range(10, 100))
+    return max(rate for rate in rates if fleet(costs, plan, rate).machines == REPLICAS)
 
 
 def points_of(results: Results) -> list[Point]:
@@ -189,27 +200,61 @@ def core_table(points: Sequence[Point]) -> str:
     return Recorded("", 1, ["one core as", f"operations/s in batches of {LARGE_BATCH}"], rows).markdown()
 
 
-COLUMNS = (
-    "operations/s", "clusters", "groups", "node processes", "routers", "machines", "entries/s per group",
-    "ms to fill a group request", "disk MB/s per node", "network Gbit/s per machine", "client cores",
-)  # fmt: skip
+COLUMNS = [
+    "operations/s", "pools", "groups", "node processes", "routers", "machines", "GB per machine",
+    "syncs/s per machine", "Gbit/s per machine", "client cores",
+]  # fmt: skip
 
 
-def fleet_table(points: Sequence[Point], plan: Plan = USUAL_PLAN, rates: Sequence[float] = RATES) -> str:
-    costs = costs_of(points)
-    lines = [f"| {' | '.join(COLUMNS)} |", "|" + "---:|" * len(COLUMNS)]
-    for rate in rates:
+def fleet_table(costs: Costs, plan: Plan = USUAL_PLAN, rates: Sequence[float] | None = None) -> str:
+    """Return a layout for each rate. The default rates are the most that three machines carry, and ``RATES``."""
+    rows = []
+    for rate in rates or (rate_of_three_machines(costs, plan), *RATES):
         of = fleet(costs, plan, rate)
-        lines.append(
-            f"| {rate:,.0f} | {of.clusters:,} | {of.groups:,} | {of.nodes:,} | {of.routers:,} | {of.machines:,} | "
-            f"{of.entries_per_group_s:,.0f} | {of.gather_ms:g} | {of.disk_mb_per_node_s:g} | "
-            f"{of.network_gbit_per_machine_s:g} | {of.client_cores:,.0f} |"
+        clusters = math.ceil(of.pools / GROUP_POOLS_MAX)
+        pools = f"{of.pools:,} in {clusters:,} clusters" if clusters > 1 else str(of.pools)
+        counts = (
+            of.groups,
+            of.nodes,
+            of.routers,
+            of.machines,
+            of.memory_gb_per_machine,
+            round(of.syncs_per_machine_s, -2),
         )
-    return "\n".join(lines)
+        rest = f"{of.network_gbit_per_machine_s:.2f}", f"{of.client_cores:,.0f}"
+        rows.append([f"{rate:,.0f}", pools, *(f"{each:,.0f}" for each in counts), *rest])
+    return Recorded("", 0, COLUMNS, rows).markdown()
 
 
-def planning_table(points: Sequence[Point]) -> str:
-    """Return the machines for one full cluster, with its rate cut to two digits, and for a million operations/s."""
-    rate = largest_cluster(costs_of(points), USUAL_PLAN)
-    step = 10 ** (math.floor(math.log10(rate)) - 1)
-    return fleet_table(points, rates=(rate // step * step, 1e6))
+def unbatched_table(results: Results) -> str:
+    """Return the layouts for the costs and batch sizes of one pool whose callers each have their own connection."""
+    [table] = results.benchmarks["pools"].tables
+    at = [row[0] for row in table.rows].index("unbatched")
+    costs = Costs(*(Cost(table.numbers(f"CPU µs: {tier}")[at], 0.0) for tier in ("clients", "routers", "nodes")))
+    per_frame, per_entry = (1000 / table.numbers(f"{what} per 1,000")[at] for what in ("group requests", "entries"))
+    return fleet_table(costs, Plan(per_frame=per_frame, per_entry=per_entry))
+
+
+def idle_table(results: Results) -> str:
+    """Extend the measured idle costs to the layouts of ``RATES``, linearly in the numbers of nodes and of routers."""
+    [table] = results.benchmarks["links"].tables
+    columns = ["% of a core: meta leader", "other node", "router"]
+    sizes = list(zip(table.numbers("nodes"), table.numbers("routers"), strict=True))
+    (few_nodes, few_routers), (nodes, routers) = min(sizes), max(sizes)
+
+    def extended(column: str, to: Fleet) -> float:
+        at = dict(zip(sizes, table.numbers(column), strict=True))
+        per_node = (at[nodes, few_routers] - at[few_nodes, few_routers]) / (nodes - few_nodes)
+        per_router = (at[nodes, routers] - at[nodes, few_routers]) / (routers - few_routers)
+        return at[nodes, routers] + (to.nodes - nodes) * per_node + (to.routers - routers) * per_router
+
+    rows = [
+        [
+            f"{of.operations_per_s:,.0f}",
+            str(of.nodes),
+            str(of.routers),
+            *(f"{extended(each, of):.0f}" for each in columns),
+        ]
+        for of in (fleet(costs_of(points_of(results)), USUAL_PLAN, rate) for rate in RATES)
+    ]
+    return Recorded("", 0, ["operations/s", "nodes", "routers", *columns], rows).markdown()

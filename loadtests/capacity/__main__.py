@@ -1,6 +1,6 @@
 """Calculate how many machines a load needs, with the model in docs/operations/capacity.md.
 
-Run ``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. The model is fitted to the measurements in
+Run ``python -m loadtests.capacity --operations-per-s 5e4 1e6``. The model is fitted to the measurements in
 ``loadtests/results.json``, or to the results of ``make bench`` that ``--bench`` names.
 """
 
@@ -16,7 +16,7 @@ import msgspec
 from loadtests.measure import pages
 from loadtests.measure.results import FILE, Results
 
-from . import RATES, Plan, bench_results, cost_table, fleet_table, points_of
+from . import Plan, bench_results, cost_table, costs_of, fleet_table, points_of
 
 PLAN_HELP = {
     "per_section": "operations in a client's batch",
@@ -26,6 +26,8 @@ PLAN_HELP = {
     "cores": "cores per machine",
     "gather_ms": "longest time to fill a group request, in milliseconds",
     "bytes_each": "bytes per operation",
+    "process_mb": "megabytes of a node or a router without held locks",
+    "hold_s": "mean time for which a lock is held, in seconds",
 }
 
 
@@ -33,7 +35,13 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.capacity", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES, help="the loads to plan for")
+    parser.add_argument(
+        "--operations-per-s",
+        type=float,
+        nargs="+",
+        default=[],
+        help="the loads to plan for (default: those in the docs)",
+    )
     parser.add_argument("--bench", type=Path, help="fit the model to this JSON file from make bench")
     parser.add_argument(
         "--keep",
@@ -65,7 +73,7 @@ def main(words: Sequence[str] | None = None) -> None:
     plan = Plan(**{field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)})
     print(cost_table(points))
     print()
-    print(fleet_table(points, plan, options.operations_per_s))
+    print(fleet_table(costs_of(points), plan, options.operations_per_s))
     if options.keep:
         results.save(FILE)
         pages.update(results)

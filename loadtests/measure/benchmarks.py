@@ -60,6 +60,10 @@ BENCHMARKS = {
     "distance": Benchmark(4, "loadtests.distance"),
     "nodes": Benchmark(2.5, "loadtests.scale nodes --seconds 8"),
     "elastic": Benchmark(3, f"loadtests.elastic replace grow remove replicas groups {RELEASED_SDKS}", unpack_releases),
+    "pool": Benchmark(0.7, f"loadtests.elastic pool {RELEASED_SDKS}", unpack_releases),
+    "pools": Benchmark(4, "loadtests.scale pools"),
+    "links": Benchmark(3.5, "loadtests.scale links"),
+    "memory": Benchmark(6, "loadtests.scale tenants"),
     "balance": Benchmark(1, f"loadtests.balance {RELEASED_SDKS}", unpack_releases),
     "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDKS}", unpack_releases),
     "agent": Benchmark(1, "loadtests.scale agent --seconds 10 --kills 15"),
@@ -88,4 +92,5 @@ BENCHMARKS = {
         f"kill-move-target --seconds 5 {RELEASED_SDKS}",
         unpack_releases,
     ),
+    "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 8"),
 }

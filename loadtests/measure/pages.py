@@ -71,6 +71,14 @@ def capacity_text(table: Callable[[list[capacity.Point]], str]) -> Callable[[Res
     return lambda results: f"{table(capacity.points_of(results))}\n\n*{results.setup.label}*"
 
 
+def extrapolated_text(table: Callable[[Results], str]) -> Callable[[Results], str]:
+    return lambda results: f"{table(results)}\n\n*Extrapolated. {results.setup.label}*"
+
+
+def layouts_table(results: Results) -> str:
+    return capacity.fleet_table(capacity.costs_of(capacity.points_of(results)))
+
+
 def commands_text(results: Results) -> str:
     rows = [[f"`{name}`", f"`python -m {result.command}`"] for name, result in results.benchmarks.items()]
     return Recorded("", 2, ["benchmark", "command"], rows).markdown()
@@ -79,7 +87,9 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "fleet": ([capacity.BENCHMARK], capacity_text(capacity.planning_table)),
+    "fleet": ([capacity.BENCHMARK], extrapolated_text(layouts_table)),
+    "unbatched": (["pools"], extrapolated_text(capacity.unbatched_table)),
+    "idle": ([capacity.BENCHMARK, "links"], extrapolated_text(capacity.idle_table)),
     "costs": ([capacity.BENCHMARK], capacity_text(capacity.cost_table)),
     "cores": ([capacity.BENCHMARK], capacity_text(capacity.core_table)),
 }

@@ -16,8 +16,9 @@ from holdfast.bench.work import ServerWork
 from loadtests import capacity
 from loadtests.capacity import Cost, Costs, Plan, Point
 from loadtests.capacity import __main__ as command
+from loadtests.harness.tables import Recorded
 from loadtests.measure import pages
-from loadtests.measure.results import ROOT
+from loadtests.measure.results import ROOT, Result, Results
 
 COSTS = Costs(Cost(7, 70), Cost(0.6, 140), Cost(6, 750))
 
@@ -45,20 +46,34 @@ def test_fleet_has_enough_cores_for_its_operations() -> None:
     fleet = capacity.fleet(COSTS, plan, 1e6)
     assert fleet.nodes == 32, "16 us each, of cores that are half busy"
     assert fleet.routers == 6, "2.6 us each"
-    assert (fleet.groups, fleet.clusters, fleet.machines) == (32, 1, 5)
+    assert (fleet.groups, fleet.pools, fleet.machines) == (32, 1, 5)
     assert fleet.client_cores == 14
-    assert fleet.entries_per_group_s == round(1e6 / 32 / 75)
-    assert fleet.gather_ms == pytest.approx(1e3 * 6 * 32 * 70 / 1e6, abs=0.1)
-    assert fleet.disk_mb_per_node_s == pytest.approx(1e6 * 100 * 3 / 32 / 1e6, abs=0.1)
+    assert fleet.syncs_per_machine_s == pytest.approx(1e6 / 75 * 3 / 5)
+    assert fleet.memory_gb_per_machine == pytest.approx((38 * 0.25 + 10.5) / 5), "5 million locks on three replicas"
 
 
-def test_cluster_size_is_limited_by_the_time_to_gather_a_batch_for_one_shard_group() -> None:
+def test_pool_size_is_limited_by_the_time_to_gather_a_batch_for_one_shard_group() -> None:
     plan = Plan()
-    most = capacity.largest_cluster(COSTS, plan)
-    assert capacity.fleet(COSTS, plan, 0.95 * most).clusters == 1
-    assert capacity.fleet(COSTS, plan, 10 * most).clusters in (10, 11)
-    slower = capacity.largest_cluster(COSTS, msgspec.structs.replace(plan, gather_ms=2 * plan.gather_ms))
+    most = capacity.largest_pool(COSTS, plan)
+    assert capacity.fleet(COSTS, plan, 0.95 * most).pools == 1
+    assert capacity.fleet(COSTS, plan, 9.5 * most).pools == 10
+    assert "| 65 in 2 clusters |" in capacity.fleet_table(COSTS, plan, [64.5 * most])
+    slower = capacity.largest_pool(COSTS, msgspec.structs.replace(plan, gather_ms=2 * plan.gather_ms))
     assert slower == pytest.approx(2 * most)
+
+
+def test_rate_of_three_machines_is_the_highest_that_needs_no_fourth() -> None:
+    rate = capacity.rate_of_three_machines(COSTS, Plan())
+    assert [capacity.fleet(COSTS, Plan(), each).machines for each in (rate, 1.1 * rate)] == [3, 4]
+
+
+def test_idle_costs_are_extended_by_their_slopes_in_nodes_and_routers(monkeypatch: pytest.MonkeyPatch) -> None:
+    columns = ["nodes", "routers", "% of a core: meta leader", "other node", "router"]
+    rows = [[*map(str, (n, r, n + 2 * r, n, r))] for n in (3, 6) for r in (1, 4)]
+    results = Results(Results.load().setup, {"links": Result("", 0, [Recorded("", 0, columns, rows)])})
+    monkeypatch.setattr(capacity, "points_of", lambda _: MEASURED)
+    of = capacity.fleet(COSTS, Plan(), 2e6)
+    assert capacity.idle_table(results).endswith(f"| {of.nodes + 2 * of.routers} | {of.nodes} | {of.routers} |")
 
 
 def test_smallest_fleet_has_three_nodes_and_two_routers() -> None:
