@@ -65,7 +65,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The longest time for which a router may collect operations for one group request. This limits a pool's size."""
     bytes_each: float = 40.0
     """The size of one operation in a batch, assuming a name of 20 bytes."""
-    process_mb: float = 250.0
+    process_mb: float = 300.0
     """The memory of a node or a router that serves 10,000 tenants, without held locks."""
     hold_s: float = 10.0
 

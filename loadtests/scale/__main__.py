@@ -128,7 +128,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     idle.add_argument("--routers", type=int, nargs="+", default=[1, 8, 16], help="numbers of routers")
     what(
         "tenants", "measure the memory and the idle CPU usage of servers with unused and with active tenants",
-        count=9990, active=1000, groups=16, rounds=5, wave=200, seconds=6.0,
+        count=9990, active=1000, groups=16, rounds=6, wave=250, seconds=6.0,
     )  # fmt: skip
     return parser.parse_args(words)
 

@@ -92,9 +92,9 @@ async def leaders_once_even(admin: Admin, limit_s: float) -> list[int]:
         await asyncio.sleep(LOOK_S)
 
 
-async def run_wave(client: holdfast.Client, names: Iterator[str], size: int) -> None:
+async def run_wave(client: holdfast.Client, names: Iterator[str], size: int, metadata: bytes = b"") -> None:
     """Acquire the next ``size`` names at once, and then release them."""
-    locks = await asyncio.gather(*(client.lock(next(names), ttl=60).acquire() for _ in range(size)))
+    locks = await asyncio.gather(*(client.lock(next(names), ttl=60, metadata=metadata).acquire() for _ in range(size)))
     await asyncio.gather(*(lock.release() for lock in locks))
 
 

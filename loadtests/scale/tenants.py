@@ -20,6 +20,8 @@ from .usage import Idle, memory_mib
 
 AT_ONCE = 16
 """The number of tenants that are created, or make their calls, at the same time."""
+METADATA = bytes(1000)
+"""The metadata of each lock. It fills the Raft logs in a million operations, which would otherwise take ten."""
 TIMEOUT_S = 60.0
 MB_PER_MIB = 2**20 / 1e6
 
@@ -82,7 +84,7 @@ async def tenants(count: int, active: int, groups: int, rounds: int, wave: int, 
                 for key in keys[:active]
             ]
             for done in range(1, rounds + 1):
-                await _for_each(range(active), lambda number: run_wave(clients[number], names, wave))
+                await _for_each(range(active), lambda number: run_wave(clients[number], names, wave, METADATA))
                 operations = OPERATIONS_PER_CYCLE * done * active * wave
                 rows.append(await _observe(cluster, f"{active:,} of them active", operations, seconds))
     return Tenants(groups, rows)

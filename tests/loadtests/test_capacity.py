@@ -49,7 +49,7 @@ def test_fleet_has_enough_cores_for_its_operations() -> None:
     assert (fleet.groups, fleet.pools, fleet.machines) == (32, 1, 5)
     assert fleet.client_cores == 14
     assert fleet.syncs_per_machine_s == pytest.approx(1e6 / 75 * 3 / 5)
-    assert fleet.memory_gb_per_machine == pytest.approx((38 * 0.25 + 10.5) / 5), "5 million locks on three replicas"
+    assert fleet.memory_gb_per_machine == pytest.approx((38 * 0.3 + 10.5) / 5), "5 million locks on three replicas"
 
 
 def test_pool_size_is_limited_by_the_time_to_gather_a_batch_for_one_shard_group() -> None:
