@@ -34,10 +34,15 @@ class PoolGroup(NamedTuple):
 class PoolGroups:
     """Finds the groups of one pool by position. Position 0 is the meta group."""
 
-    def __init__(self, core: ClientCore, leaders: Leaders, numbers: Sequence[int]) -> None:
+    def __init__(self, core: ClientCore, leaders: Leaders, groups_of: GroupsOf) -> None:
         self._core = core
         self._leaders = leaders
-        self._numbers = numbers
+        self._groups_of = groups_of
+
+    @property
+    def _numbers(self) -> Sequence[int]:
+        """The pool's current groups. A group can be added while an acquire waits or a stream is open."""
+        return self._groups_of(self._core.tenant)
 
     def group(self, position: int) -> PoolGroup:
         """Return the group at a position. Raises ``Unavailable`` if only other routers know of it so far."""
