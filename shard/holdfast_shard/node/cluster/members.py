@@ -45,7 +45,11 @@ class _MembersFile(msgspec.Struct):
 
 
 def _checksum(addresses: Addresses) -> int:
-    return zlib.crc32(msgspec.json.encode(addresses))
+    """Compute the checksum. Without added pools it covers only the fields of release 0.5.0, which shares the file."""
+    fields = msgspec.to_builtins(addresses)
+    if addresses.layout is not None and not addresses.layout.added_pools:
+        del fields["layout"]["added_pools"], fields["layout"]["new_tenant_pool"]
+    return zlib.crc32(msgspec.json.encode(fields))
 
 
 def read_members(disk: Disk, cluster: str) -> Addresses:
