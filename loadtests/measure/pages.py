@@ -60,10 +60,10 @@ def setup_text(results: Results) -> str:
     table = Recorded("", 2, ["part", "description"], rows).markdown()
     if results.benchmarks.keys() >= BENCHMARKS.keys():
         return f"{table}\n\nAll benchmarks ran with this source on this machine."
+    names = ", ".join(f"`{name}`" for name in results.benchmarks)
     return (
-        f"{table}\n\nOnly the benchmarks under [Commands](benchmark-methods.md#commands) ran with this source on this "
-        "machine.\nThe others name their own release and machine. Do not compare results of different releases or "
-        "machines."
+        f"{table}\n\nOnly these benchmarks ran with this source on this machine: {names}.\n"
+        "The others name their own release and machine. Do not compare results of different releases or machines."
     )
 
 
@@ -80,7 +80,9 @@ def layouts_table(results: Results) -> str:
 
 
 def commands_text(results: Results) -> str:
-    rows = [[f"`{name}`", f"`python -m {result.command}`"] for name, result in results.benchmarks.items()]
+    """Return the command of each result in the file, and the listed command of every other benchmark."""
+    commands = {name: each.command for source in (BENCHMARKS, results.benchmarks) for name, each in source.items()}
+    rows = [[f"`{name}`", f"`python -m {command}`"] for name, command in commands.items()]
     return Recorded("", 2, ["benchmark", "command"], rows).markdown()
 
 

@@ -61,6 +61,12 @@ def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
     assert "All benchmarks ran" not in pages.page_with(page, results)
 
 
+def test_commands_are_those_that_ran_and_include_benchmarks_without_a_result() -> None:
+    text = pages.commands_text(Results(SETUP, {"tree": Result("another command", 0, [])}))
+    assert "| `tree` | `python -m another command` |" in text
+    assert f"| `leader` | `python -m {BENCHMARKS['leader'].command}` |" in text
+
+
 def test_page_says_that_a_run_has_failed_a_check() -> None:
     results = Results(SETUP, {"tree": Result("command", 1, [RATES])})
     assert "failed one of" in pages.page_with("<!-- results: tree -->\n<!-- end -->", results)
