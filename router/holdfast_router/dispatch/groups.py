@@ -236,6 +236,7 @@ class Groups:
                     node = self._nodes.get(group_request.node)
                     if node is None:
                         dispatch.on_send_failed(group_request)
+                        self.leaders[dispatch.group] = dispatch.leader
                     else:
                         node.send(group_request.kind, dispatch.group, group_request.request, group_request.body)
             if dispatch.outcomes:
