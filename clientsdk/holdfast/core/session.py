@@ -36,7 +36,8 @@ LOST_REMEMBERED_MAX: Final = 1000
 COUNTED_WAIT_MS_MAX: Final = 1000.0
 COUNTED_WAIT_DIVISOR: Final = 4
 """Parts wait for the counted part to open for ``1 / COUNTED_WAIT_DIVISOR`` of the client's timeout, up to the limit.
-Then one of them counts instead, so that a group that is down does not block the others."""
+Then one of them counts instead, so that a group that is down does not block the others. The end of a session waits
+equally long for a part that was kept only to count."""
 
 
 class SessionListener(Protocol):
@@ -100,9 +101,12 @@ class SessionCore:
     def await_count(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once the counted part is open, or another part must count instead."""
         if not self._awaiting_count:
-            wait_ms = min(self.core.timeout_ms / COUNTED_WAIT_DIVISOR, COUNTED_WAIT_MS_MAX)
-            self.core.after(wait_ms, partial(self._on_count_timeout, self._awaiting_count))
+            self.core.after(self._counted_wait_ms, partial(self._on_count_timeout, self._awaiting_count))
         self._awaiting_count.append(callback)
+
+    @property
+    def _counted_wait_ms(self) -> float:
+        return min(self.core.timeout_ms / COUNTED_WAIT_DIVISOR, COUNTED_WAIT_MS_MAX)
 
     def _on_count_timeout(self, callbacks: list[Callable[[], None]]) -> None:
         if callbacks is self._awaiting_count:
@@ -159,7 +163,7 @@ class SessionCore:
         return leases
 
     def end(self, waiter: Waiter | None) -> None:
-        """End the session and release all its locks. The waiter completes when every group has confirmed this."""
+        """End the session and release all its locks. The waiter completes when their groups have confirmed this."""
         self.closed = True
         if self.core.closed:
             complete(waiter)
@@ -170,6 +174,8 @@ class SessionCore:
             self.core.after(self.core.timeout_ms, partial(self._on_end_timeout, waiter, due_ms))
         for part in list(self._parts.values()):
             part.finish()
+            if part.only_counts:
+                self.core.after(self._counted_wait_ms, partial(self.drop, part))
         self._settle_end_waiters()
 
     def _settle_end_waiters(self) -> None:
@@ -218,12 +224,15 @@ class SessionPart(LockLease):
         "_quota_retries",
         "_timeout_message",
         "_unreleased_holds",
+        "only_counts",
         "session",
     )  # fmt: skip
 
     def __init__(self, session: SessionCore, group: GroupClient) -> None:
         super().__init__(group, 0, session.ttl_ms, 0.0, 0)
         self.session = session
+        self.only_counts = False
+        """Whether the group has renewed this lease since its last use, so that it has no lock to release."""
         self._holds: dict[int, tuple[Hold, ...]] = {}
         """The holds by token. A token has several holds if the lock is held reentrantly."""
         self._active_holds: dict[Hold, None] = {}
@@ -276,6 +285,7 @@ class SessionPart(LockLease):
             hold.refuse(session.refusal())
             return
         self._active_holds[hold] = None
+        self.only_counts = False
         if self.number and not self._ending:
             hold.issue(self.number, wait_ms)
             return
@@ -433,6 +443,7 @@ class SessionPart(LockLease):
             self._timeout_message = ""
             self._finish_ending()
         elif not self._ending:
+            self.only_counts = not self._is_used
             super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
@@ -446,7 +457,8 @@ class SessionPart(LockLease):
             self._timeout_message = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif kind == END:
-            self.session.on_end_failed(error)
+            if not self.only_counts:
+                self.session.on_end_failed(error)
             if isinstance(error, Rejected):
                 self.group.runtime.after(RETRY_MS_MAX, self._end_again)
             if not isinstance(error, ClientClosed):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from holdfast.core.grant import State
 from holdfast.errors import QuotaExceeded
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import QuotaShare
 from holdfast.protocol.messages import Refusal
 from tests.sdk.service import TENANT, name_in
-from tests.sdk.world import Lock, Peer, World, held
+from tests.sdk.world import Lock, Peer, Promise, World, held
 
 A, B = name_in(1, "a"), name_in(2, "b")
 TTL_MS = 3000
@@ -76,3 +78,19 @@ def test_session_survives_the_outage_of_a_group_in_which_it_only_counts(world: W
     world.pass_time(2 * TTL_MS)
     assert second.state() == State.HELD
     assert held(peer.lock(name_in(2, "later"), session=session))
+
+
+@pytest.mark.parametrize("is_used_again", [False, True])
+def test_end_needs_a_group_that_is_down_only_if_the_session_does_more_than_count_there(
+    world: World, peer: Peer, is_used_again: bool
+) -> None:
+    session = peer.session(TTL_MS)
+    first, _ = (held(peer.lock(name, session=session)) for name in (A, B))
+    first.release()
+    world.pass_time(TTL_MS)
+    if is_used_again:
+        held(peer.lock(A, session=session))
+    take_down(world, 1)
+    session.core.end(ended := Promise())
+    world.pass_time(1100)
+    assert (ended.done(), ended.error) == (not is_used_again, None)
