@@ -23,7 +23,7 @@ async def test_group_has_no_leader_after_a_redirect_to_a_node_that_the_router_ca
     async with asyncio.timeout(5):
         await sent.wait()
         groups.on_refusal(7, node.send.call_args.args[2], Refusal(Code.NOT_LEADER, "not the leader", leader=2))
-        while not groups.unserved():  # noqa: ASYNC110 - nothing announces this
+        while not groups.unserved():
             await asyncio.sleep(0)
     groups.close()
     assert groups.leaders == {7: 0}
