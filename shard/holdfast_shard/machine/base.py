@@ -142,6 +142,9 @@ class BaseMachine(ABC):
         """The pending deadlines on the group clock."""
         self.on_term: Callable[[int], None] | None = None
         """A callback that runs before the first entry of each term is applied. It must not change the machine."""
+        self.on_discard: Callable[[Iterator[None]], None] | None = None
+        """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
+        collector must free that state."""
 
     # Methods that each machine implements.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -82,9 +82,6 @@ class LockMachine(BaseMachine):
         self.tenants_to_report: set[int] = set()
         """The tenants that exhausted a quota share or received a new one since the last :meth:`take_tenants_to_report`.
         Not replicated."""
-        self.on_discard: Callable[[Iterator[None]], None] | None = None
-        """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
-        collector must free that state."""
         self._set_table(LockTable(level=genesis.level, stamp=genesis.stamp))
         self._lock_table.owned_slots = bytes(owned)
         self._lock_table.restore_guards = genesis.restore_guards

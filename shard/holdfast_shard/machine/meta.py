@@ -7,7 +7,6 @@ cluster, the quota share of each group, and the usage of each key.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final
@@ -49,8 +48,8 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, REVOKING_LEVEL
-from holdfast.protocol.limits import CHANGE_BYTES_MAX, GROUP_POOLS_MAX
-from holdfast.protocol.messages import NO_TABLE, MetaRecord, NodeRecord, PoolRecord, SlotTable, decode_meta, slot_owners
+from holdfast.protocol.limits import CHANGE_BYTES_MAX
+from holdfast.protocol.messages import NO_TABLE, MetaRecord, NodeRecord, PoolRecord, SlotTable, decode_meta, slot_counts
 from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
@@ -69,7 +68,7 @@ from .snapshots.format import check_level, check_version
 SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3
 ADDRESS_BYTES_MAX: Final = 256
-SHARES_PER_CHUNK: Final = 5000
+SHARES_PER_CHUNK = 5000  # Not Final, because mypyc would inline it and tests could not lower it.
 _DEFAULT_OPTIONS: Final = Options()
 
 
@@ -428,7 +427,10 @@ class MetaMachine(BaseMachine):
             if head.level >= COORDINATING_LEVEL:
                 key_use = KeyUse.from_rows([rows[layout_end]])
                 yield from map(key_use.load_row, rows[layout_end + 1 :])
-            quota_shares = QuotaShares(*_quota_share_inputs(record, tenancy), _membership(record, tenancy))
+            groups, quotas, next_number = _quota_share_inputs(record, tenancy)
+            membership = _membership(record, tenancy)
+            quota_shares = QuotaShares(groups, {}, next_number, membership)
+            yield from quota_shares.add_first_shares(quotas, membership)
             yield from quota_shares.load(chain.from_iterable(map(decode_share_rows, rows[:shares_end])))
             quota_shares.restore_empty_groups(*_groups_without_slots(record, layout))
         except (*DECODE_ERRORS, ValueError, LookupError) as error:
@@ -441,6 +443,8 @@ class MetaMachine(BaseMachine):
         )
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
+        if self.on_discard is not None:
+            self.on_discard(self.quota_shares.dismantle())
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
         self._key_usage, self._layout = key_use, layout
 
@@ -507,13 +511,6 @@ def _membership(record: MetaRecord, tenancy: Tenancy) -> PoolMembership:
     return PoolMembership(_pools_of_groups(record), {each.number: each.pool for each in tenancy.tenants.values()})
 
 
-def _unpack_groups(table: SlotTable) -> frozenset[int]:
-    return frozenset(slot_owners(table))
-
-
-_groups_with_slots: Final = lru_cache(maxsize=2 * GROUP_POOLS_MAX)(_unpack_groups)
-
-
 def _groups_without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
     """Return the lock groups that await their first slot, and those that have been drained."""
     layout, move = state.current, state.moves.open
@@ -521,7 +518,7 @@ def _groups_without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[i
     drained: set[int] = set()
     for pool, pool_record in zip(layout.pools, record.pools, strict=True):
         if pool.wanted_groups and pool_record.table != NO_TABLE:
-            empty.update(set(pool.groups).difference(_groups_with_slots(pool_record.table)))
+            empty.update(set(pool.groups).difference(slot_counts([pool_record])))
             drained.update(empty.intersection(pool.drained_groups))
     if move is not None:
         drained.discard(move.target)

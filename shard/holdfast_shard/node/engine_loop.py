@@ -195,11 +195,13 @@ class EngineLoop:
             self._remove(group)
 
     def _new_machine(self, group: int) -> Machine:
+        formation = self._formation
+        machine: Machine
         if group == META_GROUP:
-            formation = self._formation
-            return MetaMachine(formation.meta(), formation.first_level, self._environment.replay_as_python)
-        # An added group always starts from a snapshot.
-        machine = LockMachine(self._geneses.get(group) or Genesis(self._formation.cluster, group, ()))
+            machine = MetaMachine(formation.meta(), formation.first_level, self._environment.replay_as_python)
+        else:
+            # An added group always starts from a snapshot.
+            machine = LockMachine(self._geneses.get(group) or Genesis(formation.cluster, group, ()))
         machine.on_discard = self._environment.on_discard
         return machine
 

@@ -151,8 +151,14 @@ class QuotaShares:
         self.drained_groups: set[int] = set()
         """The groups that have given up all their slots. They still need a share of the sessions."""
         self.add_groups({group: pools.groups.get(group, DEFAULT_POOL) for group in groups})
+        for _ in self.add_first_shares(tenants, pools):
+            pass
+
+    def add_first_shares(self, tenants: Mapping[int, Quotas], pools: PoolMembership) -> Iterator[None]:
+        """Give the tenants even shares that count as confirmed, and yield after each tenant."""
         for tenant, quotas in tenants.items():
             self._add_tenant(tenant, quotas, pools.tenants.get(tenant, DEFAULT_POOL), GENESIS_VERSION)
+            yield
 
     @property
     def groups(self) -> tuple[int, ...]:
@@ -415,6 +421,12 @@ class QuotaShares:
             yield
         if missing:
             raise ValueError(f"the snapshot has no quota shares for tenant {min(missing)}")
+
+    def dismantle(self) -> Iterator[None]:
+        """Free the shares, and yield after each tenant. This makes the object unusable."""
+        while self._tenants:
+            self._tenants.popitem()
+            yield
 
     def _load_shares(self, tenant: int, rows: list[ShareRow]) -> Shares:
         groups = self._pools[self._tenants[tenant].pool].groups
