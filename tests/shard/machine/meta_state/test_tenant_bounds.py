@@ -1,22 +1,35 @@
-"""With the maximum number of tenants and keys, every tenant can get a first key and the cluster record fits in a
-message."""
+"""With the maximum number of tenants and keys, every tenant can get a first key. The largest cluster record and layout
+fit in a message."""
 
 from __future__ import annotations
 
 import msgspec
 
 from holdfast.protocol._key_expiry import KeyExpiry
+from holdfast.protocol.admin.cluster import Waiting
+from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.changes import CreateKey, RevokeKey, RotateKey
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import encode
+from holdfast.protocol.frames import Kind, encode
+from holdfast.protocol.layout import (
+    META_REPLICAS_MAX,
+    ControllerView,
+    GroupLayout,
+    Layout,
+    NodeLayout,
+    Origin,
+    PoolLayout,
+)
 from holdfast.protocol.limits import (
     DISPLAY_BYTES_MAX,
     GROUP_POOLS_MAX,
+    GROUP_REQUEST_BYTES_MAX,
     KEY_NAME_BYTES_MAX,
     KEY_PREFIX_BYTES_MAX,
     KEYS_MAX,
     KEYS_PER_TENANT_MAX,
     MESSAGE_BYTES_MAX,
+    NODES_MAX,
     PLAN_BYTES_MAX,
     POOL_NAME_CHARS_MAX,
     QUOTA_MAX,
@@ -28,14 +41,22 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import GroupRecord, MetaDelta, NodeRecord, PoolRecord, SlotTable
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
 from holdfast.protocol.tenants import ApiKey, KeyRole, Quotas, Tenant, TenantState
+from holdfast.protocol.zones import ZONE_PART_CHARS_MAX
+from holdfast.servers.address_book import VERSION_MAX, Addresses, ReportedAddress
 from holdfast_shard.formation import GROUPS_MAX
 from holdfast_shard.machine.meta import ADDRESS_BYTES_MAX
+from holdfast_shard.machine.meta_state.layout import Added, Arrangement, Committed, Zoned
+from holdfast_shard.node.control.voter_plan import FIRST_GROUPS_AT_ONCE
 from tests.shard.machine.meta_driver import QUOTAS, Meta, create, new
 from tests.support.tenants import TENANTS, meta_of
 
 WIDE = "\U0001f512"
 """A character that takes four bytes in UTF-8."""
 LATE_MS = 1 << 62
+LONG_ZONE = "/".join(2 * ["z" * ZONE_PART_CHARS_MAX])
+NODES = range(10_000, 10_000 + NODES_MAX)
+VOTERS = tuple(NODES[: META_REPLICAS_MAX + 1])
+FOUNDERS = dict.fromkeys(VOTERS, "i" * 64)
 
 
 def wide(bytes_max: int) -> str:
@@ -101,3 +122,34 @@ def test_largest_cluster_record_fits_in_message() -> None:
     gone = tuple(range(1 << 20, (1 << 20) + TENANTS_MAX))
     whole = MetaDelta(0, LATE_MS, record.tenants, gone, nodes, groups, table, key_expiries=expiries, added_pools=pools)
     assert len(encode(whole)) < MESSAGE_BYTES_MAX
+
+
+def test_largest_layout_fits_in_a_message_with_the_addresses_or_the_view_of_the_controller() -> None:
+    late = dict.fromkeys(VOTERS, LATE_MS)
+    origin = Origin(FOUNDERS, LATE_MS, LATE_MS, LATE_MS, (LATE_MS, LATE_MS, LATE_MS))
+    numbers, name = range(GROUPS_MAX + 1), "p" * POOL_NAME_CHARS_MAX
+    groups = tuple(GroupLayout(number, VOTERS, LATE_MS, late, late, VOTERS, origin) for number in numbers)
+    pools = tuple(
+        PoolLayout(number, name, tuple(numbers[number :: GROUP_POOLS_MAX - 1]), SLOTS, LONG_ZONE, bytes(SLOTS))
+        for number in range(1, GROUP_POOLS_MAX)
+    )
+    nodes = tuple(NodeLayout(node, "i" * 64, "joining", LONG_ZONE) for node in NODES)
+    layout = Layout(LATE_MS, len(VOTERS), nodes, groups, LATE_MS, LONG_ZONE, added_pools=pools)
+    address = "a" * ADDRESS_BYTES_MAX
+    reported = dict.fromkeys(NODES, ReportedAddress(address, VERSION_MAX))
+    assert len(encode(Addresses(reported, dict.fromkeys(NODES, address), VERSION_MAX, layout))) < MESSAGE_BYTES_MAX
+    # A group can wait for both its voters and its slots.
+    waiting = tuple(Waiting(number, "catching_up", "w" * 500) for number in numbers) * 2
+    by_group = dict.fromkeys(numbers, NODES[-1])
+    view = ControllerView(layout, LATE_MS, 1, tuple(NODES), tuple(NODES), by_group, waiting, False, slots=by_group)
+    assert len(encode(view)) < MESSAGE_BYTES_MAX
+
+
+def test_arrangement_that_changes_every_group_and_node_fits_in_a_group_request() -> None:
+    records = (
+        *(Zoned(node, LONG_ZONE) for node in NODES),
+        *(Added(GROUPS_MAX, FOUNDERS, bytes(SLOTS)) for _ in range(FIRST_GROUPS_AT_ONCE)),
+        *(Committed(group, VOTERS, LATE_MS, LATE_MS) for group in range(GROUPS_MAX + 1)),
+    )
+    request = internal_request(Kind.ARRANGE, [command_options(encode(Arrangement(LATE_MS, records)))])
+    assert len(request) < GROUP_REQUEST_BYTES_MAX
