@@ -63,6 +63,8 @@ class MetaPublisher:
         self._published_tenants = self._tenancy.tenants.copy()
         self._published_record = machine.record_with(())
         """The last published record, without its tenants."""
+        self._encoded_record = -1, b""
+        """The version and encoding of the last full record. All routers may connect at once, and it has all tenants."""
         self._is_leader = False
         self._index_at_start = replica.applied_index
         self._is_confirmed = False
@@ -71,10 +73,15 @@ class MetaPublisher:
 
     def initial_messages(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
         """Return the messages to send to a router that has just connected with this version of the record."""
-        messages = [(Msg.META, encode(self._machine.record))] if self._machine.version > known_version else []
+        messages = [(Msg.META, self._encode_record())] if self._machine.version > known_version else []
         if self._is_confirmed:
             messages.append(self._heartbeat())
         return messages
+
+    def _encode_record(self) -> bytes:
+        if self._encoded_record[0] != self._machine.version:
+            self._encoded_record = self._machine.version, encode(self._machine.record)
+        return self._encoded_record[1]
 
     def after_turn(self) -> bool:
         """Publish the changes after an engine turn. Return whether the meta record has changed."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from holdfast.protocol.changes import DeleteTenant, SuspendTenant
-from holdfast.protocol.messages import Msg, decode_delta, delta_between
+from holdfast.protocol.messages import Msg, decode_delta, decode_meta, delta_between
 from holdfast_shard.node.meta_group import MetaPublisher
 from tests.shard.machine.meta_driver import Meta, create
 
@@ -55,3 +55,13 @@ def test_delta_has_the_changed_tenants_also_after_a_snapshot_was_installed() -> 
     before = follower.machine.record
     follower.machine.restore(leader.machine.export())
     check_delta(before)
+
+
+def test_routers_that_connect_share_one_encoding_of_the_current_record() -> None:
+    meta = Meta()
+    watch = MetaPublisher(meta.machine, SimpleNamespace(applied_index=0), None, broadcast=print, routers=int)
+    for name in "ab":
+        meta.make(create(name))
+        [(_, first)], [(_, second)] = watch.initial_messages(), watch.initial_messages()
+        assert first is second
+        assert decode_meta(first) == meta.machine.record
