@@ -6,6 +6,7 @@ import enum
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -13,6 +14,7 @@ import msgspec
 from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_from_code
 from holdfast.protocol.frames import LockView, decoder, encode
+from holdfast.protocol.limits import GROUP_POOLS_MAX
 from holdfast.protocol.redact import redacted_repr, without_secrets
 from holdfast.protocol.tenants import DEFAULT_POOL, DEFAULT_POOL_NAME, Tenant
 
@@ -282,7 +284,12 @@ NO_TABLE: Final = SlotTable(0, b"")
 
 def slot_counts(pools: Iterable[PoolRecord]) -> dict[int, int]:
     """Return the number of slots of each group that has any."""
-    return {group: count for pool in pools for group, count in Counter(slot_owners(pool.table)).items()}
+    return {group: count for pool in pools for group, count in _count_slots(pool.table).items()}
+
+
+@lru_cache(maxsize=2 * GROUP_POOLS_MAX)
+def _count_slots(table: SlotTable) -> Counter[int]:
+    return Counter(slot_owners(table))
 
 
 class MetaRecord(Struct, array_like=True, frozen=True):

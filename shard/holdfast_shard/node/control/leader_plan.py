@@ -224,16 +224,20 @@ class _LeaderPlan:
         self._groups_by_leader = {
             node: [group for group in groups if group in counted] for node, groups in leaders.items()
         }
+        fewest = min(map(len, self._groups_by_leader.values()), default=0)
+        sources = [node for node, groups in self._groups_by_leader.items() if len(groups) >= fewest + 2]
+        if not sources:
+            return
         # A group that moved now could not move again when a node that has just connected becomes eligible.
         new_node_obstacle = next(self._new_node_obstacles(), "")
         busy: set[int] = set()
-        for source in sorted(self._groups_by_leader, key=self._leader_count, reverse=True):
+        for source in sorted(sources, key=self._leader_count, reverse=True):
             step = None if new_node_obstacle or source in busy else self._find_balancing_move(source, busy)
             if step is not None:
                 self._move(*step, "balance")
                 busy.update(step[1:])
         if not self.transfers:
-            for source in self._groups_by_leader:
+            for source in sources:
                 self._explain_imbalance(source, new_node_obstacle)
 
     def obstacle(self, group: int, source: int, target: int) -> str:

@@ -11,7 +11,6 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -20,8 +19,8 @@ from msgspec.structs import replace
 from holdfast.protocol.admin.cluster import Waiting
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.frames import Kind, encode
-from holdfast.protocol.limits import GROUP_POOLS_MAX, MOVE_PAUSE_MS_MAX
-from holdfast.protocol.messages import SlotTable, slot_owners
+from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
+from holdfast.protocol.messages import slot_counts, slot_owners
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import MoveStatus, Obstacle
@@ -183,7 +182,7 @@ class SlotMover:
         """Return by how many slots each group exceeds its goal, for the pools that have slots to move or to found."""
         layout, move, surpluses = self._meta.layout, self._meta.move, {}
         for pool, record in zip(layout.pools, self._meta.pools, strict=True):
-            slots = _count_slots(record.table)
+            slots = Counter(slot_counts([record]))
             surplus = {group: slots[group] - count for group, count in layout.wanted_slots(slots, pool).items()}
             if any(surplus.values()) or (move is not None and move.source in pool.groups):
                 surpluses[pool.number] = surplus
@@ -307,11 +306,6 @@ class SlotMover:
         else:
             self._statuses[request.group] = reply.status
         return reply
-
-
-@lru_cache(maxsize=2 * GROUP_POOLS_MAX)
-def _count_slots(table: SlotTable) -> Counter[int]:
-    return Counter(slot_owners(table))
 
 
 def _log_move(event: str, move: Move, slots: tuple[int, ...]) -> None:

@@ -33,6 +33,7 @@ class MembershipPlan:
         self._layout = layout
         self._reports = reports
         self._slow_nodes = slow
+        self._remaining_nodes = set(layout.remaining_nodes)
         self._replicas = replicas_by_group(reports)
         self.leaders = find_leaders(self._replicas)
         self._leader_counts = Counter(self.leaders.values())
@@ -231,11 +232,10 @@ class MembershipPlan:
 
     def _explain_shortage(self, group: GroupLayout, size: int) -> Waiting | None:
         """Explain why a group that has no step to take is not as wanted. Return None if it is."""
-        staying = self._layout.remaining_nodes
-        count = sum(node in staying for node in group.voters)
+        count = len(self._remaining_nodes.intersection(group.voters))
         if count == size:
             return None
-        others = [node for node in staying if node not in group.voters]
+        others = self._remaining_nodes.difference(group.voters)
         return _waiting(
             group, "node_down", f"needs {size - count} more of {size} voters{self._unresponsive_clause(others)}"
         )
