@@ -100,9 +100,9 @@ def test_activity_reports_operation_counts_and_quota_usage(served: Served, visit
     refused = throttle(served, key)
 
     def shown() -> Any:
-        """Return the activity once it is complete. The session counts once in each of the two groups."""
+        """Return the activity once it is complete."""
         told = visitor.get("/console/activity?range=1h").json()
-        return told if told["chart"]["totals"].get("rate") == refused and told["used"] == [1, 0, 2] else None
+        return told if told["chart"]["totals"].get("rate") == refused and told["used"] == [1, 0, 1] else None
 
     told = wait_until(shown, "the console to update", interval_s=0.1)
     assert told["tenant"]["quotas"]["rate"] == 1

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import httpx
 import pytest
 
 import holdfast
+import holdfast.admin
 from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import QuotaExceeded
+from tests.support.ports import free_addresses
+from tests.system.released import samples
+
+from . import running
 
 pytestmark = pytest.mark.long
 
@@ -46,9 +53,9 @@ class Tenant:
     async def open(self, request_id: str = "") -> httpx.Response:
         return await self.post("sessions", request_id, ttl_ms=120_000)
 
-    async def sessions_used(self) -> int | None:
+    async def sessions_used(self) -> int:
         (usage,) = [each async for each in self.admin.usage(self.name)]
-        return next(each.used for each in usage.quotas if each.name == "sessions")
+        return usage.quotas["sessions"].used
 
 
 @pytest.fixture
@@ -97,3 +104,34 @@ async def test_session_at_the_quota_follows_the_growth_and_the_drain_of_its_pool
         assert await tenant.sessions_used() == 1
         for grant in grants:
             assert (await tenant.post("release", lock_id=grant["lock_id"])).is_success
+
+
+async def test_session_counts_once_after_a_restore(cluster: LocalCluster, create_tenant, tmp_path: Path) -> None:
+    """The restored formation lists the groups of both pools, and most groups of the wide one start without a share."""
+    tenants = [await create_tenant(3, pool) for pool in ("default", "wide")]
+    assert all([(await tenant.open()).is_success for tenant in tenants])  # These sessions are not restored.
+    backup, out = str(tmp_path / "backup"), tmp_path / "restored"
+    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "1s", "--yes"]
+    for command in (["backup", backup], ["restore", backup, "--out", str(out), *options]):
+        done = running.holdfast(*command, environment={**os.environ, **cluster.environment})
+        assert done.returncode == 0, done.stderr
+    ports = ("--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--grpc", "")
+    with (
+        samples.running("node", "run", "--data", out / "node-1"),
+        samples.running("router", "--formation", out / "formation.json", *ports) as router,
+    ):
+        async with (
+            holdfast.admin.connect(f"holdfast://{router['address']}", cluster.operator_key) as admin,
+            httpx.AsyncClient(base_url=f"http://{router['http']}", timeout=30) as http,
+        ):
+            await admin.wait_until_settled()
+            for old in tenants:
+                tenant = Tenant(admin, old.name, old.key, http)
+                assert (await tenant.post("acquire", name="after-the-closure", wait_ms=20_000)).is_success
+                opened = [await tenant.open(f"request-id-number-{number}" if number else "") for number in range(4)]
+                assert [each.status_code for each in opened] == [201, 201, 201, 429]
+                session = opened[0].json()["session"]
+                for name in NAMES:
+                    assert (await tenant.post("acquire", name=name, session=session)).is_success
+                kept = (await tenant.post(f"sessions/{session}/keepalive")).json()
+                assert (len(kept["locks"]), await tenant.sessions_used()) == (len(NAMES), 3)
