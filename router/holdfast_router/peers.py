@@ -8,7 +8,7 @@ import itertools
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Container, Coroutine, Iterable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, Generic, TypeVar
@@ -138,10 +138,17 @@ class Peers:
         """
         self._handlers[query.name] = lambda payload: handler(query.decode_request(payload))
 
-    async def gather(self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S) -> Gathered[R]:
-        """Send a query to all routers, including this one, and return the responses that arrive in time."""
-        payload, others, query_id = encode(request), self.others(), next(self._query_ids)
-        reached = self._send(self._receivers(), Purpose.REQUEST, query.name, query_id, payload)
+    async def gather(
+        self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S, *, among: Container[str] | None = None
+    ) -> Gathered[R]:
+        """Send a query to all routers, including this one, and return the responses that arrive in time.
+
+        With ``among``, the other routers are only those with these identities.
+        """
+        payload, query_id = encode(request), next(self._query_ids)
+        others = [each for each in self.others() if among is None or each.identity in among]
+        receivers = [each.identity for each in others if _is_receiver(each)]
+        reached = self._send(receivers, Purpose.REQUEST, query.name, query_id, payload)
         futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
         self._pending_responses.update(((identity, query_id), future) for identity, future in futures.items())
         try:

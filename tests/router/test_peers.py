@@ -40,6 +40,9 @@ async def test_query_returns_responses_and_names_routers_that_cannot_respond(rou
     assert gathered.responses == {first.own_record: b"a", second.own_record: b"bb"}
     assert gathered.missing == [third.own_record]
 
+    among = await first.gather(REPEAT, 2, timeout_s=20, among={third.own_record.identity})
+    assert (list(among.responses), among.missing) == ([first.own_record], [third.own_record])
+
     too_large = await first.gather(REPEAT, PAYLOAD_BYTES_MAX + 1, timeout_s=20)
     assert set(too_large.missing) == {second.own_record, third.own_record}
 

@@ -37,6 +37,8 @@ from .records import DEADLOCKS_MAX, HOLDS_SHOWN_MAX, WAITERS_SHOWN_MAX, Confirme
 from .reports import Report, ReportingClient, TenantReports
 
 ROUND_S: Final = 1.0
+SEARCH_QUERIES_PER_ROUND: Final = 256
+"""The number of queries per round, on average, with which a router repeats its searches for other routers' reports."""
 READ_S: Final = 2.0
 NAMES_MAX: Final = 256
 """The largest number of a tenant's locks that a router reads in one round."""
@@ -87,6 +89,8 @@ class Deadlocks:
         self._records: defaultdict[int, TenantRecords] = defaultdict(TenantRecords)
         self._confirmed_rounds: dict[int, tuple[_HoldsByWait, dict[str, LockState]]] = {}
         """The waits and locks of each tenant's previous round, if that round confirmed all the waits."""
+        self._sources: dict[int, tuple[set[str], int]] = {}
+        """The routers that may have reports of each tenant, and the number of rounds since all routers were asked."""
         self._tasks: set[asyncio.Task[None]] = set()
         peers.serve(REPORTS, lambda tenant: list(self._local_reports(tenant).values()))
         peers.listen(CONFIRMED, lambda _, notice: self._announce(*notice))
@@ -163,6 +167,20 @@ class Deadlocks:
         finally:
             del self._reports[tenant]
             self._confirmed_rounds.pop(tenant, None)
+            self._sources.pop(tenant, None)
+
+    async def _gather_reports(self, tenant: int) -> list[Report]:
+        """Return a tenant's reports on all routers.
+
+        With many tenants and routers, only some rounds search all routers. The others ask those that had reports.
+        """
+        sources, age = self._sources.get(tenant, (None, 0))
+        if age * SEARCH_QUERIES_PER_ROUND >= len(self._reports) * len(self._peers.others()):
+            sources, age = None, 0
+        gathered = await self._peers.gather(REPORTS, tenant, among=sources)
+        reporting = [router for router, reports in gathered.responses.items() if reports]
+        self._sources[tenant] = {router.identity for router in (*reporting, *gathered.missing)}, age + 1
+        return [report for reports in gathered.responses.values() for report in reports]
 
     async def _run_round(self, tenant: int, previous: _Suspicions) -> _Suspicions:
         """Look for cycles that include a client of this router, and return the waits that are in one.
@@ -171,9 +189,9 @@ class Deadlocks:
         the same holds again since then, and the groups show those holds both times. A read makes a leader write an
         empty log entry, so the locks of confirmed cycles are not read again until the reports change.
         """
-        gathered = await self._peers.gather(REPORTS, tenant)
-        reports = {wait.id: each for part in gathered.responses.values() for each in part for wait in each.waits}
-        waits = {wait.id: wait for part in gathered.responses.values() for each in part for wait in each.waits}
+        gathered = await self._gather_reports(tenant)
+        reports = {wait.id: each for each in gathered for wait in each.waits}
+        waits = {wait.id: wait for each in gathered for wait in each.waits}
         local_waits = {wait.id for each in self._local_reports(tenant).values() for wait in each.waits}
         chosen: list[Wait] = []
         names: set[str] = set()

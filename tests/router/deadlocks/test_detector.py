@@ -10,10 +10,11 @@ from holdfast.protocol.deadlocks import REPORT_BYTES_MAX, Wait, WaitReport, deco
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import HolderView, LockView, Status, encode
 from holdfast.protocol.messages import Msg, decode_refusal
+from holdfast.protocol.relay import RouterRecord
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.deadlocks import detector, reports
 from holdfast_router.meta.directory import Directory
-from holdfast_router.peers import Peers
+from holdfast_router.peers import Gathered, Peers
 from tests.support.tenants import meta_of
 
 
@@ -41,9 +42,9 @@ class Router:
         directory = Directory(asyncio.get_running_loop().time, 10.0)
         directory.apply_record(meta_of())
         self.tokens, self.charged, self._suspicions = {"a": 10, "b": 20}, [], {}
-        self.reads = 0
+        self.reads, self.peers = 0, Peers("one")
         self.deadlocks = detector.Deadlocks(
-            directory, Peers("one"), self, roles=list, charge=lambda tenant, count: self.charged.append(count)
+            directory, self.peers, self, roles=list, charge=lambda tenant, count: self.charged.append(count)
         )
 
     async def ask(self, group, tenant, kind, *, name, **_):
@@ -140,3 +141,25 @@ async def test_invalid_reports_are_charged_and_rejected(router):
     assert client.refusals[:2] + reader.refusals == [Code.BAD_MESSAGE, Code.TOO_LARGE, Code.FORBIDDEN]
     assert len(client.refusals) == 3
     assert router.charged == [1, 33, 1, 1]
+
+
+@pytest.mark.parametrize(("others", "expected"), [(4, [4, 4, 4, 4]), (12, [12, 2, 2, 12])])
+async def test_with_many_routers_most_rounds_ask_only_those_that_may_have_reports(
+    router, monkeypatch, others, expected
+):
+    records, asked = [RouterRecord(str(number), "host") for number in range(others)], []
+    reporting, silent = records[:2]
+
+    async def gather(query, tenant, among):
+        chosen = [each for each in records if among is None or each.identity in among]
+        asked.append(len(chosen))
+        local = list(router.deadlocks._local_reports(tenant).values())
+        return Gathered({each: local if each == reporting else [] for each in chosen if each != silent}, [silent])
+
+    monkeypatch.setattr(detector, "SEARCH_QUERIES_PER_ROUND", 4)
+    monkeypatch.setattr(router.peers, "others", lambda: records)
+    monkeypatch.setattr(router.peers, "gather", gather)
+    Client(router).report(1, "b", ("a", 10))
+    for _ in expected:
+        await router.round()
+    assert asked == expected
