@@ -93,20 +93,29 @@ class ClusterStatus:
     async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, GroupStats]:
         """Return each tenant's usage and failures, summed over ``groups``.
 
-        The result is empty if no replica of one of the groups responds. Any replica can provide the numbers, so no
-        leader is needed.
+        The groups' leaders are asked first, and other replicas only for what is then missing. The result is empty if
+        no replica of one of the groups responds.
         """
-        nodes = self._node_connections.addresses
-        queries = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
+        connections = self._node_connections
+        leaders = connections.leaders_of(groups)
+        newest = await self._newest_replicas(leaders, tenants)
+        if missing := set(groups) - newest.keys():
+            newest = await self._newest_replicas(set(connections.hosts_of(missing)) - leaders, tenants) | newest
+        if not newest.keys() >= set(groups):
+            return {}
+        return {tenant: _sum_group_stats(tenant, [newest[group] for group in groups]) for tenant in tenants}
+
+    async def _newest_replicas(self, nodes: set[int], tenants: Sequence[int]) -> dict[int, dict[str, Any]]:
+        """Return the status of each group's most advanced replica on these nodes, without waiting for hung nodes."""
+        connections = self._node_connections
+        queries = (connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes & connections.responsive)
         newest: dict[int, dict[str, Any]] = {}
         for status in await asyncio.gather(*queries):
             for group in status["groups"] if status is not None else ():
                 # Nodes of earlier releases do not report usage.
                 if "usage" in group and group["applied"] >= newest.get(group["group"], group)["applied"]:
                     newest[group["group"]] = group
-        if not newest.keys() >= set(groups):
-            return {}
-        return {tenant: _sum_group_stats(tenant, [newest[group] for group in groups]) for tenant in tenants}
+        return newest
 
     async def handovers(
         self, tenants: Sequence[int], groups: Collection[int]

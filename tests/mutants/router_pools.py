@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast_router.admission._pool_slots import PoolSlots
+from holdfast_router.console.service import Console
 from holdfast_router.dispatch._isolation import Isolation
 from holdfast_router.dispatch.nodes import NodeConnections
 from holdfast_router.meta.directory import Directory
@@ -49,6 +50,11 @@ MUTANTS = (
     Mutant(
         "router pools: usage and metrics ask every node", Promise.APART,
         patch(NodeConnections, "hosts_of", lambda self, _: list(self.addresses)), (_OUTAGE,),
+    ),
+    Mutant(
+        "router pools: the console asks every group", Promise.APART,
+        patch(Console, "_usage", lambda self, tenants: self._status.usage(tenants, self._directory.group_pools)),
+        (_OUTAGE,),
     ),
     Mutant(
         "router pools: one pool takes all call slots", Promise.IN_TURN,

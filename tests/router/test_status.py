@@ -25,6 +25,23 @@ class OneNode:
         return {"node": node, "query": query}
 
 
+class FourNodes:
+    """The connections to nodes 1 to 3, which have group 1, and to a node of another pool."""
+
+    def __init__(self, leader, responsive, silent):
+        self.leader, self.responsive, self.silent, self.asked = leader, responsive, silent, []
+
+    def leaders_of(self, groups):
+        return {self.leader} - {0}
+
+    def hosts_of(self, groups):
+        return [1, 2, 3]
+
+    async def status(self, node, timeout_s, tenants):
+        self.asked.append(node)
+        return None if node in self.silent else {"groups": [{"group": 1, "applied": node, "usage": {7: (node, 0, 0)}}]}
+
+
 @pytest.fixture
 def node():
     return OneNode()
@@ -39,6 +56,23 @@ async def status(node):
 
 async def query_seen_by(status):
     return (await status.full_status())["nodes"][0]["query"]
+
+
+@pytest.mark.parametrize(
+    ("leader", "responsive", "silent", "asked", "held"),
+    [
+        (1, {1, 2, 3, 4}, (), [1], [1]),
+        (1, {1, 2, 3, 4}, (1,), [1, 2, 3], [3]),
+        (1, {2, 4}, (1, 3), [2], [2]),
+        (0, {1, 2, 3, 4}, (3,), [1, 2, 3], [2]),
+        (0, {4}, (1, 2, 3), [], []),
+    ],
+    ids=["healthy", "leader is silent", "leader is known to hang", "no leader", "all are down"],
+)
+async def test_usage_is_read_from_the_leader_or_else_from_the_other_replicas(leader, responsive, silent, asked, held):
+    nodes = FourNodes(leader, responsive, silent)
+    usage = await ClusterStatus(nodes, Peers("router"), dict, lambda: 1).usage([7], [1])
+    assert (sorted(nodes.asked), [each.used[0] for each in usage.values()]) == (asked, held)
 
 
 async def test_consecutive_requests_get_new_collections_at_a_limited_rate(status):

@@ -2,7 +2,8 @@
 
 Rates come from the same counters as the metrics. Quota usage, timeouts and the groups' refusals come from the nodes.
 They are queried at every sample for tenants that are being viewed in the console or whose operations fail, and less
-often for all other active tenants.
+often for all other active tenants, whose usage the metrics and a later visitor need. In a large cluster, the tenants
+take turns in these queries, and a console request fetches what it shows.
 """
 
 from __future__ import annotations
@@ -28,24 +29,38 @@ VIEWED_FOR_SAMPLES: Final = 15
 VIEWED_TENANTS_MAX: Final = 1000
 FULL_QUERY_EVERY: Final = 5
 """The interval, in samples, at which the nodes are queried for the quota usage of all tenants with stored samples."""
+ROWS_PER_SAMPLE: Final = 10_000
+"""The rows that the routers together ask of an average node in one sample. A row is one tenant in one replica."""
 
 Counts = dict[str, int]
 """The number of operations with each outcome."""
 
 
+def tenants_per_query(*, routers: int, nodes: int, replicas: int, pool_groups: int) -> int:
+    """Return how many tenants a router may query in one sample. ``replicas`` counts those of all groups.
+
+    A query goes to the leaders of a tenant's groups, and each of those nodes returns a row for each of its replicas.
+    """
+    rows_per_tenant = min(pool_groups, nodes) * replicas / nodes
+    return max(int(ROWS_PER_SAMPLE * nodes / (routers * rows_per_tenant)), 1)
+
+
 class Activity:
     """Samples tenant activity. ``counts`` holds the running totals of operations by tenant and outcome, and ``usage``
-    queries the nodes. ``is_new`` returns whether a tenant was created moments ago."""
+    queries the nodes. ``is_new`` returns whether a tenant was created moments ago. ``query_limit`` returns the
+    number of tenants that may be queried in one sample."""
 
     def __init__(
         self,
         counts: Mapping[int, Mapping[str, int]],
         usage: Callable[[list[int]], Awaitable[dict[int, GroupStats]]],
         is_new: Callable[[int], bool],
+        query_limit: Callable[[], int] = lambda: TENANTS_KEPT + VIEWED_TENANTS_MAX,
     ) -> None:
         self._counts = counts
         self._fetch_usage = usage
         self._is_new = is_new
+        self._query_limit = query_limit
         self._loop = asyncio.get_running_loop()
         self.sample_number = 0
         """The sequence number of the latest sample."""
@@ -66,6 +81,10 @@ class Activity:
         """The groups' totals of timeouts and refusals at the last query, for the same tenants."""
         self._new_failures: dict[int, Counter[str]] = {}
         """The increase of those totals since the last sample."""
+        self._due_tenants: dict[int, None] = {}
+        """The tenants that wait for their turn in a query, starting with the one that has waited longest."""
+        self._queried_tenants: set[int] = set()
+        """The tenants that have been queried since the last sample."""
         self._usage_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -91,10 +110,11 @@ class Activity:
         new = [
             tenant
             for tenant in tenants[:VIEWED_TENANTS_MAX]
-            if tenant not in self._viewed_until or tenant not in self._quota_usage
+            if tenant not in self._queried_tenants or tenant not in self._quota_usage
         ]
         self.watch(tenants)
         if new:
+            self._queried_tenants.update(new)
             await self._refresh_usage(new)
 
     def history(self, tenant: int) -> History:
@@ -120,14 +140,19 @@ class Activity:
         for tenant, counts in self._changes().items():
             self._record_sample(tenant, counts)
         self._new_failures.clear()
-        if self._usage_task is None or self._usage_task.done():
-            tenants = self._viewed_until.keys() | (
-                self._histories.keys()
-                if self.sample_number % FULL_QUERY_EVERY == 0
-                else self._histories.keys() - tracked
-            )
-            if tenants:
-                self._usage_task = asyncio.create_task(self._refresh_usage(list(tenants)), name="tenants' usage")
+        self._queried_tenants.clear()
+        is_full_query = self.sample_number % FULL_QUERY_EVERY == 0
+        self._due_tenants |= dict.fromkeys(self._viewed_until)
+        self._due_tenants |= dict.fromkeys(self._histories if is_full_query else self._histories.keys() - tracked)
+        if self._due_tenants and (self._usage_task is None or self._usage_task.done()):
+            self._start_query()
+
+    def _start_query(self) -> None:
+        tenants = list(islice(self._due_tenants, self._query_limit()))
+        for tenant in tenants:
+            del self._due_tenants[tenant]
+        self._queried_tenants.update(tenants)
+        self._usage_task = asyncio.create_task(self._refresh_usage(tenants), name="tenants' usage")
 
     def _changes(self) -> dict[int, Counts]:
         """Return the operation counts since the last sample, for each tenant whose counts or usage have changed."""
@@ -171,6 +196,7 @@ class Activity:
     def _forget_usage(self, tenant: int) -> None:
         self._quota_usage.pop(tenant, None)
         self._failure_totals.pop(tenant, None)
+        self._due_tenants.pop(tenant, None)
 
     def _record_sample(self, tenant: int, counts: Counts) -> None:
         history = self._histories.pop(tenant, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
@@ -18,11 +19,10 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp
 
 from holdfast.protocol.admin import requests as admin
-from holdfast.protocol.admin.cluster import ShowCluster
+from holdfast.protocol.admin.cluster import ListPools, PoolList, ShowCluster
 from holdfast.protocol.admin.requests import TenantInfo, tenant_info
 from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
-from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, Principal
 
@@ -37,7 +37,7 @@ from ..peers import Peers
 from ..sdk.connection import ClientConnection
 from ..status import Amounts, ClusterStatus, GroupStats
 from ..traces.tracer import Tracer
-from .activity import Activity, RouterCounts
+from .activity import Activity, RouterCounts, tenants_per_query
 from .charts import Chart, ClusterActivity
 from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
@@ -149,7 +149,7 @@ class Console:
         self._directory = directory
         self._status = status
         self._health = Health()
-        self.activity = Activity(RouterCounts(limiter, directory), self._usage, self._is_new_tenant)
+        self.activity = Activity(RouterCounts(limiter, directory), self._usage, self._is_new_tenant, self._query_limit)
         self._routers = Routers(peers, lambda: directory.routers, monotonic)
         self._all_activity = ClusterActivity(self._routers, self.activity)
         self._all_traces = ClusterTraces(self._routers, tracer)
@@ -276,8 +276,14 @@ class Console:
         return caller
 
     async def _get_plans(self, request: Request) -> ASGIApp:
-        self._require_operator(request)
-        return json_of({"plans": list(PLANS), "default": DEFAULT_PLAN})
+        """Return the choices for a new tenant: the plans and, if there are several, the pools."""
+        caller = self._require_operator(request)
+        choices: dict[str, object] = {"plans": list(PLANS), "default": DEFAULT_PLAN}
+        if len(self._directory.pools) > 1:
+            found = await self._operations.administer(caller, ListPools())
+            assert isinstance(found, PoolList)
+            choices["pools"] = found.pools
+        return json_of(choices)
 
     async def _get_tenants(self, request: Request) -> ASGIApp:
         caller, query = self._require_operator(request), read_query(request, _PageQuery)
@@ -309,9 +315,23 @@ class Console:
         return tenant is not None and time() - tenant.created_ms / 1000 < NEW_TENANT_S
 
     async def _usage(self, tenants: list[int]) -> dict[int, GroupStats]:
-        record = self._directory.record
-        groups = [group.group for group in record.groups if group.group != META_GROUP] if record is not None else []
-        return await self._status.usage(tenants, groups)
+        """Query each pool for its own tenants, so that a pool's outage hides only their usage."""
+        by_groups: defaultdict[tuple[int, ...], list[int]] = defaultdict(list)
+        for tenant in tenants:
+            by_groups[self._directory.pool_of(tenant).groups].append(tenant)
+        parts = await asyncio.gather(*(self._status.usage(members, groups) for groups, members in by_groups.items()))
+        return {tenant: stats for part in parts for tenant, stats in part.items()}
+
+    def _query_limit(self) -> int:
+        directory, record = self._directory, self._directory.record
+        if record is None:
+            return 0
+        return tenants_per_query(
+            routers=directory.routers,
+            nodes=len(record.nodes),
+            replicas=sum(len(group.members) for group in record.groups),
+            pool_groups=max(len(pool.groups) for pool in directory.pools),
+        )
 
 
 def _set_cookie_header(cookie: str) -> list[tuple[bytes, bytes]]:

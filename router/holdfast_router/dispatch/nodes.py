@@ -176,6 +176,11 @@ class NodeConnections:
             return list(self.addresses)
         return sorted(self.addresses.keys() & {node for group in groups for node in members.get(group, ())})
 
+    def leaders_of(self, groups: Collection[int]) -> set[int]:
+        """Return the nodes that are known to lead one of these groups."""
+        leaders = self._leaders()
+        return {leaders[group] for group in groups if leaders.get(group)}
+
     @property
     def responsive(self) -> set[int]:
         """The connected nodes whose responses are not overdue."""

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast_router.console import activity
-from holdfast_router.console.activity import Activity
+from holdfast_router.console.activity import Activity, tenants_per_query
 from holdfast_router.console.charts import Chart, Series, combine
 from holdfast_router.console.history import RANGES, History, Point, RangeName
 from holdfast_router.status import Amounts, GroupStats
@@ -67,6 +67,33 @@ async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
     tenants.asked.clear()
     await tenants.pass_by(2 * activity.FULL_QUERY_EVERY)
     assert tenants.asked == [[0, 1, 2]] * 2
+
+
+async def test_tenants_take_turns_in_limited_queries_and_a_visitor_does_not_wait_for_its_turn() -> None:
+    tenants = Tenants(100)
+    tenants.activity = Activity(tenants.counts, tenants.usage, lambda tenant: False, lambda: 10)
+    for tenant in tenants.counts:
+        tenants.ask(tenant, 1)
+    tenants.activity.watch(range(50))  # As for the console of another router.
+    await tenants.pass_by(10)
+    assert [len(each) for each in tenants.asked] == [10] * 10
+    assert {tenant for each in tenants.asked for tenant in each} == tenants.counts.keys()
+    for held in (7, 8):
+        tenants.used[40] = (held, 0, 0)
+        await tenants.activity.view_usage([40])
+        assert tenants.activity.used(40) == (held, 0, 0)
+        await tenants.pass_by()
+
+
+@pytest.mark.parametrize(
+    ("routers", "nodes", "groups", "pool_groups", "expected"),
+    [(3, 3, 4, 4, 666), (64, 48, 256, 4, 116), (64, 48, 256, 256, 9), (1000, 3, 256, 256, 1)],
+)
+def test_queries_shrink_as_the_cluster_grows(
+    routers: int, nodes: int, groups: int, pool_groups: int, expected: int
+) -> None:
+    replicas = 3 * (groups + 1)
+    assert tenants_per_query(routers=routers, nodes=nodes, replicas=replicas, pool_groups=pool_groups) == expected
 
 
 async def test_history_is_kept_for_a_limited_number_of_tenants_including_those_being_viewed() -> None:

@@ -131,6 +131,37 @@ def test_tenants_and_usage_are_sorted_over_all_pages(
             assert not browser.one("button", "Next").is_enabled()
 
 
+def test_pools_appear_once_there_are_several(served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:  # A pool cannot be removed from the shared cluster.
+        monkeypatch.setattr(browser, "origin", cluster.http_url)
+        browser.sign_in(cluster.operator_key)
+        browser.one("main p", "Wanted")
+        assert "pool" not in browser.one("body").text.lower()
+        browser.open("tenants")
+        browser.press("Create tenant")
+        browser.one("dialog select")
+        assert "pool" not in browser.one("body").text.lower()
+        browser.press("Cancel")
+
+        pooled = Served(cluster, served.http, "")
+        pooled.admin("pool.create", name="east", groups=2)
+        browser.open("cluster")
+        browser.one("main p", "2 lock groups in pool east")
+        browser.one("main p", "The cluster has settled")
+        assert column(browser, "Groups and their replicas", "Pool") == ["", "default", "east", "east"]
+        check_accessible(browser)
+        pooled.admin("cluster.set", new_tenant_pool="east")
+        browser.open("tenants")
+        for tenant, choice in (("near", "[value=default]"), ("far", ":checked")):
+            browser.press("Create tenant")
+            browser.one(f"dialog [name=pool] option{choice}").click()
+            browser.one("dialog input[name=id]").send_keys(tenant, Keys.ENTER)
+            browser.press("Close")
+        browser.until(lambda: column(browser, "Tenants", "Tenant") == ["default", "far", "near"])
+        assert column(browser, "Tenants", "Pool") == ["default", "east", "default"]
+        check_accessible(browser)
+
+
 def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: Browser) -> None:
     browser.sign_in(served.cluster.operator_key)
     browser.open("tenants")

@@ -70,6 +70,8 @@ class Tenant:
         self.admin = await enter(holdfast.admin.connect(cluster.url, key))
         headers = {"Authorization": f"Bearer {key}"}
         self.http = await enter(httpx.AsyncClient(base_url=cluster.http_url, headers=headers, timeout=20))
+        origin = {"Origin": cluster.http_url}
+        (await self.http.post("/console/session", json={"api_key": key}, headers=origin)).raise_for_status()
         host, port = cluster.resp_address.rsplit(":", 1)
         self.redis = await enter(redis.asyncio.Redis(host=host, port=int(port), password=key))
         self.fronts: list[Front] = [
@@ -84,7 +86,7 @@ class Tenant:
     def uses(self) -> list[Callable[[], Awaitable[None]]]:
         """Return a function for each interface that uses it, and raises if anything is amiss."""
         fronts = [lambda index=index: self._use_front(index) for index in range(len(self.fronts))]
-        return [*fronts, self._use_redis, self._use_admin, self._scrape]
+        return [*fronts, self._use_redis, self._use_admin, self._scrape, self._view_console]
 
     async def _use_front(self, index: int) -> None:
         play, prefix = self.fronts[index].play, f"{next(_numbers)}/"
@@ -109,6 +111,11 @@ class Tenant:
     async def _scrape(self) -> None:
         lines = (await self.http.get("/metrics")).raise_for_status().text.splitlines()
         assert {float(line.split()[-1]) for line in lines if line.startswith("holdfast_tenant_metrics_partial")} == {0}
+
+    async def _view_console(self) -> None:
+        response = await self.http.get("/console/activity")
+        if response.status_code != 429:  # The console has its own rate limit.
+            assert response.raise_for_status().json()["used"] is not None
 
     async def unserved_groups(self) -> list[int]:
         """Return the groups that the router reports in a PONG."""

@@ -15,7 +15,7 @@ const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
 /** Return each group with its voters' replicas by node. A replica is null if its node does not respond. */
 function groupsOf(shape, nodes) {
-  return shape.groups.map(({ group, voters, learners, slots, wanted_slots: wanted }) => {
+  return shape.groups.map(({ group, voters, learners, slots, wanted_slots: wanted, pool }) => {
     const replicas = new Map(voters.map((node) => [node, null]));
     for (const node of nodes) {
       const replica = node.groups.find((one) => one.group === group);
@@ -25,7 +25,7 @@ function groupsOf(shape, nodes) {
     const leaders = all.filter((one) => one.role === "leader" && one.ready);
     const leader = leaders.sort((one, other) => other.term - one.term)[0];
     const latest = all.sort((one, other) => other.applied - one.applied)[0];
-    return { group, replicas, learners, slots, wanted, all, leader, latest };
+    return { group, pool, replicas, learners, slots, wanted, all, leader, latest };
   });
 }
 
@@ -48,7 +48,8 @@ function map(groups, nodes, troubles, warnings) {
     const [kind, state] = !up ? ["bad", "gone"] : isSlow ? ["warn", "slow"] : ["good", "up"];
     return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
   });
-  const rows = groups.map(({ group, replicas, learners, slots, wanted, all, leader, latest }) => {
+  const hasPools = groups.some(({ pool }) => pool);
+  const rows = groups.map(({ group, pool, replicas, learners, slots, wanted, all, leader, latest }) => {
     const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
     const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
     const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
@@ -58,6 +59,7 @@ function map(groups, nodes, troubles, warnings) {
       key: String(group),
       cells: [
         [nameOf(group), h("small", { class: "digest" }, h("span", { class: redundancy }, `${sound} of ${replicas.size} healthy`))],
+        ...(hasPools ? [pool ?? ""] : []),
         ...nodes.map(({ node }) => (learners.includes(node) ? "learner" : replicaCell(replicas.get(node), leader, at(node)))),
         [changes.length ? number(Math.max(...changes)) : "–", latest && h("small", { class: "digest" }, `term ${latest.term}`)],
         times(leader?.commit_ms),
@@ -69,7 +71,7 @@ function map(groups, nodes, troubles, warnings) {
   });
   const figures = ["Leader changes", "Commit", "Apply", "Slots", "Held", "Waiting", "Sessions"].map((title) => [title, "figure"]);
   const empty = "This router has not discovered the groups yet.";
-  return table("Groups and their replicas", [["Group"], ...heads, ...figures], rows, empty, { matrix: true });
+  return table("Groups and their replicas", [["Group"], ...(hasPools ? [["Pool"]] : []), ...heads, ...figures], rows, empty, { matrix: true });
 }
 
 function routerState({ up, reported, clients }, isThis) {
@@ -117,7 +119,12 @@ function servers(shape, nodes, routers, warnings) {
 function controller(shape, nodes) {
   const host = nodes.find((one) => one.controls);
   if (!host) return null;
-  const { groups, replicas, leader_zone: zone } = shape.wanted;
+  const { replicas } = shape.wanted;
+  const ledFrom = (zone) => zone && `, led from ${zone}`;
+  const wanted = shape.pools
+    ? `${counted(replicas, "replica")} of each group; ` +
+      shape.pools.map((one) => `${counted(one.wanted_groups, "lock group")} in pool ${one.name}${ledFrom(one.leader_zone)}`).join("; ")
+    : `${counted(shape.wanted.groups, "lock group")} with ${counted(replicas, "replica")} each${ledFrom(shape.wanted.leader_zone)}`;
   const led = shape.nodes.map(({ node, leads }) => `${leads} on node ${node}`);
   const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
     key: `${group} ${reason}`,
@@ -125,7 +132,7 @@ function controller(shape, nodes) {
   }));
   const moves = host.waiting.filter((text) => !shape.waiting.some(({ detail }) => detail === text));
   return panel("Controller", [
-    h("p", {}, `Wanted: ${counted(groups, "lock group")} with ${counted(replicas, "replica")} each${zone && `, led from ${zone}`}. `,
+    h("p", {}, `Wanted: ${wanted}. `,
       shape.settled ? h("span", { class: "good" }, "The cluster has settled.") : h("span", { class: "warn" }, "A change is under way.")),
     obstacles.length > 0 && table("Waiting groups", [["Group"], ["Reason"], ["Detail"]], obstacles, ""),
     h("p", {}, `The controller runs on node ${host.node}. Leaders: ${led.join(", ")}.`),

@@ -34,6 +34,12 @@ const amountFields = (tenant) =>
 const planField = (plans, chosen, onchange) =>
   field("Plan", h("select", { name: "plan", onchange }, options(chosen, plans.map((plan) => [plan, plan]))));
 
+function poolField(pools) {
+  const choices = pools.map(({ name, ready }) => [name, ready ? name : `${name} (not ready)`]);
+  const chosen = pools.find((pool) => pool.for_new_tenants).name;
+  return field("Pool (cannot be changed later)", h("select", { name: "pool" }, options(chosen, choices)));
+}
+
 /** Return the weight and quotas that the user has entered. */
 function amountsOf(given) {
   const entered = Object.keys(QUOTAS).filter((name) => given[name] !== "");
@@ -48,11 +54,12 @@ export async function createTenant(scope) {
     title: "Create a tenant",
     fields: [
       field("Id (lowercase letters, digits and hyphens)", h("input", { name: "id", maxlength: 63, required: true, autocomplete: "off" })),
+      found.pools && poolField(found.pools),
       planField(found.plans, found.default),
       amountFields(null),
     ],
     action: "Create tenant",
-    send: (given) => admin("tenant.create", { id: given.id, plan: given.plan, ...amountsOf(given) }),
+    send: (given) => admin("tenant.create", { id: given.id, pool: given.pool, plan: given.plan, ...amountsOf(given) }),
   });
   if (!made) return;
   announce(`Tenant ${made.tenant.id} was created`);

@@ -19,6 +19,7 @@ export const tenants = {
     };
     const mayEdit = scope.me.role === "admin";
     const amount = (value, limit) => (value === undefined ? "–" : [number(value), bar(value, limit)]);
+    const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
       .map(({ tenant, used, recent }) => {
@@ -26,9 +27,10 @@ export const tenants = {
         const [held, waiting, sessions] = used ?? [];
         return {
           key: tenant.id,
-          values: { plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
+          values: { pool: tenant.pool, plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
           cells: [
             [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
+            ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
             amount(admitted, tenant.quotas.rate),
             [
@@ -45,7 +47,8 @@ export const tenants = {
         };
       });
     const columns = [
-      ["Tenant", null, "id"], ["Plan", null, "plan"], ["Operations/s", "figure", "admitted"], ["Refused/s", "figure", "refused"],
+      ["Tenant", null, "id"], ...(hasPools ? [["Pool", null, "pool"]] : []), ["Plan", null, "plan"],
+      ["Operations/s", "figure", "admitted"], ["Refused/s", "figure", "refused"],
       ["Timeouts/s", "figure", "timeouts"], ["Locks held", "figure", "held"], ["Waiting", "figure", "waiting"],
       ["Sessions", "figure", "sessions"], ACTIONS,
     ];
