@@ -50,7 +50,8 @@ def is_compiled() -> bool:
 def status_of(node: NodeParts, tenants: list[int]) -> dict[str, object]:
     """Return the node's status, including the usage of each of ``tenants`` in its groups.
 
-    Health data is included only if ``tenants`` is empty, because routers poll the usage often and do not need it.
+    Health data and the groups' totals, which visit all tenants, are included only if ``tenants`` is empty, because
+    routers poll the usage often and do not need them.
     """
     engine = node.engine
     return {
@@ -103,10 +104,10 @@ def _group_status(node: NodeParts, replica: Replica, tenants: list[int]) -> dict
         "digest": machine.digest.hex(),
         "digest_index": machine.digest_index,
         "level": machine.level,
-        **machine.counts(),
     }
     if not tenants:
         status |= {
+            **machine.counts(),
             "commit_ms": percentiles_ms(service.recent_commits) if replica.ready else None,
             "apply_ms": percentiles_ms(replica.applier.recent_durations),
             "leader_changes": node.roles.leadership.changes.get(replica.group, 0),
