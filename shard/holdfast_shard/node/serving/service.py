@@ -170,6 +170,8 @@ class GroupService:
         makes the turn due earlier."""
         self._idle_until = (0, 0.0)
         """A cached lower bound for the next expiry or tick, as (group clock reading, engine loop time)."""
+        self._index_without_timers = -1
+        """The last applied index at which the machine was found to have no running timers."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
         self._active_services: list[GroupService] = [] if active is None else active
@@ -386,18 +388,24 @@ class GroupService:
             # Use the cached bound. Most new deadlines are later than the earliest existing one.
             return ceil((idle_until - now) * 1000)
         due_ms = machine.due_ms()
-        if due_ms is None and not machine.has_running_timers:
+        if due_ms is None and not self._has_running_timers():
             return None
         clock_ms = machine.clock_at(self._replica.elapsed_ms(now))
         wait_ms = _tick_in_ms(machine, clock_ms, now)
         if due_ms is not None:
-            # This check visits the tenants, so it waits until a tick is due. Its result holds only until the next
-            # entry and is not cached.
-            if not wait_ms and not machine.has_running_timers:
+            # This check visits the tenants, so it waits until a tick is due.
+            if not wait_ms and not self._has_running_timers():
                 return max(due_ms - clock_ms, 0)
             wait_ms = min(wait_ms, max(due_ms - clock_ms, 0))
         self._idle_until = clock_ms + wait_ms, now + wait_ms / 1000
         return wait_ms
+
+    def _has_running_timers(self) -> bool:
+        """Return whether the group needs ticks. A group without any checks its tenants once per entry, not per read."""
+        machine = self.machine
+        if self._index_without_timers != machine.applied_index and not machine.has_running_timers:
+            self._index_without_timers = machine.applied_index
+        return self._index_without_timers != machine.applied_index
 
     def tick(self, now: float) -> None:
         """Propose an entry now if this replica leads a group with deadlines, so that the next leader loses no time."""

@@ -23,7 +23,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import STAMP_MIN
 from holdfast.protocol.limits import ENTRY_BYTES_MAX
 from holdfast.protocol.messages import GroupRequestBody
-from holdfast_shard.machine import EntryResult, ReadBudget
+from holdfast_shard.machine import EntryResult, LockMachine, ReadBudget
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.node.serving.service import (
     ENTRIES_IN_FLIGHT_MAX,
@@ -373,3 +373,12 @@ def test_deleting_the_replica_responds_to_every_open_request() -> None:
     leader.service.read(GroupRequest("r", 3, REGISTER))
     leader.service.close()
     assert leader.codes() == [Code.OUTCOME_UNKNOWN, Code.NOT_LEADER, Code.NOT_LEADER]
+
+
+def test_idle_group_looks_for_running_timers_once_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, looked_at = Leader(), []
+    monkeypatch.setattr(LockMachine, "has_running_timers", property(lambda self: looked_at.append(self.applied_index)))
+    for index in (2, 3):
+        leader.apply(index, 1, None)
+        assert [leader.due_at(now) for now in (1.0, 2.0, 3.0)] == [inf] * 3
+    assert looked_at == [2, 3]
