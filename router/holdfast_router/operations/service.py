@@ -8,17 +8,24 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from hashlib import blake2b
 from itertools import zip_longest
-from typing import TypeVar
+from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from holdfast._util.clock import boottime_ms
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import HoldfastError, NotHeld, after_a_change
-from holdfast.protocol.admin.requests import READ_REQUESTS, AdminRequest, AdminResult, BreakLock
+from holdfast.protocol.admin.requests import (
+    READ_REQUESTS,
+    AdminRequest,
+    AdminResult,
+    BreakLock,
+    CreateKey,
+    CreateTenant,
+)
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
 from holdfast.protocol.frames import encode
@@ -87,6 +94,12 @@ A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
 T = TypeVar("T")
 AcquireT = TypeVar("AcquireT", bound=Acquire)
+
+_ALWAYS_HASHED: Final[dict[type, tuple[str, ...]]] = {
+    CreateTenant: ("id", "display", "plan", "weight", "quotas"),
+    CreateKey: ("tenant", "name", "role", "prefix"),
+}
+"""The fields that release 0.5.0 encodes even if they have their defaults, which today's encoding omits."""
 
 
 class Operations:
@@ -348,7 +361,7 @@ class Operations:
             return await self._administer(caller, request)
 
     async def _administer(self, caller: Caller, request: AdminRequest) -> AdminResult:
-        request_id = caller.request and blake2b(caller.request + encode(request), digest_size=CHANGE_ID_BYTES).digest()
+        request_id = caller.request and _change_id(caller.request, request)
         task = asyncio.ensure_future(
             self._administration.execute(caller.principal, request, caller.address, request_id)
         )
@@ -494,3 +507,12 @@ class Operations:
         """Cancel the requests that are still waiting, and close the internal clients."""
         await asyncio.gather(*(transports.close() for transports in self._all_links))
         self._admission.close()
+
+
+def _change_id(request_id: bytes, request: AdminRequest) -> bytes:
+    """Return the id by which the meta group recognizes a retry. Routers of all releases must compute the same one."""
+    body: object = request
+    if names := _ALWAYS_HASHED.get(type(request)):
+        given = to_builtins(request)
+        body = {"type": given["type"], **{name: getattr(request, name) for name in names}, **given}
+    return blake2b(request_id + encode(body), digest_size=CHANGE_ID_BYTES).digest()
