@@ -123,7 +123,8 @@ class LockOperations:
             parts, hold = None, new_hold()
             until_ms = await acquire_for_caller(hold)
         else:
-            parts = SessionParts(core, session, self._leaders, self._formed_groups, self._groups_of)
+            list_groups = partial(self._groups_of, caller.tenant)
+            parts = SessionParts(core, session, self._leaders, self._formed_groups, list_groups)
             hold, until_ms = await _acquire_in_session(parts, new_hold)
         with after_a_change() if request.steal else nullcontext():
             return await self._build_grant(caller, hold, until_ms, parts, request.session)

@@ -34,15 +34,15 @@ class PoolGroup(NamedTuple):
 class PoolGroups:
     """Finds the groups of one pool by position. Position 0 is the meta group."""
 
-    def __init__(self, core: ClientCore, leaders: Leaders, groups_of: GroupsOf) -> None:
+    def __init__(self, core: ClientCore, leaders: Leaders, list_groups: Callable[[], Sequence[int]]) -> None:
         self._core = core
         self._leaders = leaders
-        self._groups_of = groups_of
+        self._list_groups = list_groups
 
     @property
     def _numbers(self) -> Sequence[int]:
         """The pool's current groups. A group can be added while an acquire waits or a stream is open."""
-        return self._groups_of(self._core.tenant)
+        return self._list_groups()
 
     def group(self, position: int) -> PoolGroup:
         """Return the group at a position. Raises ``Unavailable`` if only other routers know of it so far."""

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -49,7 +49,7 @@ from holdfast.protocol.session_notes import (
 )
 
 from .local_transport import Answer, Leaders, ask
-from .session_groups import ALL_GROUPS, GroupsOf, PoolGroup, PoolGroups, serving_groups
+from .session_groups import ALL_GROUPS, PoolGroup, PoolGroups, serving_groups
 from .signed_text import SessionKey
 
 OPENING_MS: Final = 5_000
@@ -189,7 +189,7 @@ class SessionParts:
     """Sends operations to the parts of one session.
 
     ``formed_groups`` is the number of lock groups with which the cluster was formed, in which a session without notes
-    has its first parts. With 0, those are the groups in the slot table. ``groups_of`` lists the groups of the
+    has its first parts. With 0, those are the groups in the slot table. ``list_groups`` returns the groups of the
     tenant's pool. All other group numbers are positions in that list.
     """
 
@@ -199,10 +199,10 @@ class SessionParts:
         key: SessionKey,
         leaders: Leaders,
         formed_groups: int = 0,
-        groups_of: GroupsOf = lambda _: ALL_GROUPS,
+        list_groups: Callable[[], Sequence[int]] = lambda: ALL_GROUPS,
     ) -> None:
         self.core = core
-        self.groups = PoolGroups(core, leaders, groups_of)
+        self.groups = PoolGroups(core, leaders, list_groups)
         self.key = key
         self.formed_groups = formed_groups or max(group.number for group in self.groups.all_groups())
         self._highest_seen_group = 0

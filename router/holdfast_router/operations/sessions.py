@@ -231,7 +231,8 @@ class SessionOperations:
         return self._parts_of(caller.tenant, self._signer.verify(caller.tenant, SESSION_PREFIX, handle, SessionKey))
 
     def _parts_of(self, tenant: int, key: SessionKey) -> SessionParts:
-        return SessionParts(self._core_of(tenant), key, self._leaders, self._formed_groups, self._groups_of)
+        list_groups = partial(self._groups_of, tenant)
+        return SessionParts(self._core_of(tenant), key, self._leaders, self._formed_groups, list_groups)
 
 
 def _end_options(session: bytes) -> Options:
