@@ -3,7 +3,7 @@
 A session survives the loss of the router connection: requests in flight are sent again over the next connection.
 
 From level 6 on, only the first part counts against the tenant's quota. The others are opened after it, and it is kept
-for as long as they exist.
+while they are in use, or until one of them counts instead.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from .runtime import RETRY_MS_MAX, Waiter, complete, fail
 from .trace import TraceContext
 
 OPEN: Final = int(Kind.OPEN)
+_COUNT = int(Kind.COUNT)
 _OK = int(Status.OK)
 _MOVED = int(Status.MOVED)
 _UNREGISTERED = int(Status.UNREGISTERED)
@@ -125,10 +126,21 @@ class SessionCore:
             self.set_counted_part(None)
 
     def counts_for_others(self, part: SessionPart) -> bool:
-        """Return whether ``part`` counts against the quota on behalf of other parts."""
-        return self.counted_part is part and any(
-            other is not part and not other.is_ending for other in self._parts.values()
-        )
+        """Return whether ``part`` counts against the quota on behalf of other parts that are in use."""
+        return self.counted_part is part and any(other is not part and other.is_used for other in self._parts.values())
+
+    def finish_unused(self, part: SessionPart) -> None:
+        """End an unused part. If it counts, end the other unused parts too, because their next locks would not."""
+        for each in list(self._parts.values()) if self.counted_part is part else [part]:
+            if not each.is_used:
+                each.finish()
+
+    def on_counted(self, part: SessionPart) -> None:
+        """Record that an open part has begun to count, and end the part that was kept only for that."""
+        before = self.counted_part
+        self.set_counted_part(part)
+        if before is not None and before.only_counts:
+            before.finish()
 
     def refusal(self) -> HoldfastError:
         """Return the error that explains why this session cannot acquire locks any more."""
@@ -220,6 +232,7 @@ class SessionPart(LockLease):
         "_fetched_tokens",
         "_holds",
         "_losses",
+        "_may_take_count",
         "_opening",
         "_quota_retries",
         "_timeout_message",
@@ -252,6 +265,8 @@ class SessionPart(LockLease):
         lost.
         """
         self._opening = False
+        self._may_take_count = False
+        """Whether this lease was opened uncounted, and has yet to ask to count. A rejection is not repeated."""
         self._quota_retries = 0
         """The number of OPENs that were rejected because the group's share of the session quota was exhausted."""
         self._ending = False
@@ -263,16 +278,12 @@ class SessionPart(LockLease):
         return ""
 
     @property
-    def is_ending(self) -> bool:
-        return self._ending
-
-    @property
-    def _is_used(self) -> bool:
+    def is_used(self) -> bool:
         return bool(self._active_holds) or any(hold.state is LOST for hold in self._unreleased_holds)
 
     @property
     def needs_renewal(self) -> bool:
-        return not self._ending and (self._is_used or self.session.counts_for_others(self))
+        return not self._ending and (self.is_used or self.session.counts_for_others(self))
 
     # Opening.
 
@@ -314,6 +325,7 @@ class SessionPart(LockLease):
             else:
                 session.await_count(self._open_again)
                 return
+        self._may_take_count = token == UNCOUNTED
         options = Options(session=session.id, metadata=session.metadata)
         self.group.writes.call(self, OPEN, token=token, ttl_ms=self.ttl_ms, options=options)
 
@@ -403,7 +415,7 @@ class SessionPart(LockLease):
 
     def on_unused(self) -> None:
         """End this lease, because no lock has been held or awaited under it for a third of the TTL."""
-        self.finish()
+        self.session.finish_unused(self)
 
     # Lease.
 
@@ -422,14 +434,14 @@ class SessionPart(LockLease):
             if hold.state is not LOST or until_ms <= now_ms:
                 del self._unreleased_holds[hold]
         is_overdue = bool(self._pending_ttl_ms) or self._is_fetching_holds or now_ms >= self.until_ms
-        if is_overdue and self.session.counted_part is self and not self._is_used:
+        if is_overdue and self.session.counted_part is self and not self.is_used:
             self.finish()  # The session must not be lost with a lease that it keeps only for the quota.
         else:
             super().on_timer(now_ms)
 
     def renew(self, waiter: Waiter | None = None, trace: TraceContext | None = None) -> None:
         super().renew(waiter, trace)
-        if not self._is_used:
+        if not self.is_used:
             # Give up early, before a new acquire could depend on a lease that is about to expire.
             self.group.lease_timers.add(self, (self.renewal_ms + self.until_ms) / 2)
 
@@ -442,9 +454,20 @@ class SessionPart(LockLease):
         elif kind == END:
             self._timeout_message = ""
             self._finish_ending()
+        elif kind == _COUNT:
+            if status == _OK and not self._ending and not self.end_reason:
+                self.session.on_counted(self)
         elif not self._ending:
-            self.only_counts = not self._is_used
+            self.only_counts = not self.is_used
             super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
+            self._take_count()
+
+    def _take_count(self) -> None:
+        """Ask to count here, so that the session need not keep a lease in a group that it no longer uses."""
+        counted = self.session.counted_part
+        if self._may_take_count and self.is_used and (counted is None or counted.only_counts):
+            self._may_take_count = False
+            self.group.writes.call(self, _COUNT, options=Options(session=self.session.id))
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
         is_pending = isinstance(error, OutcomeUnknown)
@@ -465,7 +488,7 @@ class SessionPart(LockLease):
                 error = Unavailable(f"the session could not be reopened: {error}")
             self._timeout_message = str(error) if is_pending else ""
             self._refuse_deferred(error)
-        elif not self._ending:
+        elif kind != _COUNT and not self._ending:
             super().on_error(kind, error)
 
     def on_lost(self, token: int, reason: Reason, text: str) -> None:

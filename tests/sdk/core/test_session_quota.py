@@ -40,15 +40,30 @@ def test_session_that_enters_two_groups_at_once_counts_once(world: World, peer: 
     assert world.counts()["sessions"] == 1
 
 
-def test_session_counts_until_its_last_lock_is_released(world: World, peer: Peer) -> None:
+@pytest.mark.parametrize(("other_share", "first_group_leases"), [(0, 1), (1, 0)])
+def test_session_counts_until_its_last_lock_is_released(
+    world: World, peer: Peer, other_share: int, first_group_leases: int
+) -> None:
+    allot(world, 1, other_share)
     first, second = acquire_both(peer)
     world.settle()
     first.release()
     world.pass_time(2 * TTL_MS)
     assert (second.state(), world.counts()["sessions"]) == (State.HELD, 1)
+    assert len(peer.core.group(1).leases) == first_group_leases
     second.release()
     world.pass_time(TTL_MS)
     assert world.counts()["sessions"] == 0
+
+
+def test_session_counts_when_it_locks_again_just_after_its_counted_part_has_ended(world: World, peer: Peer) -> None:
+    session = peer.session(TTL_MS)
+    held(peer.lock(A, session=session)).release()
+    world.pass_time(TTL_MS / 4)
+    held(peer.lock(B, session=session)).release()
+    world.pass_time(TTL_MS / 4)
+    held(peer.lock(B, session=session))
+    assert world.counts()["sessions"] == 1
 
 
 def test_session_counts_in_the_group_with_room_and_the_next_one_gets_no_lock(world: World, peer: Peer) -> None:
@@ -70,6 +85,7 @@ def test_group_that_is_down_does_not_keep_a_session_from_opening_in_another(worl
 
 
 def test_session_survives_the_outage_of_a_group_in_which_it_only_counts(world: World, peer: Peer) -> None:
+    allot(world, 1, 0)
     session = peer.session(TTL_MS)
     first, second = (held(peer.lock(name, session=session)) for name in (A, B))
     first.release()
@@ -84,6 +100,7 @@ def test_session_survives_the_outage_of_a_group_in_which_it_only_counts(world: W
 def test_end_needs_a_group_that_is_down_only_if_the_session_does_more_than_count_there(
     world: World, peer: Peer, is_used_again: bool
 ) -> None:
+    allot(world, 1, 0)
     session = peer.session(TTL_MS)
     first, _ = (held(peer.lock(name, session=session)) for name in (A, B))
     first.release()
