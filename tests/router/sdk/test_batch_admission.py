@@ -53,7 +53,9 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
     requests = Requests(
         directory=cast(
             Any,
-            SimpleNamespace(group_pools=GROUP_POOLS, tenants={2: SimpleNamespace(number=2, weight=3)} if known else {}),
+            SimpleNamespace(
+                group_pools=GROUP_POOLS, quotas={}, tenants={2: SimpleNamespace(number=2, weight=3)} if known else {}
+            ),
         ),
         limiter=cast(
             Any,
@@ -110,7 +112,8 @@ class _Caller:
         self.overloaded: Counter[int] = Counter()
         self.requests = Requests(
             directory=cast(
-                Any, SimpleNamespace(group_pools=GROUP_POOLS, tenants={2: SimpleNamespace(number=2, weight=3)})
+                Any,
+                SimpleNamespace(group_pools=GROUP_POOLS, quotas={}, tenants={2: SimpleNamespace(number=2, weight=3)}),
             ),
             limiter=cast(
                 Any,
