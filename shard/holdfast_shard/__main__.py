@@ -15,13 +15,11 @@ from pathlib import Path
 
 import uvloop
 
-from holdfast.protocol.errors import InvalidArgument
 from holdfast.protocol.redact import without_secrets
-from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
+from holdfast.protocol.security.cluster_names import contradicts
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.characters import PYTHONS
-from holdfast.protocol.text.values import file_text
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
@@ -39,10 +37,12 @@ from holdfast.servers.settings import (
 )
 from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
 from holdfast.servers.telemetry import create_exporter
+from holdfast.servers.token_file import read_join_token
 
 from .formation import (
     FORMATION_FILE,
     create_directory,
+    load_directory,
     new_formation,
     open_directory,
     write_directory,
@@ -50,6 +50,7 @@ from .formation import (
 )
 from .machine import NewerRelease
 from .machine.meta_state.text_rules import PythonUnknown
+from .node.addresses import default_addresses, reachable_listen_address
 from .node.cluster.joining import JoinRefused, JoinSettings, join
 from .node.environment import NodeEnvironment
 from .node.process import CONFIG, Node, listening_line
@@ -197,7 +198,7 @@ async def _start_metrics(
 async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) -> None:
     tls = _load_certificates(options)
     seeds = options.join.split(",") if options.join else []
-    listen = options.listen or (options.advertise if seeds else None)
+    listen, options.advertise = _choose_addresses(options, seeds)
     disk = await _open_or_join(options, seeds, listen, tls) if seeds else open_directory(options.data)
     on_discard = partial(free_gradually, asyncio.get_running_loop())
     environment = NodeEnvironment(disk, replay_as_python=options.replay_as_python, on_discard=on_discard)
@@ -240,6 +241,23 @@ async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) 
         notify_task.cancel()
 
 
+def _choose_addresses(options: argparse.Namespace, seeds: list[str]) -> tuple[str | None, str | None]:
+    """Return the addresses to listen on and to advertise. Reject the data directory of another cluster."""
+    listen, advertise, recorded, is_named = options.listen, options.advertise, None, bool(options.cluster)
+    if (options.data / FORMATION_FILE).exists():
+        with contextlib.closing(open_directory(options.data)) as disk:
+            formation, record = load_directory(disk)
+        if contradicts(options.cluster, formation.name):
+            raise SettingError(f"{options.data} belongs to cluster {formation.name}, not {options.cluster}")
+        recorded, is_named = record.address, is_named and bool(formation.chosen_name)
+    if is_named or (listen and not advertise and is_wildcard(split_address(listen, port_min=0)[0])):
+        return default_addresses(listen, advertise, seeds)
+    if (address := listen or (advertise if seeds else None) or recorded) is None:
+        return None, advertise
+    widened = reachable_listen_address(address, may_widen=not listen and bool(options.tls_cert or options.plaintext))
+    return (widened, advertise or address) if widened != address else (address, advertise)
+
+
 async def _why_starting(node: Node) -> str:
     return await node.why_unready() or node.why_not_voting()
 
@@ -257,7 +275,7 @@ async def _open_or_join(
         for endpoint in (listen, *addresses):
             require_plaintext(endpoint, allowed=options.plaintext)
     await _try_listening(listen)
-    read_token = partial(_read_join_token, options)
+    read_token = partial(read_join_token, vars(options), "node")
     read_token()  # Report a malformed token before anything is created.
     disk = create_directory(options.data, may_have_files=True)
     disk.lock()
@@ -278,22 +296,6 @@ async def _try_listening(address: str) -> None:
             raise cannot_listen(address, error) from None
 
 
-def _read_join_token(options: argparse.Namespace) -> JoinToken | None:
-    """Return the join token, or None if none is set and its file is missing or empty."""
-    text, source = options.join_token or "", "HOLDFAST_NODE_JOIN_TOKEN"
-    try:
-        if options.join_token_file is not None:
-            source = f"the token in {options.join_token_file}"
-            text = file_text(options.join_token_file.read_bytes(), errors="replace")
-        return parse_join_token(text, source) if text.strip() else None
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise SettingError(f"cannot read {options.join_token_file}: {error.strerror}") from None
-    except InvalidArgument as error:
-        raise SettingError(str(error)) from None
-
-
 def _all_or_none(*values: Path | None) -> bool:
     return len({value is None for value in values}) == 1
 
@@ -309,7 +311,8 @@ def _load_certificates(options: argparse.Namespace) -> Certificates | None:
 
 def _check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Exit with a usage error if the node's settings are inconsistent."""
-    if options.listen and not options.advertise and is_wildcard(split_address(options.listen, port_min=0)[0]):
+    has_address = options.advertise or options.cluster
+    if options.listen and not has_address and is_wildcard(split_address(options.listen, port_min=0)[0]):
         parser.error(
             f"--listen {options.listen} is not an address that other servers can reach: add --advertise HOST:PORT"
         )

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from holdfast.protocol.security._pem import parse_certificates, parse_private_key, read_file
+from holdfast.protocol.security.join_tokens import new_join_token
 from holdfast.protocol.security.tls import TlsUnusable, any_node_name, node_name, router_name
 from holdfast.protocol.text.addresses import parse_host
 
@@ -58,7 +59,7 @@ def make_certificates(
 
     Args:
         directory: The output directory, which is created if necessary.
-        cluster: The cluster id.
+        cluster: The name of the cluster. One that was formed without a name uses its id.
         nodes: The numbers of the nodes that get a certificate of their own.
         hosts: The names and addresses, besides localhost, that clients use for routers.
         days: The validity period of the certificates.
@@ -92,6 +93,14 @@ def make_certificates(
     paths.append(directory / f"{TENANT_CA_FILE_STEM}.pem")
     paths += _issue_certificate(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client_usage, days)
     return paths
+
+
+def ensure_token(directory: Path, cluster: str) -> Path:
+    """Write a join token, unless there is one: the cluster accepts only the token with which it was founded."""
+    path = directory / "token"
+    if not path.exists() or not path.stat().st_size:
+        _write_atomically(path, f"{new_join_token(cluster).text}\n".encode(), 0o600)
+    return path
 
 
 def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:

@@ -87,7 +87,7 @@ async def connect_to_node(
     """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
     likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
     link = BriefConnection()
-    await link.open(address, tls.for_any_node(formation.cluster, likeliest_first) if tls else None)
+    await link.open(address, tls.for_any_node(formation.name, likeliest_first) if tls else None)
     try:
         link.connection.send(Msg.HELLO, 0, 0, router_hello(formation, wants_record=wants_record))
         await link.receive(Msg.WELCOME)

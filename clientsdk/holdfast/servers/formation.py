@@ -11,6 +11,7 @@ import msgspec
 from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.messages import GroupRecord, NodeRecord
 from holdfast.protocol.redact import redacted_repr
+from holdfast.protocol.security.cluster_names import parse_cluster_name
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.values import file_text
 
@@ -19,13 +20,25 @@ class FormationError(Exception):
     """A formation file or data directory is unusable. The message says how to fix it."""
 
 
-class FormationFile(msgspec.Struct, frozen=True):
+class _Named(msgspec.Struct, frozen=True, kw_only=True):
+    """A base class, so that the optional field does not come before the required fields of subclasses."""
+
+    chosen_name: str | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="name")
+    """The name that the operator chose. Without one, the file is the same as that of earlier releases."""
+
+
+class FormationFile(_Named, frozen=True):
     """The part of ``formation.json`` that a router reads. The router gets everything else from the meta group."""
 
     cluster: str
     secret: str
     nodes: tuple[NodeRecord, ...]
     groups: tuple[GroupRecord, ...]
+
+    @property
+    def name(self) -> str:
+        """The name in the cluster's certificates and join tokens."""
+        return self.chosen_name or self.cluster
 
     def __repr__(self) -> str:
         return redacted_repr(self, "secret")
@@ -34,6 +47,8 @@ class FormationFile(msgspec.Struct, frozen=True):
         """Raise ``ValueError`` if the fields are inconsistent, so that code that reads a formation can rely on it."""
         if not self.cluster or not self.secret:
             raise ValueError("the cluster has no id or no secret")
+        if self.chosen_name and parse_cluster_name(self.chosen_name) != self.chosen_name:
+            raise ValueError(f"the name must be in lower case, got {self.chosen_name!r}")
         if not self.nodes:
             raise ValueError("the list of nodes is empty")
         if min(record.node for record in self.nodes) < 1:

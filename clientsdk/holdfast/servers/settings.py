@@ -31,6 +31,7 @@ from holdfast.protocol.limits import (
     TRACES_PER_SECOND,
 )
 from holdfast.protocol.redact import REDACTED, contains_api_key, quoted, without_secrets
+from holdfast.protocol.security.cluster_names import parse_cluster_name
 from holdfast.protocol.security.join_tokens import parse_join_token
 from holdfast.protocol.text.addresses import (
     SET_BY_KUBERNETES,
@@ -104,8 +105,10 @@ def _parse_zone(text: str) -> str:
     return text
 
 
-def _normalize_join_token(text: str) -> str:
-    return text and parse_join_token(text).text
+def _check_join_token(text: str) -> str:
+    if text:
+        parse_join_token(text, cluster="any")
+    return text
 
 
 def _parse_socket_path(text: str) -> Path:
@@ -266,7 +269,11 @@ def _file_setting(name: str, servers: tuple[str, ...], help: str, **fields: Any)
 
 SETTINGS: Final = (
     Setting(
-        "data", (NODE,), "data directory that 'holdfast node form' created, or an empty one for --join", "DIR",
+        "cluster", (NODE, ROUTER), "name of the cluster, as in its certificates, such as prod", "NAME",
+        parse=parse_cluster_name,
+    ),
+    Setting(
+        "data", (NODE,), "data directory; an empty one needs --join", "DIR",
         parse=parse_path, map_path=_map_path, required=True,
     ),
     _file_setting("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
@@ -279,10 +286,10 @@ SETTINGS: Final = (
         parse=_parse_address_list, join_list=",".join,
     ),
     Setting(
-        "join-token", (NODE,), "token from 'holdfast node token'; not an option, since it is secret", "TOKEN",
-        parse=_normalize_join_token, secret=True,
+        "join-token", (NODE, ROUTER), "token that admits this {server}; not an option, since it is secret", "TOKEN",
+        parse=_check_join_token, secret=True,
     ),
-    _file_setting("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
+    _file_setting("join-token-file", (NODE, ROUTER), "file with the cluster's join token; it may appear later"),
     Setting(
         "zone", (NODE,), "zone of this node, such as eu/a; a group's replicas are spread over zones", "ZONE",
         parse=_parse_zone, default="", may_be_empty=True,
@@ -292,14 +299,17 @@ SETTINGS: Final = (
         parse=listening_address,
     ),
     Setting(
-        "listen", (NODE,), "address to listen on; defaults to the one the node was created with", "HOST:PORT",
-        parse=listening_address,
+        "listen", (NODE,),
+        "address to listen on; defaults to all interfaces with --cluster, or else to the one the node was created with",
+        "HOST:PORT", parse=listening_address,
     ),
     Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", parse=listening_address,
             default="127.0.0.1:8420"),
     Setting(
-        "advertise", (NODE,), "address at which other servers reach this node, if not the listening one", "HOST:PORT",
-        parse=reachable_address,
+        "advertise", (NODE,),
+        "address at which other servers reach this node, if not the listening one; with --cluster, defaults to this "
+        "machine's entry in --join, or else to its host name and port 7001",
+        "HOST:PORT", parse=reachable_address,
     ),
     Setting(
         "replay-as-python", (NODE,),
@@ -421,6 +431,12 @@ SETTINGS: Final = (
             default="info"),
 )  # fmt: skip
 
+_SHARED_KEYS: Final = (
+    "cluster", "join", "join-token", "join-token-file", "data", "tls-ca", "tls-cert", "tls-key", "plaintext",
+    "otlp-endpoint", "log-level",
+)  # fmt: skip
+"""The keys that may come before the first table of the file, as defaults for the tables."""
+
 CONFIG_HELP: Final = "read settings from this TOML file; variables and options override it"
 SHOW_HELP: Final = "print the effective settings as TOML, with the source of each, and exit"
 
@@ -514,7 +530,7 @@ def configure(server: str, options: Mapping[str, Any], environment: Mapping[str,
     for setting in settings_of(server):
         value, origin = setting.default, "default"
         if path and setting.name in file_values:
-            value, origin = _parse_file_value(setting, file_values[setting.name], path, server), f"from {path}"
+            value, origin = _parse_file_value(setting, *file_values[setting.name], path), f"from {path}"
         variable = setting.variable_of(server)
         text = environment.get(variable)
         if text is not None and (clean_input(text) or setting.may_be_empty):
@@ -570,8 +586,8 @@ def _check_variables(server: str, environment: Mapping[str, str]) -> None:
             raise SettingError(f"unknown variable {name}{_suggest_name(rest, known, known.__getitem__)}")
 
 
-def _read_file(path: Path, server: str) -> dict[str, Any]:
-    """Return this server's table from the file. The keys in other servers' tables are validated too."""
+def _read_file(path: Path, server: str) -> dict[str, tuple[Any, str]]:
+    """Return this server's values in the file, each with its place. Other servers' keys are validated too."""
     import tomllib  # noqa: PLC0415 - most servers have no file
 
     try:
@@ -583,9 +599,12 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
         raise SettingError(f"{path} is not valid UTF-8: save it in that encoding") from None
     except (ValueError, RecursionError) as error:
         raise SettingError(f"{path} is not valid TOML: {error}") from None
+    shared = {key: tables.pop(key) for key in _SHARED_KEYS if key in tables}
     for name, table in tables.items():
         if not isinstance(table, dict):
-            raise SettingError(f"{path}: {name} is outside any table: put it below a line [{server}]")
+            if owners := [each for each in (server, *SERVERS) if name in (item.name for item in settings_of(each))]:
+                raise SettingError(f"{path}: {name} is outside any table: put it below a line [{owners[0]}]")
+            raise SettingError(f"{path}: there is no setting {name}{_suggest_name(name, _SHARED_KEYS)}")
         if name not in SERVERS:
             hint = _suggest_name(f"[{name}]", [f"[{item}]" for item in SERVERS])
             raise SettingError(f"{path}: there is no table [{name}]{hint}")
@@ -593,8 +612,10 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
         for key in table:
             if key not in known:
                 raise SettingError(f"{path}: [{name}] has no setting {key}{_unknown_key_hint(key, known)}")
-    server_table: dict[str, Any] = tables.get(server, {})
-    return server_table
+    if server == AGENT:  # It is a client of the cluster, and its TLS settings are only for its metrics.
+        shared = {key: value for key, value in shared.items() if not key.startswith("tls-") and key != "plaintext"}
+    own = {key: (value, f"{key} of [{server}]") for key, value in tables.get(server, {}).items()}
+    return {key: (value, key) for key, value in shared.items()} | own
 
 
 def _unknown_key_hint(key: str, known: list[str]) -> str:
@@ -619,8 +640,8 @@ _TOML_TYPES: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
 }
 
 
-def _parse_file_value(setting: Setting, value: Any, path: Path, server: str) -> Any:
-    source = f"{path}: {setting.name} of [{server}]"
+def _parse_file_value(setting: Setting, value: Any, place: str, path: Path) -> Any:
+    source = f"{path}: {place}"
     types, expected = _TOML_TYPES[setting.toml_type]
     if setting.metavar == "SECONDS":
         types, expected = (*types, str), f'{expected} of seconds or a quoted duration such as "5min"'

@@ -76,7 +76,7 @@ class ClusterAdmin:
         """Create a join token, and store its digest in the meta group, whose result has the token's id in ``key``."""
         if ttl_ms is not None and not JOIN_TTL_MS_MIN <= ttl_ms <= JOIN_TTL_MS_MAX:
             raise InvalidArgument(f"ttl_ms must be between {JOIN_TTL_MS_MIN} and {JOIN_TTL_MS_MAX}, got {ttl_ms}")
-        token = new_join_token(self._shape().cluster)
+        token = new_join_token(self._shape().cluster_name)
         expires_ms = None if ttl_ms is None else int(time.time() * 1000) + ttl_ms
         result = await apply(changes.CreateJoinToken(token.id, token.digest, expires_ms))
         if result.key != token.id:

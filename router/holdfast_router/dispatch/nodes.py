@@ -85,6 +85,7 @@ class NodeConnections:
         leaders: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
         self.cluster = formation.cluster
+        self.cluster_name = formation.name
         self._secret = formation.secret
         self._initial_nodes = {record.node for record in formation.nodes}
         self._initial_members = {record.group: record.members for record in formation.groups}
@@ -263,7 +264,7 @@ class NodeConnections:
         dialer: Dialer = Dialer(
             lambda: f"node {node} via {via}" if via else self._address_book.next_address_to_try(node, list(self.live)),
             hello,
-            tls=lambda: tls.for_node(node, self.cluster, joined=joined) if tls is not None else None,
+            tls=lambda: tls.for_node(node, self.cluster_name, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=partial(self._on_message, node),
             on_closed=partial(self._on_closed, node),

@@ -58,6 +58,11 @@ class Shape:
         """The cluster id."""
         return self._record.cluster
 
+    @property
+    def cluster_name(self) -> str:
+        """The name in the cluster's certificates and join tokens."""
+        return self._node_connections.cluster_name
+
     async def show(self, *, count_pinned: bool = False) -> ClusterInfo:
         state = await self._describe(await self._controller_view())
         if count_pinned:

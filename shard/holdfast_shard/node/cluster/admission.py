@@ -58,7 +58,7 @@ class ServerAdmission:
 
     def check_names(self, role: str, node: int, names: frozenset[str]) -> None:
         """Check that the names in the caller's certificate are valid for the role and the node that it claims."""
-        cluster = self._formation.cluster
+        cluster = self._formation.name
         if role in (Role.NODE, Role.BALANCER):
             allowed = {node_name(node, cluster)}
         else:

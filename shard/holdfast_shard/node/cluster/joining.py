@@ -148,8 +148,8 @@ async def _request_join(
 
 def _validate_response(joined: Joined, token: JoinToken) -> Joined:
     joined.formation.check()
-    if joined.formation.cluster != token.cluster:
-        raise WrongCluster(f"the node belongs to cluster {joined.formation.cluster}")
+    if joined.formation.name != token.cluster:
+        raise WrongCluster(f"the node belongs to cluster {joined.formation.name}")
     return joined
 
 

@@ -128,7 +128,7 @@ class JoinServer:
         except DECODE_ERRORS as error:
             raise BadMessage(f"invalid JOIN: {error}") from None
         if self._tls is not None:
-            names, shared_name = peer_dns_names(connection.transport), any_node_name(self._formation().cluster)
+            names, shared_name = peer_dns_names(connection.transport), any_node_name(self._formation().name)
             if request.via:
                 self._admission.check_names(Role.NODE, request.via, names)
             elif shared_name not in names:
@@ -137,7 +137,7 @@ class JoinServer:
         return request
 
     def _build_join(self, request: JoinRequest) -> Join:
-        token, cluster = parse_join_token(request.token, "the request"), self._formation().cluster
+        token, cluster = parse_join_token(request.token, "the request"), self._formation().name
         if token.cluster != cluster:
             raise WrongCluster(f"this node belongs to cluster {cluster}, but the token is for cluster {token.cluster}")
         now_ms = int(self._clocks.unix_s() * 1000)

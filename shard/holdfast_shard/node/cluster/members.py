@@ -141,7 +141,8 @@ class Members:
 
     def tls_for(self, node: int, tls: Certificates | None) -> LinkTls | None:
         """Return the TLS settings for connecting to a node."""
-        return None if tls is None else tls.for_node(node, self._cluster, joined=self._genesis.node(node) is None)
+        joined = self._genesis.node(node) is None
+        return None if tls is None else tls.for_node(node, self._formation.name, joined=joined)
 
     def merge_record(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
         """Adopt what is newer in this version of the meta group's record."""
