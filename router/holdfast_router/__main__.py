@@ -15,7 +15,7 @@ import uvloop
 
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
-from holdfast.protocol.text.addresses import split_address
+from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
@@ -144,7 +144,7 @@ def main() -> int:
         host, port = split_address(options.listen, port_min=0)
         for offset, interface in enumerate(("http", "grpc"), start=1):
             if getattr(options, interface) is None:
-                setattr(options, interface, f"{host}:{port + offset if port else 0}")
+                setattr(options, interface, join_address(host, port + offset if port else 0))
             if getattr(options, interface):
                 split_address(getattr(options, interface), port_min=0)
         tls = _load_tls(options)

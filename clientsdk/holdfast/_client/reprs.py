@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast._transport.url import Address
+from holdfast.protocol.text.addresses import join_address
 
 
 def client_repr(public_name: str, address: Address | None, state: str) -> str:
@@ -11,7 +12,7 @@ def client_repr(public_name: str, address: Address | None, state: str) -> str:
 
 
 def _url_of(address: Address) -> str:
-    routers = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
+    routers = ",".join(join_address(host, port) for host, port in address.hosts)
     scheme = "holdfasts" if address.tls else "holdfast"
     urls = (address.agent and f"holdfast+unix://{address.agent}", routers and f"{scheme}://{routers}")
     return ",".join(url for url in urls if url) + ("?order=fixed" if address.is_ordered else "")

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from holdfast.protocol._racing import race
 from holdfast.protocol.admin.backup import BackupRequest
 from holdfast.protocol.admin.requests import (
     AdminCall,
@@ -36,7 +37,6 @@ from .diagnosis import explain_dial_error, explain_handshake_failure
 from .dns import addresses_of
 from .forgotten import warn_of_forgotten_client
 from .opening import connect_protocol
-from .racing import race
 from .url import Address
 
 T = TypeVar("T")

@@ -13,6 +13,7 @@ from holdfast._util.fork import delaying_forks
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
 from holdfast.protocol.stream import Splitter, pack
+from holdfast.protocol.text.addresses import join_address
 
 RECEIVED_BYTES: Final = 65_536
 """The maximum number of bytes read at once."""
@@ -26,7 +27,7 @@ class BlockingConnection:
     def __init__(self, address: str, port: int, host: str, tls: ssl.SSLContext | None, limit_s: float) -> None:
         """Connect to the router. Each step may take up to ``limit_s``."""
         self._socket = connect_socket(address, port, limit_s)
-        self.peer = f"{address}:{port}"
+        self.peer = join_address(address, port)
         self._splitter = Splitter()
         self.outbox: list[bytes] = []
         """The messages to send with the next :meth:`flush`."""

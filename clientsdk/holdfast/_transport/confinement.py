@@ -18,6 +18,7 @@ import msgspec
 from holdfast._transport.url import Address
 from holdfast.errors import Forbidden, InvalidArgument
 from holdfast.protocol.redact import redacted_repr
+from holdfast.protocol.text.addresses import join_address
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
 NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
@@ -109,7 +110,7 @@ def check(address: Address, api_key: str) -> None:
         )
     rule = current()
     if rule is not None and not rule.admits(address, api_key):
-        where = ", ".join(f"{host}:{port}" if port else host for host, port in address.endpoints)
+        where = ", ".join(join_address(host, port) if port else host for host, port in address.endpoints)
         raise Forbidden(
             f"the test kit keeps tests, their threads and their child processes away from {where}, which is not a "
             "cluster of the tests: use the cluster of the fixture holdfast_tenant"

@@ -24,6 +24,7 @@ from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.security.tls import ClientTls, as_trust_store
+from holdfast.protocol.text.addresses import join_address, split_address
 
 RETRY_REFUSED_S: Final = 10.0
 """The pause before reconnecting after the API key was rejected.
@@ -60,7 +61,7 @@ class Dialer:
         self._stalls = core.stalls = Stalls(self._wake_dialer)
         self._logins = Logins(key_source_of(api_key), RETRY_REFUSED_S)
         # This text is reported if the caller's timeout expires during the first connection attempt.
-        core.last_error = "{}:{}: {}".format(*self._dial_plan.hosts[0], explain_dial_error(TimeoutError(), self._tls))
+        core.last_error = f"{join_address(*self._dial_plan.hosts[0])}: {explain_dial_error(TimeoutError(), self._tls)}"
         self._refused_since_s = inf
         """The time since which the client has had no key that the service accepts."""
         self._reported_refusal: HoldfastError | None = None
@@ -132,7 +133,7 @@ class Dialer:
             return
         if not self.core.connected and attempt.welcome is None:
             self._end_reconnect_delay()
-            self.core.last_error = "{}:{}: {}".format(*attempt.host, explain_dial_error(error, self._tls))
+            self.core.last_error = f"{join_address(*attempt.host)}: {explain_dial_error(error, self._tls)}"
         if isinstance(error, HoldfastError) and is_key_error(error):
             self._dial_plan.cancel(attempt)  # The pause applies to the key, so that another key can be tried at once.
             self._on_key_rejected(attempt.key, error)
@@ -285,7 +286,7 @@ class Dialer:
         attempt, peer = self._last_router
         host, port = attempt.host
         context = current_context(self._tls) if self._tls is not None else None
-        connection = BlockingConnection(peer.rpartition(":")[0] if port else host, port, host, context, limit_s)
+        connection = BlockingConnection(split_address(peer)[0] if port else host, port, host, context, limit_s)
         try:
             connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
             connection.flush()

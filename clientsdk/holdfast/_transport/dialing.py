@@ -14,12 +14,12 @@ from typing import Final
 
 from holdfast._transport.url import Address
 from holdfast.core._stalls import Probe
+from holdfast.protocol._racing import STAGGER_S
 from holdfast.protocol.messages import Welcome
 
 DIAL_S: Final = 5.0
 DIAL_S_MAX: Final = 20.0
 """The longest time limit for an attempt. The limit starts at ``DIAL_S``, and doubles after each timeout."""
-STAGGER_S: Final = 0.5
 STAGGER_S_MAX: Final = 2.5
 """The longest head start of an attempt over the next one. It starts at ``STAGGER_S``, and grows with each attempt."""
 BACKOFF_FACTOR: Final = 1.4

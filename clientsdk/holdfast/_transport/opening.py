@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 from holdfast._util.fork import delaying_forks
 from holdfast.protocol.security.tls import TrustStore
 from holdfast.protocol.stream import open_connection, open_socket
+from holdfast.protocol.text.addresses import join_address
 
 TLS_SETUP: Final = "the setup of TLS"
 
@@ -46,5 +47,5 @@ async def connect_protocol(
     if trust is None:
         return await open_connection(factory, address, port, None, host)
     # The event loop runs the steps of the handshake, so a fork in another thread has to wait for all of it.
-    with delaying_forks(f"a TLS handshake with {address}:{port}"):
+    with delaying_forks(f"a TLS handshake with {join_address(address, port)}"):
         return await open_connection(factory, address, port, trust.current(), host)

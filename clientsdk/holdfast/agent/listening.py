@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from holdfast.errors import InvalidArgument, Unavailable
 from holdfast.protocol.text.values import read_env
-from holdfast.servers.connections import BACKLOG
+from holdfast.servers._listening import BACKLOG
 
 from .callers import peer_credentials
 

@@ -46,6 +46,7 @@ from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_hello, 
 from holdfast.protocol.security.api_keys import split_key
 from holdfast.protocol.security.tls import ClientTls, as_trust_store
 from holdfast.protocol.stream import HEADER_BYTES, Splitter, pack
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 
 from .callers import CallerEnded, PeerCredentials, is_memory_gone, open_pagemap, peer_credentials, pidfd_of
@@ -688,7 +689,7 @@ class AgentServer:
             "pid": os.getpid(),
             "instance": self.agent.instance,
             "uptime_s": round(time.monotonic() - self._started_s, 1),
-            "routers": [f"{host}:{port}" for host, port in self._address.hosts],
+            "routers": [join_address(host, port) for host, port in self._address.hosts],
             "connections": len(self._connections),
             "tunnels": len(self._tunnels),
             "keys": [

@@ -10,13 +10,14 @@ from typing import TypeVar, cast
 
 from holdfast._transport.dialing import DIAL_S_MAX
 from holdfast._transport.dns import addresses_of
-from holdfast._transport.racing import race
 from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
+from holdfast.protocol._racing import race
 from holdfast.protocol.limits import CLOSING_S
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.tls import TrustStore
 from holdfast.protocol.stream import enable_keepalive, open_connection, pack
+from holdfast.protocol.text.addresses import join_address
 
 T = TypeVar("T")
 
@@ -163,7 +164,8 @@ class Routers:
                     addresses, lambda address: open_connection(_Attempt, address, port, context, host), _Attempt.close
                 )
         except OSError as error:
-            raise Unavailable(f"the agent cannot reach a router: {host}:{port}: {str(error) or 'timed out'}") from None
+            reason = str(error) or "timed out"
+            raise Unavailable(f"the agent cannot reach a router: {join_address(host, port)}: {reason}") from None
 
 
 def _rotated(items: list[T], rotation: int) -> list[T]:

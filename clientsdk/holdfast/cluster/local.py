@@ -99,22 +99,22 @@ class LocalCluster:
     @property
     def url(self) -> str:
         """The URL that SDK clients connect to."""
-        return f"{'holdfasts' if self._tls else 'holdfast'}://{join_address(self._host, self._port)}"
+        return f"{'holdfasts' if self._tls else 'holdfast'}://{join_address(*self.address)}"
 
     @property
     def http_url(self) -> str:
         """The base URL of the router's HTTP API."""
-        return f"{'https' if self._tls else 'http'}://{self._http_address}"
+        return f"{'https' if self._tls else 'http'}://{_for_clients(self._http_address)}"
 
     @property
     def resp_url(self) -> str:
         """The URL that Redis clients connect to. It contains :attr:`api_key`, so keep it out of logs."""
-        return f"{'rediss' if self._tls else 'redis'}://:{self.api_key}@{self.resp_address}/0"
+        return f"{'rediss' if self._tls else 'redis'}://:{self.api_key}@{_for_clients(self.resp_address)}/0"
 
     @property
     def address(self) -> tuple[str, int]:
         """The host and port on which the router accepts SDK clients."""
-        return self._host, self._port
+        return split_address(_for_clients(join_address(self._host, self._port)), port_min=0)
 
     @property
     def api_key(self) -> str:
@@ -187,7 +187,7 @@ class LocalCluster:
         Raises:
             holdfast.Unavailable: The router did not respond in time.
         """
-        address = Address(((self._host, self._port),), tls=self._tls)
+        address = Address((self.address,), tls=self._tls)
         return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=self._tls_context())
 
     def admin(self) -> Connecting:
@@ -474,6 +474,11 @@ class LocalCluster:
 
     def _log_path(self, name: str) -> Path:
         return self.directory / "logs" / f"{name}.log"
+
+
+def _for_clients(address: str) -> str:
+    """Replace the wildcard ``[::]``, to which a client cannot connect on a machine without IPv6."""
+    return address.replace("[::]", "127.0.0.1")
 
 
 def _is_free(address: str) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import STAGGER_S_MAX
+from holdfast._transport.dns import addresses_within
 from holdfast._transport.url import Address, parse_url
 from holdfast._util.fork import delaying_forks
 from holdfast.protocol.errors import BadMessage, Unavailable
@@ -23,10 +24,14 @@ from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
 from holdfast.protocol.security.tls import TrustStore, as_trust_store
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, Percentiles, RouterStatus
 from holdfast.protocol.stream import Splitter, open_socket, pack
+from holdfast.protocol.text.addresses import join_address
 
 __all__ = ["ClusterStatus", "GroupStatus", "NodeStatus", "Percentiles", "RouterStatus", "fetch_status"]
 
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
+
+_Target = tuple[str, int, str]
+"""A router's host, its port, and one of its IP addresses, which is empty until the host has been resolved."""
 
 
 def fetch_status(
@@ -51,15 +56,15 @@ def fetch_status(
     if isinstance(address, str):
         address = parse_url(address)
     trust = as_trust_store(tls) if address.tls else None
-    results: SimpleQueue[ClusterStatus | Exception] = SimpleQueue()
+    results: SimpleQueue[ClusterStatus | Exception | list[_Target]] = SimpleQueue()
 
-    def fetch(host: str, port: int) -> None:
+    def fetch(host: str, port: int, ip: str) -> None:
         try:
-            results.put(_fetch(host, port, api_key, timeout_s, trust))
+            results.put(_fetch(host, port, ip, api_key, timeout_s, trust) if ip else _resolve(host, port, timeout_s))
         except Exception as error:  # noqa: BLE001 - the calling thread raises it
             results.put(error)
 
-    untried, in_flight = address.endpoints, 0
+    untried, in_flight = [(host, port, "") for host, port in address.endpoints], 0
     while True:
         if untried:
             threading.Thread(target=fetch, args=untried.pop(0), name="holdfast status", daemon=True).start()
@@ -69,17 +74,31 @@ def fetch_status(
             in_flight -= 1
             if isinstance(result, ClusterStatus):
                 return result
-            if not (isinstance(result, Unavailable) and (untried or in_flight)):
+            if isinstance(result, list):
+                untried[:0] = result
+            elif not (isinstance(result, Unavailable) and (untried or in_flight)):
                 raise result
 
 
-def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: TrustStore | None) -> ClusterStatus:
+def _resolve(host: str, port: int, timeout_s: float) -> list[_Target]:
+    """Return a target for each address of the host, or raise :class:`Unavailable`."""
+    try:
+        return [(host, port, ip) for ip in addresses_within(host, port, timeout_s)]
+    except OSError as error:
+        raise _no_response(host, port, error.strerror or str(error) or "timed out") from None
+
+
+def _no_response(host: str, port: int, reason: str) -> Unavailable:
+    return Unavailable(f"no router responds at {join_address(host, port)}: {reason}")
+
+
+def _fetch(host: str, port: int, ip: str, api_key: str, timeout_s: float, tls: TrustStore | None) -> ClusterStatus:
     """Fetch the status from one router. Raises the router's error, or :class:`Unavailable` on a timeout."""
     deadline = time.monotonic() + timeout_s
     try:
         with contextlib.ExitStack() as stack:
-            with delaying_forks(f"a connection attempt to {host}:{port}"):
-                stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
+            with delaying_forks(f"a connection attempt to {join_address(host, port)}"):
+                stream: socket.socket = stack.enter_context(open_socket(ip, port, timeout_s))
                 if tls is not None and port:
                     stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
             hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key_source_of(api_key).candidates()[0]))
@@ -91,8 +110,8 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: TrustStore
     except OSError as error:
         reason = explain_dial_error(error, tls) if tls is not None else error.strerror or str(error)
     except DECODE_ERRORS as error:
-        raise BadMessage(f"the router at {host}:{port} sent an invalid status: {error}") from None
-    raise Unavailable(f"no router responds at {host}:{port}: {reason}")
+        raise BadMessage(f"the router at {join_address(host, port)} sent an invalid status: {error}") from None
+    raise _no_response(host, port, reason)
 
 
 def _read_status(stream: socket.socket, deadline: float) -> ClusterStatus:

@@ -33,6 +33,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.messages import Msg, refusal_of
 from holdfast.protocol.security.tls import ALPN
+from holdfast.protocol.text.addresses import join_address
 
 _HEADER: Final = struct.Struct("<IBHI")
 HEADER_BYTES: Final = _HEADER.size
@@ -335,7 +336,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else str(peer)
+        self.peer = join_address(peer[0], peer[1]) if isinstance(peer, tuple) else str(peer)
         if self._on_open is not None:
             self._on_open(self)
 

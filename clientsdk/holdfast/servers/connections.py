@@ -36,6 +36,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import Hello, Msg, Refusal, decode_hello
 from holdfast.protocol.stream import Connection
 
+from ._listening import listening_sockets
 from .logs import LogThrottle
 
 
@@ -167,7 +168,6 @@ class FailedLogins:
             self._penalty_ends_at.popitem(last=False)
 
 
-BACKLOG: Final = 1024
 ACCEPTED_AT_ONCE: Final = 64
 """The most connections accepted in one iteration of the event loop."""
 RESERVED_FILES: Final = 64
@@ -225,7 +225,7 @@ class Acceptor:
 
         Raises ``OSError`` if the address cannot be bound, and ``UnicodeError`` if the host name is invalid.
         """
-        self.serve(await _listening_sockets(host, port))
+        self.serve(await listening_sockets(host, port))
         name = self._sockets[0].getsockname()
         return str(name[0]), int(name[1])
 
@@ -357,27 +357,6 @@ def _uses_reserved_descriptor(client_socket: socket.socket) -> bool:
     return limit != resource.RLIM_INFINITY and client_socket.fileno() >= limit - RESERVED_FILES
 
 
-async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """Return one listening socket for each address that ``host`` resolves to."""
-    infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    sockets: list[socket.socket] = []
-    try:
-        for family, kind, protocol, _, address in dict.fromkeys(infos):
-            sock = socket.socket(family, kind, protocol)
-            sockets.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.bind(address)
-            sock.listen(BACKLOG)
-            sock.setblocking(False)
-    except BaseException:
-        for sock in sockets:
-            sock.close()
-        raise
-    return sockets
-
-
 HELLO_TIMEOUT_S: Final = 5.0
 
 
@@ -457,4 +436,4 @@ class NewConnections:
 
 def host_of(connection: Connection) -> str:
     """Return the peer's address without the port."""
-    return connection.peer.rpartition(":")[0]
+    return connection.peer.rpartition(":")[0].strip("[]")

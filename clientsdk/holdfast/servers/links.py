@@ -10,8 +10,10 @@ import random
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
+from holdfast.protocol._racing import race
 from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
@@ -27,21 +29,48 @@ _NAME_MISMATCH: Final = 62
 log = logging.getLogger("holdfast.links")
 
 
-async def open_link(factory: Callable[[], Connection], address: str, tls: LinkTls | None) -> Connection:
-    """Connect to a server and, with TLS, verify its identity. Raises ``OSError`` or ``ValueError``."""
-    host, port = split_address(address)
-    loop = asyncio.get_running_loop()
+async def open_link(
+    factory: Callable[[], Connection], address: str, tls: LinkTls | None, *, turn: int = 0
+) -> Connection:
+    """Connect to a server and, with TLS, verify its identity. Raises ``OSError`` or ``ValueError``.
+
+    If the host has several IP addresses, the first that accepts is used. Each ``turn`` begins with the next of them.
+    """
+    endpoints = [split_address(each) for each in await resolve(address)]
+    first = turn % len(endpoints)
+    connect = partial(_connect, factory, endpoints[first:] + endpoints[:first])
     if tls is None:
-        return (await loop.create_connection(factory, host, port))[1]
+        return await connect()
     mismatches = []
     for name in (tls.name, *tls.other_names):
         try:
-            return (await loop.create_connection(factory, host, port, ssl=tls.context, server_hostname=name))[1]
+            return await connect(ssl=tls.context, server_hostname=name)
         except ssl.SSLCertVerificationError as error:
             if getattr(error, "verify_code", None) != _NAME_MISMATCH:
                 raise
             mismatches.append(error)
     raise mismatches[0]
+
+
+async def _connect(factory: Callable[[], Connection], endpoints: list[tuple[str, int]], **tls: Any) -> Connection:
+    loop = asyncio.get_running_loop()
+    if len(endpoints) == 1:
+        return (await loop.create_connection(factory, *endpoints[0], **tls))[1]
+    # The event loop would try one address after another, and never get past one that drops packets.
+    sock = await race(endpoints, _open_socket, socket.socket.close)
+    return (await loop.create_connection(factory, sock=sock, **tls))[1]
+
+
+async def _open_socket(endpoint: tuple[str, int]) -> socket.socket:
+    family = socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET
+    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, endpoint)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 async def resolve(address: str) -> list[str]:
@@ -112,6 +141,8 @@ class Dialer:
         self._on_error = on_error
         self._has_received_welcome = False
         """Whether the current attempt has received WELCOME."""
+        self._failure_count = 0
+        """The number of attempts without WELCOME. After each, another address of the host goes first."""
         self._log_throttle = LogThrottle()
         self._has_reported_failure = False
         """Whether a failure was reported since the last WELCOME."""
@@ -136,8 +167,10 @@ class Dialer:
                 # Reset the backoff only after WELCOME, so that a peer that accepts and then refuses is not retried
                 # thirty times a second.
                 pause_s, self._timeout_s = LINK_RETRY_S_MIN, LINK_DIAL_S
-            elif isinstance(failure, TimeoutError):
-                self._timeout_s = min(2 * self._timeout_s, LINK_DIAL_S_MAX)
+            else:
+                self._failure_count += 1
+                if isinstance(failure, TimeoutError):
+                    self._timeout_s = min(2 * self._timeout_s, LINK_DIAL_S_MAX)
             # Add jitter, so that servers that disconnected together do not reconnect in lockstep.
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - not used for security
             pause_s = min(2 * pause_s, LINK_RETRY_S_MAX)
@@ -178,7 +211,9 @@ class Dialer:
                     connection = Connection(on_message, on_closed)
                     self._open_tunnel(connection)
                 else:
-                    connection = await open_link(lambda: Connection(on_message, on_closed), address, self._tls())
+                    connection = await open_link(
+                        lambda: Connection(on_message, on_closed), address, self._tls(), turn=self._failure_count
+                    )
                 connection.send(Msg.HELLO, 0, 0, encode(self._build_hello()))
                 await handshake_done.wait()
             return await ended

@@ -16,7 +16,7 @@ from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.security.tls import Certificates, watch_certificates
-from holdfast.protocol.text.addresses import split_address
+from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers.formation import FormationError
 from holdfast_shard.machine.meta_state.quota_shares import Report
 from holdfast_shard.raft.disk_errors import DiskError
@@ -253,9 +253,9 @@ class Node:
         """Start listening and join the Raft groups. Return the bound address."""
         host, port = split_address(self.listen_address, port_min=0)
         address = await self.listener.listen(host, port)
-        self.listen_address = f"{address[0]}:{address[1]}"
+        self.listen_address = join_address(*address)
         if port == 0 and not self._advertised:
-            self.address = f"{host}:{address[1]}"
+            self.address = join_address(host, address[1])
         self.members.start(self.address, self.clocks.wall_ms)
         self._write_numbers.start()
         self.peers.start()

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +17,7 @@ from holdfast._transport.discovery import Credentials
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
 from holdfast.protocol.installation import compile_command
 from tests.cli.processes import gone
+from tests.support.ipv6 import why_no_ipv6
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.support.sampling import mostly_long
@@ -99,14 +99,6 @@ def test_up_ignores_node_and_router_environment_variables(tmp_path: Path) -> Non
     command = ["up", "--nodes", "1", "--listen", "127.0.0.1:0", "--", "true"]
     done = holdfast(*command, environment={**environment_in(tmp_path), **others})
     assert done.returncode == 0, done.stderr
-
-
-def why_no_ipv6() -> str:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError as error:
-        return f"this machine cannot listen on ::1: {error}"
-    return ""
 
 
 @pytest.mark.parametrize("options", [[], ["--tls"]])

@@ -1,13 +1,15 @@
-"""Tries several routers once, with overlapping attempts, for tunnels and the administration client."""
+"""Tries several servers, or several addresses of one server, with overlapping attempts."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from holdfast._transport.dialing import STAGGER_S
-from holdfast.errors import Unavailable
+from .errors import Unavailable
+
+STAGGER_S: Final = 0.5
+"""The head start of an attempt over the next one."""
 
 Target = TypeVar("Target")
 Opened = TypeVar("Opened")
