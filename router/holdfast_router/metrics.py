@@ -182,6 +182,8 @@ class Metrics:
             if (tenant := self._directory.tenants.get(tenant_number)) is not None
             for key, meter in meters.keys.copy().items()
         ]
+        if len(rows) > KEYS_SHOWN_MAX:
+            self.instruments.truncated.add("holdfast.key.operations")
         for tenant_id, key, counts in nlargest(KEYS_SHOWN_MAX, rows, key=lambda each: sum(each[2])):
             reads, writes, administration, *refusals = counts
             kinds = {"read": reads, "write": writes, "administration": administration, "refused": sum(refusals)}

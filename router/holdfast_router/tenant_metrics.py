@@ -6,11 +6,14 @@ restart and count the whole value again. Therefore:
 - Counters come from the replicated usage totals, through linearizable reads, and are never cached.
 - A sum over groups is omitted while one of the groups does not respond.
 - What only one process knows has a label for that process, and is omitted while the process does not respond.
+- The series of a router that has just started read 0, because Prometheus does not count a first sample.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -50,6 +53,10 @@ class _RouterMetrics(Struct, array_like=True, frozen=True):
     requests_s: float
     deadlocks: int = 0
     current_deadlocks: int = 0
+    uptime_s: float = math.inf
+
+    def without_counts(self) -> _RouterMetrics:
+        return _RouterMetrics([], 0.0, 0, self.current_deadlocks)
 
 
 _METRICS_QUERY: Final = Query("tenant metrics", int, _RouterMetrics)
@@ -115,15 +122,15 @@ class TenantMetrics:
         self._scraping_tenants: list[int] = []
         """The tenant of each scrape in flight."""
         self._scrape_slots = PoolSlots()
+        self._started_s = time.monotonic()
         peers.serve(_METRICS_QUERY, self._local_metrics)
 
     def _local_metrics(self, tenant: int) -> _RouterMetrics:
         requests = self._request_durations.get(tenant) or Durations()
-        return _RouterMetrics(
-            requests.counts, requests.sum_s, self._deadlocks.detected(tenant), self._deadlocks.current(tenant)
-        )
+        detected, current = self._deadlocks.detected(tenant), self._deadlocks.current(tenant)
+        return _RouterMetrics(requests.counts, requests.sum_s, detected, current, time.monotonic() - self._started_s)
 
-    async def page(self, principal: Principal, address: str) -> bytes:
+    async def page(self, principal: Principal, address: str, zero_period_s: float = 0.0) -> bytes:
         """Return the metrics of the caller's tenant. Raises ``Forbidden``, ``Throttled`` or ``Overloaded``."""
         tenant_number = principal.tenant
         with self._directory.meters.count_admin_request(principal, address):
@@ -138,11 +145,11 @@ class TenantMetrics:
             self._scraping_tenants.append(tenant_number)
             try:
                 with self._scrape_slots.use(principal.pool):
-                    return await self._build_page(self._directory.tenants[tenant_number], principal)
+                    return await self._build_page(self._directory.tenants[tenant_number], principal, zero_period_s)
             finally:
                 self._scraping_tenants.remove(tenant_number)
 
-    async def _build_page(self, tenant: Tenant, principal: Principal) -> bytes:
+    async def _build_page(self, tenant: Tenant, principal: Principal, zero_period_s: float) -> bytes:
         """Collect a tenant's metrics from its groups and nodes and from all routers, in Prometheus text format."""
         tenant_number, nodes = tenant.number, self._nodes.hosts_of(self._directory.groups_of(tenant.number))
         (router_usage, groups, all_reported), routers, statuses = await asyncio.gather(
@@ -168,7 +175,10 @@ class TenantMetrics:
             _add_routers(page, router_usage, key_visibility_filter(tenant, principal))
         if groups is not None:
             _add_groups(page, groups)
-        by_router = [({"router": router.identity}, each) for router, each in routers.responses.items()]
+        by_router = [
+            ({"router": router.identity}, each if each.uptime_s >= zero_period_s else each.without_counts())
+            for router, each in routers.responses.items()
+        ]
         page.add_series(
             "tenant_deadlocks_total", DETECTED_TEXT, ((labels, each.deadlocks) for labels, each in by_router)
         )
@@ -178,10 +188,7 @@ class TenantMetrics:
         page.add_histogram(
             "tenant_request_seconds",
             "Time from the arrival of an admitted batch to its response, excluding waits for locks",
-            (
-                ({"router": router.identity}, _durations(each.requests, each.requests_s))
-                for router, each in routers.responses.items()
-            ),
+            ((labels, _durations(each.requests, each.requests_s)) for labels, each in by_router),
         )
         page.add_histogram(
             "tenant_handover_seconds",

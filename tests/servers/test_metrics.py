@@ -50,7 +50,7 @@ async def test_labels_are_escaped_and_process_metrics_are_exported():
 
 async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
     class Huge:
-        async def scrape(self, accept):
+        async def scrape(self, accept, zero_period_s):
             asked.set()
             return "text/plain", bytes(16 << 20)
 
@@ -70,7 +70,7 @@ async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
 
 def test_scraper_that_resets_its_connection_before_the_page_is_ready_causes_no_error():
     class Late:
-        async def scrape(self, accept):
+        async def scrape(self, accept, zero_period_s):
             caller.close()
             await until(lambda: all(each.raddr != address for each in psutil.Process().net_connections()))
             await asyncio.sleep(0.01)  # The kernel has reset the connection, and the event loop now notices it.

@@ -12,6 +12,7 @@ import gc
 import os
 import platform
 import resource
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache, partial
@@ -45,6 +46,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from holdfast.servers.expiry import Source, certificate_expiries, escape_non_utf8, reload_errors
 
 from . import variables
+from ._first_samples import SeriesAges
 from .histogram import Durations, recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
@@ -100,6 +102,9 @@ class Instruments:
         self._has_exemplars = variables.choice(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
         self._meter = self._provider.get_meter(scope)
         self._histograms: list[tuple[str, Callable[[], HistogramSeries], str]] = []
+        self._ages, self._ages_lock = SeriesAges(time.monotonic()), threading.Lock()
+        self.truncated: set[str] = set()
+        """The counters that omit some of their series. A series that joins one is not new, and does not start at 0."""
         self.loop_watch = LoopWatch()
         self._observe_python()
         if _PROC.exists():
@@ -166,20 +171,35 @@ class Instruments:
         gauge("open_fds", observe_value(lambda: len(os.listdir(_PROC / "fd"))), "Open files and connections")
         gauge("max_fds", observe_value(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0]), "Limit on open files")
 
-    async def scrape(self, accept: str) -> tuple[str, bytes]:
+    async def scrape(self, accept: str, zero_period_s: float = 0.0) -> tuple[str, bytes]:
         """Return the media type and body of the response to a scrape with this ``Accept`` header."""
         self.refresh()
         openmetrics = OPENMETRICS in accept
-        body = await asyncio.to_thread(self.exposition, openmetrics=openmetrics)
+        body = await asyncio.to_thread(self.exposition, openmetrics=openmetrics, zero_period_s=zero_period_s)
         return f"{OPENMETRICS}; version=1.0.0; charset=utf-8" if openmetrics else MEDIA_TYPE, body
 
-    def exposition(self, *, openmetrics: bool = False) -> bytes:
-        """Return all metrics in the Prometheus text format. Call this in a thread: it is slow with many tenants."""
+    def exposition(self, *, openmetrics: bool = False, zero_period_s: float = 0.0) -> bytes:
+        """Return all metrics in the Prometheus text format. Call this in a thread: it is slow with many tenants.
+
+        Counters and histograms that are younger than ``zero_period_s`` read 0 (see :mod:`._first_samples`).
+        """
+
+        def is_new(name: str, labels: Mapping[str, object]) -> bool:
+            return zero_period_s > 0 and name not in self.truncated and self._ages.age_s(name, labels) < zero_period_s
+
         lines: list[str] = []
-        for metric in self._read_metrics():
-            lines += _metric_lines(metric, openmetrics)
-        for name, series, description in self._histograms:
-            lines += histogram_lines(name.replace(".", "_"), series(), description, openmetrics and self._has_exemplars)
+        with self._ages_lock:
+            if zero_period_s:
+                self._ages.start_scrape(time.monotonic())
+            for metric in self._read_metrics():
+                lines += _metric_lines(metric, openmetrics, is_new)
+            for name, series, description in self._histograms:
+                shown = (
+                    (labels, Durations(each.bounds_s) if is_new(name, labels) else each) for labels, each in series()
+                )
+                lines += histogram_lines(
+                    name.replace(".", "_"), shown, description, openmetrics and self._has_exemplars
+                )
         if openmetrics:
             lines.append("# EOF\n")
         return "".join(lines).encode(errors="replace")
@@ -212,14 +232,17 @@ def _read_proc_stat(field: int) -> int:
     return int((_PROC / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
 
-def _metric_lines(metric: Metric, openmetrics: bool) -> Iterator[str]:
+def _metric_lines(
+    metric: Metric, openmetrics: bool, is_new: Callable[[str, Mapping[str, object]], bool]
+) -> Iterator[str]:
     kind, suffix = ("counter", "_total") if isinstance(metric.data, Sum) else ("gauge", "")
     name = metric.name.replace(".", "_") + suffix
     family = name.removesuffix(suffix) if openmetrics else name
     yield f"# HELP {family} {metric.description}\n# TYPE {family} {kind}\n"
     for point in metric.data.data_points:
         if isinstance(point, NumberDataPoint):
-            yield sample_line(name, point.attributes or {}, point.value)
+            labels = point.attributes or {}
+            yield sample_line(name, labels, 0 if kind == "counter" and is_new(metric.name, labels) else point.value)
 
 
 def histogram_lines(name: str, series: HistogramSeries, description: str, exemplars: bool) -> Iterator[str]:

@@ -13,14 +13,13 @@ from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.logs import LogThrottle
 
+from ._first_samples import TIMEOUT_HEADER, zero_period_s
 from .metrics import Instruments
 
 CALLERS_MAX: Final = 16
 HEAD_BYTES_MAX: Final = 8192
 REQUEST_TIMEOUT_S: Final = 10.0
 """The time limit for one request, from accepting the connection to the end of the response."""
-
-_ACCEPT: Final = re.compile(rb"\r\naccept:([^\r]*)", re.IGNORECASE)
 
 log = logging.getLogger("holdfast.telemetry")
 
@@ -89,14 +88,18 @@ class MetricsServer:
                 "503 Service Unavailable" if reason else "200 OK", "text/plain", f"{reason or 'ready'}\n".encode()
             )
         if path == b"/metrics":
-            accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
-            return _response("200 OK", *await self._instruments.scrape(accept))
+            accept, timeout = _header(head, b"accept"), _header(head, TIMEOUT_HEADER)
+            return _response("200 OK", *await self._instruments.scrape(accept, zero_period_s(timeout)))
         return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")
 
     def close(self) -> None:
         self._acceptor.close()
         for writer in self._writers:
             writer.close()
+
+
+def _header(head: bytes, name: bytes) -> str:
+    return b",".join(re.findall(rb"\r\n%b:([^\r]*)" % name, head, re.IGNORECASE)).decode("latin-1")
 
 
 def _response(status: str, media_type: str, body: bytes) -> bytes:
