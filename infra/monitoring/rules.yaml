@@ -56,6 +56,17 @@ spec:
                 tenant_outcome:holdfast_admission_operations:rate2m{outcome="admitted"}, "quota", "rate", "", ""))
             ) / max by (namespace, tenant, quota) (holdfast_tenant_quota > 0)
 
+        # The other critical alerts need series from a running server. The range also finds targets that have vanished.
+        - alert: HoldfastOutage
+          expr: |
+            max by (namespace, job) (max_over_time(up{job=~"holdfast-(node|router)"}[1d]))
+            unless max by (namespace, job) (up{job=~"holdfast-(node|router)"}) == 1
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: All servers of the job {{ $labels.job }} are down or unreachable.
+            runbook: docs/operations/runbooks.md#holdfastoutage
+
         - alert: HoldfastNoQuorum
           expr: group:holdfast_spare_replicas:max < 0
           for: 30s
@@ -168,6 +179,17 @@ spec:
           annotations:
             summary: Router {{ $labels.instance }} cannot use Redis and has fallen back to local rate limits.
             runbook: docs/operations/runbooks.md#holdfastredisunreachable
+
+        - alert: HoldfastDiskFilling
+          expr: |
+            holdfast_disk_available_bytes / holdfast_disk_size_bytes < 0.1
+            or holdfast_disk_available_bytes / holdfast_disk_size_bytes < 0.5
+              and predict_linear(holdfast_disk_available_bytes[1h], 4 * 3600) < 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: The disk of {{ $labels.instance }} is over 90 % full, or will be full within 4 hours.
+            runbook: docs/operations/runbooks.md#holdfastdiskfilling
 
         - alert: HoldfastSlowDisk
           expr: instance:holdfast_sync_seconds:p99_2m > 0.1

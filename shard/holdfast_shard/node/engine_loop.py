@@ -74,7 +74,7 @@ class EngineLoop:
         self._loop = asyncio.get_running_loop()
         self._turn_end = turn_end()
         self._now = environment.monotonic
-        disk = environment.disk
+        disk = self.disk = environment.disk
         self._on_messages = on_messages
         self._on_results = on_results
         self._on_progress = on_progress
@@ -150,13 +150,13 @@ class EngineLoop:
     def add_replica(self, group: int) -> GroupService:
         """Create a replica that waits for a snapshot from the group's leader, and return its service."""
         machine = self.machines[group] = self._new_machine(group)
-        self.host.add_replica(group, machine, SnapshotStore(self._environment.disk, group), self._now())
+        self.host.add_replica(group, machine, SnapshotStore(self.disk, group), self._now())
         self.wake()
         return self._create_service(group)
 
     def bootstrap_replica(self, group: int, origin: Origin, slots: tuple[int, ...] = ()) -> GroupService:
         """Create one of the first replicas of an added group, and return its service."""
-        store = SnapshotStore(self._environment.disk, group)
+        store = SnapshotStore(self.disk, group)
         if self.is_catching_up:
             self._note_caught_up(group)  # The lost disk never had this group, and this replica may be its only voter.
         write_first_snapshot(store, self._formation.cluster, origin, slots)
@@ -186,7 +186,7 @@ class EngineLoop:
 
     def _note_caught_up(self, group: int) -> None:
         if group not in self._caught_up_groups:
-            note_group_caught_up(self._environment.disk, group)
+            note_group_caught_up(self.disk, group)
             self._caught_up_groups.add(group)
 
     def _remove_empty_replicas(self) -> None:

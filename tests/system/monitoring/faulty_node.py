@@ -6,6 +6,7 @@ measures it.
 
 from __future__ import annotations
 
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -79,6 +80,14 @@ def overlook_old_copies(switch: Path) -> None:
     WriteNumbers.is_behind = lambda self, identity, number: not switch.exists() and is_behind(self, identity, number)
 
 
+def fill_disk(switch: Path) -> None:
+    """Report a disk that is nearly full, or else empty, so that the real one raises no alert."""
+    usage = shutil.disk_usage
+    shutil.disk_usage = lambda path: (real := usage(path))._replace(
+        free=real.total // 20 if switch.exists() else real.total
+    )
+
+
 def advance_clock(switch: Path) -> None:
     wall = time.time
     time.time = lambda: wall() + (60 if switch.exists() else 0)
@@ -91,6 +100,7 @@ if __name__ == "__main__":
     slow_down_applying(switches / "slow apply")
     skip_entries(switches / "skip an entry")
     overlook_old_copies(switches / "overlook old copies")
+    fill_disk(switches / "full disk")
     advance_clock(switches / "wrong clock")
     del sys.argv[1:5]
     sys.exit(main())

@@ -100,9 +100,10 @@ def test_alert_fires_while_a_certificate_file_is_unusable(cluster: WatchedCluste
         key.write_bytes(good)
 
 
-def test_alert_fires_when_agent_loses_router(cluster: WatchedCluster) -> None:
-    with cluster.expecting("HoldfastAgentDisconnected"):
+def test_alerts_fire_when_the_only_router_is_down(cluster: WatchedCluster) -> None:
+    with cluster.expecting("HoldfastOutage", "HoldfastAgentDisconnected"):
         cluster.router.kill()
+        cluster.fires("HoldfastOutage", job="holdfast-router")
         cluster.fires("HoldfastAgentDisconnected")
         cluster.restart_router()
 

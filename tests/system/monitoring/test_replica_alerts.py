@@ -39,6 +39,11 @@ def test_alerts_fire_for_slow_disk_and_wrong_clock(cluster: WatchedCluster) -> N
         cluster.status_says(0, *(f"node {node} has a {what}" for what in ("slow disk", "slow event", "wrong clock")))
 
 
+def test_alert_fires_for_filling_disk(cluster: WatchedCluster) -> None:
+    with cluster.expecting("HoldfastDiskFilling"), cluster.fault(1, "full disk"):
+        cluster.fires("HoldfastDiskFilling", instance=cluster.metrics[1])
+
+
 def test_alert_fires_for_node_that_is_much_slower_than_the_others(cluster: WatchedCluster) -> None:
     node = cluster.follower()
     with cluster.expecting("HoldfastSlowNode"), cluster.fault(node, "slow node"):

@@ -53,7 +53,24 @@ def digests() -> dict[str, str]:
 
 
 DAY_S = 86400
+ROUTER, NODE = 'job="holdfast-router"', 'job="holdfast-node"'
+DISK = {"holdfast_disk_size_bytes": gauge(1000, 1000)}
 CASES = [
+    (
+        "Outage",
+        60,
+        0,
+        {
+            f'up{{{ROUTER},instance="1"}}': gauge(1, 0),
+            f'up{{{ROUTER},instance="2"}}': gauge(0, 0),
+            f"up{{{NODE}}}": gauge(1, 1),
+            'up{job="holdfast-agent"}': gauge(0, 0),
+        },
+    ),
+    ("Outage", 60, 0, {f'up{{{NODE},namespace="a"}}': gauge(1, 0), f'up{{{NODE},namespace="b"}}': gauge(1, 1)}),
+    ("Outage", 60, 0, {f'up{{{ROUTER},instance="old"}}': "1x19 stale", f'up{{{ROUTER},instance="new"}}': "_x40 1x39"}),
+    ("DiskFilling", 300, 0, {**DISK, "holdfast_disk_available_bytes": gauge(500, 99)}),
+    ("DiskFilling", 300, 0, {**DISK, "holdfast_disk_available_bytes": "690-10x39 900x39"}),
     ("NoQuorum", 30, 0, {"holdfast_group_members": gauge(3, 3), "holdfast_group_members_away": gauge(1, 2)}),
     ("NoQuorum", 30, 0, {"holdfast_group_members": gauge(5, 5), "holdfast_group_members_away": gauge(2, 3)}),
     ("NoLeader", 30, 0, {"holdfast_group_led": gauge(1, 0)}),
@@ -124,6 +141,27 @@ def test_each_alert_fires_and_resolves_on_time(tmp_path: Path) -> None:
     (tmp_path / "holdfast.rules").write_text(rule_file())
     (tmp_path / "tests.yaml").write_text(yaml.safe_dump(suite))
     output_of("promtool", "check", "rules", "--lint-fatal", tmp_path / "holdfast.rules")
+    output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
+
+
+@needs("promtool")
+def test_panels_name_pools_only_if_there_are_several(tmp_path: Path) -> None:
+    panels = dashboards()["holdfast-group"]["panels"]
+    (query,) = (each["targets"][0]["expr"] for each in panels if each["title"] == "Locks held")
+    query = query.replace("$namespace", "").replace("$group", ".+")
+    held = {'holdfast_group_held{group="0"}': "0", 'holdfast_group_held{group="1"}': "7"}
+    pools = {f'holdfast_group_info{{group="1",pool="eu",instance="{router}"}}': "1" for router in "ab"}
+    tests = [
+        {
+            "interval": "1s",
+            "input_series": [{"series": name, "values": values} for name, values in series.items()],
+            "promql_expr_test": [
+                {"expr": query, "exp_samples": [{"labels": '{group="0"}', "value": 0}, {"labels": labels, "value": 7}]}
+            ],
+        }
+        for series, labels in ((held, '{group="1"}'), (held | pools, '{group="1",pool="eu"}'))
+    ]
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"tests": tests}))
     output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
 
 

@@ -5,6 +5,7 @@ Groups and tenants are used as labels. Lock names never are.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
@@ -20,6 +21,7 @@ from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.leadership import LeadershipLog
 from holdfast_shard.node.serving.service import GroupService
 from holdfast_shard.raft import MultiRaftHost, Replica
+from holdfast_shard.raft.disk import Disk
 
 from .controller_metrics import create_controller_metrics
 from .tenant_metrics import TenantMetrics
@@ -33,6 +35,7 @@ DIGEST_BYTES: Final = 6
 class ObservedEngine(Protocol):
     """The attributes of the engine loop that the metrics read."""
 
+    disk: Disk
     host: MultiRaftHost
     machines: dict[int, Machine]
     services: dict[int, GroupService]
@@ -162,6 +165,16 @@ class NodeMetrics:
             ("sessions", "Number of sessions"),
         ):
             gauge(f"group.{name}", self._observe_count(name), description)
+        gauge(
+            "disk.available_bytes",
+            observe_value(lambda: shutil.disk_usage(engine.disk.place).free),
+            "Space that the node can still use on the file system of its data directory",
+        )
+        gauge(
+            "disk.size_bytes",
+            observe_value(lambda: shutil.disk_usage(engine.disk.place).total),
+            "Size of the file system of the data directory",
+        )
         gauge(
             "clock.ahead_seconds",
             observe_value(lambda: self._clock_ahead_s),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -82,6 +83,8 @@ async def test_metrics_of_remaining_nodes_show_leader_shutdown(tmp_path: Path) -
             ),
         )
         assert total(pages, "commit_seconds_count") >= 1
+        size_bytes = pages[0]["holdfast_disk_size_bytes", ""]
+        assert 0 < pages[0]["holdfast_disk_available_bytes", ""] < size_bytes == shutil.disk_usage(tmp_path).total
         assert all(page["holdfast_sync_seconds_count", ""] >= 1 for page in pages)
         assert all(page["holdfast_group_apply_seconds_count", "1"] >= 1 for page in pages)
         assert all(page["holdfast_group_sessions", "1"] == 0 for page in pages)
