@@ -123,8 +123,12 @@ stores: .venv/installed  ## Run the long tests of the fencing helpers and the te
 	.venv/validators/bin/pip install --quiet --disable-pip-version-check kubernetes-validate==1.37.0
 	@touch $@
 
+# The version of the types is that of Grafana in infra/docker/compose.yaml.
+.venv/grafana/node_modules: | .venv/installed
+	npm install --silent --no-save --ignore-scripts --prefix .venv/grafana @grafana/schema@12.1.0 typescript@5.6.3
+
 # Each test file has its own cluster and mostly waits. infra/README.md lists the programs that the tests need.
-monitoring: .venv/installed .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
+monitoring: .venv/installed .venv/grafana/node_modules .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
 	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
 
 api: .venv/installed  ## Test the HTTP API with requests generated from its OpenAPI document

@@ -6,128 +6,36 @@ The dashboard for tenants needs no rules. It is written to TENANT_DIRECTORY, and
 
 from __future__ import annotations
 
-import copy
 import json
-import re
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-Json = dict[str, Any]
-Row = str | list[Json]
-"""A dashboard row: either a heading or a list of panels that are shown side by side."""
+from panels import (
+    Collapsed,
+    Json,
+    Row,
+    bars,
+    chart,
+    colors,
+    counted_once,
+    dashboard,
+    in_namespace,
+    latency,
+    lines,
+    quantile,
+    rate,
+    stat,
+    table,
+    text,
+    variable,
+    with_pool,
+)
+from trace_panels import TRACE_VARIABLES, trace_rows
 
-GRID_WIDTH = 24
-HEIGHTS = {"stat": 4, "text": 5}
-CHART_HEIGHT = 8
-DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
-METRIC = re.compile(r"\b((?:\w+:)?(?:holdfast|process)_[\w:]+|up|ALERTS)\b(?:\{(.*?)\})?")
-LAST = {"calcs": ["lastNotNull"], "fields": "", "values": False}
 TENANT = '{tenant=~"$tenant"}'
 GROUP = '{group=~"$group"}'
 SERVERS = '{job=~"holdfast-(node|router)"}'
-
-# Queries.
-
-
-def in_namespace(query: str) -> str:
-    """Restrict every metric in a query to the selected cluster. Without namespaces, the empty selection matches."""
-    return METRIC.sub(lambda found: f'{found[1]}{{namespace=~"$namespace"{"," + found[2] if found[2] else ""}}}', query)
-
-
-def rate(counter: str, by: str) -> str:
-    return f"sum by ({by}) (rate({counter}[$__rate_interval]))"
-
-
-def quantile(part: float, histogram: str, by: str, matchers: str = "") -> str:
-    return f"histogram_quantile({part}, {rate(f'{histogram}_bucket{matchers}', f'{by}, le')})"
-
-
-# Panels.
-
-
-def panel(kind: str, title: str, description: str, queries: dict[str, str], field: Json, options: Json) -> Json:
-    """Return the JSON of a panel. ``queries`` maps each legend to its query."""
-    over_time = kind == "timeseries"
-    targets = [
-        {
-            "refId": chr(ord("A") + at),
-            "expr": in_namespace(query),
-            "legendFormat": legend,
-            "range": over_time,
-            "instant": not over_time,
-        }
-        for at, (legend, query) in enumerate(queries.items())
-    ]
-    return {
-        "type": kind,
-        "title": title,
-        "description": description,
-        "datasource": DATASOURCE,
-        "targets": targets,
-        "fieldConfig": {"defaults": field, "overrides": []},
-        "options": options,
-    }
-
-
-def colors(base: str, **starts: float) -> Json:
-    steps = [{"color": color, "value": value} for color, value in {base: None, **starts}.items()]
-    return {"color": {"mode": "thresholds"}, "thresholds": {"mode": "absolute", "steps": steps}}
-
-
-NEUTRAL = colors("blue")
-
-
-def stat(title: str, description: str, query: str, unit: str = "short", color: Json = NEUTRAL) -> Json:
-    options = {"reduceOptions": LAST, "colorMode": "value", "graphMode": "none", "textMode": "value"}
-    return panel("stat", title, description, {title: query}, {"unit": unit, **color}, options)
-
-
-def bars(title: str, description: str, query: str, legend: str, unit: str = "short", color: Json = NEUTRAL) -> Json:
-    field = {"unit": unit, "min": 0, "displayName": re.sub(r"{{(\w+)}}", r"${__field.labels.\1}", legend), **color}
-    if unit == "percentunit":
-        field["max"] = 1
-    options = {"reduceOptions": LAST, "orientation": "horizontal", "displayMode": "basic"}
-    return panel("bargauge", title, description, {legend: query}, field, options)
-
-
-def lines(title: str, description: str, queries: dict[str, str], unit: str = "short") -> Json:
-    style = {"drawStyle": "line", "lineWidth": 2, "fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0}
-    options = {
-        "legend": {"showLegend": True, "displayMode": "list", "placement": "bottom", "calcs": []},
-        "tooltip": {"mode": "multi", "sort": "desc"},
-    }
-    field = {"unit": unit, "color": {"mode": "palette-classic"}, "custom": style}
-    return panel("timeseries", title, description, queries, field, options)
-
-
-def chart(title: str, description: str, query: str, legend: str, unit: str = "short") -> Json:
-    return lines(title, description, {legend: query}, unit)
-
-
-def latency(title: str, description: str, histogram: str, by: str, matchers: str) -> Json:
-    queries = {
-        f"{by} {{{{{by}}}}} p{percent}": quantile(percent / 100, histogram, by, matchers) for percent in (50, 99)
-    }
-    made = lines(title, description, queries, "s")
-    made["targets"][-1]["exemplar"] = True
-    return made
-
-
-def table(title: str, description: str, query: str) -> Json:
-    """Return a table panel that shows only the labels of the query's results."""
-    made = panel("table", title, description, {"": query}, {}, {"showHeader": True})
-    made["targets"][0]["format"] = "table"
-    made["transformations"] = [{"id": "organize", "options": {"excludeByName": {"Time": True, "Value": True}}}]
-    return made
-
-
-def text(title: str, content: str) -> Json:
-    return {"type": "text", "title": title, "options": {"mode": "markdown", "content": content}}
-
-
-# Dashboards.
 
 ADMITTED = 'holdfast_admission_operations_total{outcome="admitted"}'
 FULLNESS = colors("green", orange=0.75, red=0.9)
@@ -167,15 +75,15 @@ SERVICE_ROWS: list[Row] = [
         chart(
             "Busiest tenants",
             "Operations admitted per second.",
-            f"topk(10, {rate(ADMITTED, 'tenant')})",
-            "{{tenant}}",
+            with_pool(f"topk(10, {rate(ADMITTED, 'tenant')})", "tenant"),
+            "{{tenant}} {{pool}}",
             "ops",
         ),
         chart(
             "Throttled tenants",
             "Operations that were rejected, by reason. Normally empty.",
-            "topk(10, tenant_reason:holdfast_refusals:rate2m > 0)",
-            "{{tenant}}: {{reason}}",
+            with_pool("topk(10, tenant_reason:holdfast_refusals:rate2m > 0)", "tenant"),
+            "{{tenant}}: {{reason}} {{pool}}",
             "ops",
         ),
         chart(
@@ -202,6 +110,13 @@ SERVICE_ROWS: list[Row] = [
             "instance:holdfast_sync_seconds:p99_2m",
             "{{instance}}",
             "s",
+        ),
+        chart(
+            "Disk space used",
+            "The file system of each node's data directory. A node stops when its disk is full.",
+            "1 - holdfast_disk_available_bytes / holdfast_disk_size_bytes",
+            "{{instance}}",
+            "percentunit",
         ),
         chart(
             "Event loop delay p99",
@@ -263,6 +178,25 @@ SERVICE_ROWS: list[Row] = [
             "agents",
         ),
     ],
+    Collapsed(
+        "Programs that send the SDK's metrics to the collector",
+        [
+            chart(
+                "Locks lost by programs",
+                "Locks that a program lost while it relied on them, per second.",
+                rate('holdfast_client_holds_total{outcome="lost"}', "job"),
+                "{{job}}",
+                "ops",
+            ),
+            chart(
+                "Acquires by programs",
+                "Acquires that have ended, as the programs count them.",
+                rate("holdfast_client_acquires_total", "job, outcome"),
+                "{{job}}: {{outcome}}",
+                "ops",
+            ),
+        ],
+    ),
 ]
 
 
@@ -291,25 +225,45 @@ HOLDS_ENDED = chart(
     "{{reason}}",
     "ops",
 )
+LOSSES = 'holdfast_tenant_holds_ended_total{tenant=~"$tenant",reason!="released"}'
+LOST = chart(
+    "Lost locks by reason",
+    "Holds that expired, were stolen or broken, or ended with their session. See `holdfast locks history`.",
+    rate(LOSSES, "tenant, reason"),
+    "{{tenant}}: {{reason}}",
+    "ops",
+)
 ESTIMATE = "Total for the selected time range, estimated from samples. Use `holdfast usage` for billing."
 TOTALS = [
-    stat("Locks held", "Locks that the tenant currently holds.", f"sum({used('held')})"),
+    stat(
+        "Locks held",
+        "The use of the quota `held`, which also counts offers and the windows of jobs.",
+        f"sum({used('held')})",
+    ),
     stat("Waiters", "Acquires that are currently waiting.", f"sum({used('waiters')})"),
     stat("Sessions", "A session counts once in each group that it uses.", f"sum({used('sessions')})"),
     stat("Lock-hours", ESTIMATE, f"sum(increase(holdfast_tenant_lock_seconds_total{TENANT}[$__range])) / 3600"),
     stat("Grants", ESTIMATE, f"round(sum(increase(holdfast_tenant_grants_total{TENANT}[$__range])))"),
     stat("Writes", ESTIMATE, f"round(sum(increase(holdfast_tenant_writes_total{TENANT}[$__range])))"),
+    stat(
+        "Lost locks",
+        "Holds that ended without a release in the selected time range.",
+        f"round(sum(increase({LOSSES}[$__range])))",
+        color=colors("green", orange=1),
+    ),
 ]
-REQUEST = latency(
+request_latency = partial(
+    latency,
     "Request",
-    "Time from a request's arrival at a router to its response. Any dots link to traces.",
+    "Time from a request's arrival at a router to its response.",
     "holdfast_tenant_request_seconds",
     "tenant",
     TENANT,
 )
 
 TENANT_ROWS: list[Row] = [
-    TOTALS,
+    TOTALS[:3],
+    TOTALS[3:],
     "Quotas",
     [
         bars(
@@ -334,14 +288,13 @@ TENANT_ROWS: list[Row] = [
             "{{tenant}}: {{reason}}",
             "ops",
         ),
-        NOT_GRANTED,
     ],
+    "Locks",
+    [NOT_GRANTED, LOST],
     "Latency",
-    [
-        REQUEST,
-        WAIT,
-    ],
+    [request_latency(exemplars=True), WAIT],
     [HOLD, HANDOVER],
+    *trace_rows("Routers must export traces: see Tracing in the manual."),
     "API keys",
     [
         chart(
@@ -396,6 +349,7 @@ OWN_ROWS: list[Row] = [
     [
         NOT_GRANTED,
         HOLDS_ENDED,
+        LOST,
         chart(
             "Deadlocks",
             "Cycles of callers that wait for each other. `holdfast deadlocks` shows them.",
@@ -404,12 +358,14 @@ OWN_ROWS: list[Row] = [
         ),
     ],
     "Latency",
-    [REQUEST, WAIT],
+    [request_latency(), WAIT],
     [HOLD, HANDOVER],
+    *trace_rows("The operator must forward your traces to this data source. The console shows recent ones without it."),
 ]
 """The dashboard for a Prometheus that has only a tenant's API key."""
 
 OF_GROUP = "group {{group}}"
+OF_GROUP_AND_POOL = "group {{group}} {{pool}}"
 GROUP_ROWS: list[Row] = [
     [
         stat(
@@ -440,7 +396,9 @@ GROUP_ROWS: list[Row] = [
     "Leaders and replicas",
     [
         table(
-            "Leaders", "Group 0 is the meta group.", f"max by (group, instance) (holdfast_group_leading{GROUP}) == 1"
+            "Leaders",
+            "Group 0 is the meta group.",
+            with_pool(f"max by (group, instance) (holdfast_group_leading{GROUP}) == 1", "group"),
         ),
         chart(
             "Leader changes",
@@ -505,7 +463,12 @@ GROUP_ROWS: list[Row] = [
     "Log",
     [
         latency(
-            "Commit", "Time until a majority has a log entry on disk.", "holdfast_group_commit_seconds", "group", GROUP
+            "Commit",
+            "Time until a majority has a log entry on disk.",
+            "holdfast_group_commit_seconds",
+            "group",
+            GROUP,
+            exemplars=True,
         ),
         latency(
             "Apply",
@@ -517,8 +480,8 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Entries",
             "Log entries committed per second. One entry can contain many operations.",
-            rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"),
-            OF_GROUP,
+            with_pool(rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"), "group"),
+            OF_GROUP_AND_POOL,
         ),
     ],
     "Load",
@@ -526,10 +489,15 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Queued at routers",
             "Operations waiting to be sent to a group. The number grows when a group is overloaded.",
-            f"sum by (group) (holdfast_group_waiting{GROUP})",
-            OF_GROUP,
+            with_pool(f"sum by (group) (holdfast_group_waiting{GROUP})", "group"),
+            OF_GROUP_AND_POOL,
         ),
-        chart("Locks held", "Locks held by all tenants.", f"max by (group) (holdfast_group_held{GROUP})", OF_GROUP),
+        chart(
+            "Locks held",
+            "Locks held by all tenants.",
+            with_pool(f"max by (group) (holdfast_group_held{GROUP})", "group"),
+            OF_GROUP_AND_POOL,
+        ),
         chart(
             "Log in memory",
             "The size of each group's log in memory. Snapshots reduce it.",
@@ -548,8 +516,8 @@ CONTENTION_ROWS: list[Row] = [
         chart(
             "Waiters by group",
             "Waiting acquires of all tenants. A single high line suggests a single hot lock.",
-            "max by (group) (holdfast_group_waiters)",
-            OF_GROUP,
+            with_pool("max by (group) (holdfast_group_waiters)", "group"),
+            OF_GROUP_AND_POOL,
         ),
         chart(
             "Contended grants",
@@ -583,66 +551,6 @@ CONTENTION_ROWS: list[Row] = [
 ]
 
 
-def variable(label: str, metric: str, *, several: bool = False) -> Json:
-    made = {
-        "type": "query",
-        "name": label,
-        "label": label.title(),
-        "datasource": DATASOURCE,
-        "query": f"label_values({metric}, {label})",
-        "refresh": 2,
-        "sort": 1,
-    }
-    everything = {"multi": True, "includeAll": True, "allValue": ".+", "current": {"text": "All", "value": "$__all"}}
-    return made | everything if several else made
-
-
-def counted_once(rows: list[Row]) -> list[Row]:
-    """Return rows that count a series once if several routers report it, as they do on a tenant's page."""
-    once = partial(re.sub, r"\b(?:rate|increase)\(.+?\]\)", r"max without (instance) (\g<0>)")
-    rows = copy.deepcopy(rows)
-    for row in rows:
-        for cell in () if isinstance(row, str) else row:
-            for target in cell["targets"]:
-                target["expr"] = once(target["expr"])
-    return rows
-
-
-def laid_out(rows: list[Row]) -> list[Json]:
-    panels: list[Json] = []
-    top = 0
-    for row in rows:
-        if isinstance(row, str):
-            cells, height = [{"type": "row", "title": row, "collapsed": False, "panels": []}], 1
-        else:
-            cells, height = row, HEIGHTS.get(row[0]["type"], CHART_HEIGHT)
-        width = GRID_WIDTH // len(cells)
-        for at, cell in enumerate(cells):
-            place = {"x": at * width, "y": top, "w": width, "h": height}
-            panels.append({"id": len(panels) + 1, **cell, "gridPos": place})
-        top += height
-    return panels
-
-
-def dashboard(name: str, rows: list[Row], *variables: Json, found_by: str = "holdfast_group_led") -> Json:
-    """Return a dashboard. ``found_by`` is a metric whose labels name the clusters."""
-    source = {"type": "datasource", "name": "datasource", "label": "Data source", "query": "prometheus"}
-    return {
-        "uid": f"holdfast-{name}",
-        "title": f"Holdfast / {name.title()}",
-        "tags": ["holdfast"],
-        "schemaVersion": 39,
-        "graphTooltip": 1,
-        "refresh": "30s",
-        "time": {"from": "now-1h", "to": "now"},
-        "links": [
-            {"type": "dashboards", "title": "Holdfast", "tags": ["holdfast"], "keepTime": True, "includeVars": True}
-        ],
-        "templating": {"list": [source, variable("namespace", found_by), *variables]},
-        "panels": laid_out(rows),
-    }
-
-
 def write(file: Path, board: Json) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(board, indent=2) + "\n")
@@ -650,16 +558,15 @@ def write(file: Path, board: Json) -> None:
 
 def main(directory: Path, tenant_directory: Path | None = None) -> None:
     tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
-    own = dashboard(
-        "usage", counted_once(OWN_ROWS), variable("tenant", tenants, several=True), found_by="holdfast_tenant_quota"
-    )
+    tenant = variable("tenant", tenants, several=True)
+    own = dashboard("usage", counted_once(OWN_ROWS), tenant, *TRACE_VARIABLES, found_by="holdfast_tenant_quota")
     if tenant_directory is not None:
         write(tenant_directory / "dashboard.json", own)
     for name, rows, variables in (
         ("service", SERVICE_ROWS, []),
-        ("tenant", TENANT_ROWS, [variable("tenant", tenants, several=True)]),
+        ("tenant", TENANT_ROWS, [tenant, *TRACE_VARIABLES]),
         ("group", GROUP_ROWS, [variable("group", groups, several=True)]),
-        ("contention", CONTENTION_ROWS, [variable("tenant", tenants, several=True)]),
+        ("contention", CONTENTION_ROWS, [tenant]),
     ):
         # With a prefix, because Grafana's sidecar puts the dashboards of all products into one folder.
         write(directory / f"holdfast-{name}.json", dashboard(name, rows, *variables))

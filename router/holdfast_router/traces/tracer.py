@@ -376,6 +376,7 @@ def _new_span_id() -> int:
 
 def _child_span(parent: Span, name: str, start_ns: int, end_ns: int, node: int = 0) -> Span:
     span = Span(parent.trace_id, _new_span_id(), parent.span_id, name, start_ns, end_ns, tracestate=parent.tracestate)
+    span.attributes["holdfast.tenant"] = parent.attributes["holdfast.tenant"]
     if node:
         span.service, span.instance = "node", str(node)
     return span
@@ -402,7 +403,7 @@ def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, 
     sent = _child_span(parent, "batch", traced.sent_ns, now_ns if times is None else traced.answered_ns)
     sent.kind = "CLIENT"
     sent.links = tuple((each.span.trace_id, each.span.span_id) for each in traced.operations)
-    sent.attributes = {
+    sent.attributes |= {
         "holdfast.batch.operations": batch.operations, "holdfast.batch.sends": traced.sends, "holdfast.node": node,
     }  # fmt: skip
     if times is None:
@@ -417,7 +418,7 @@ def _path_spans(batch: PendingBatch, traced: BatchTrace, operation: _Operation, 
     leader.kind = "SERVER"
     commit = _child_span(leader, "commit", proposed_ns, committed_ns, node)
     commit.links = sent.links
-    commit.attributes = {
+    commit.attributes |= {
         "holdfast.group": traced.group, "holdfast.raft.term": times.term, "holdfast.raft.index": times.index,
     }  # fmt: skip
     if operation is traced.operations[0]:
