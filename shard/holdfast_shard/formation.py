@@ -85,6 +85,13 @@ class Formation(FormationFile, frozen=True):
     restored_from: str = ""
     """The id of the cluster from whose backup this one was restored. Its groups then start from the snapshots that the
     restore wrote, and never from their genesis."""
+    restored_ms: int | msgspec.UnsetType = msgspec.UNSET
+    """The Unix time of that restore."""
+
+    @property
+    def written_ms(self) -> int:
+        """The Unix time at which the first data directories were written."""
+        return self.restored_ms or min(tenant.created_ms for tenant in self.tenants)
 
     def check(self) -> None:
         super().check()

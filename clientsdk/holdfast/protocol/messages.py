@@ -114,6 +114,9 @@ class Msg(enum.IntEnum):
     """A segment of a tunnel in the opposite direction."""
     ELIGIBILITY = 44
     """Node to node: the routers that reach the sender, and the groups that it may lead."""
+    CREDENTIALS = 47
+    """Router to any node, instead of HELLO: a join token. The response is also a CREDENTIALS, with the cluster's id and
+    secret (``holdfast.servers.credentials``)."""
     FALLBACK = 48
     """Agent to SDK, before a tunnel's WELCOME, if the agent prefers other routers. The header's group counts them."""
 

@@ -74,6 +74,7 @@ class Restore:
             slots=record.table.groups,
             tenants=tuple(tenant for tenant in record.tenants if tenant.number == OPERATOR),
             restored_from=backup.cluster,
+            restored_ms=now_ms,
         )
         # The tables decide which group has a slot. The snapshots may be from before or after a move.
         self._index = BackupIndex(backup, self._meta)

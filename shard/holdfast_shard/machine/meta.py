@@ -27,6 +27,7 @@ from holdfast.protocol.changes import (
     AuditRecord,
     Change,
     Changed,
+    CreateJoinToken,
     Note,
     decode_audit_filter,
     decode_change,
@@ -133,6 +134,11 @@ class MetaMachine(BaseMachine):
     def join_tokens(self) -> tuple[JoinTokenInfo, ...]:
         """The join tokens, some of which may have expired."""
         return tuple(JoinTokenInfo(each.id, each.expires_ms) for each in self._layout.tokens.all)
+
+    @property
+    def token_digests(self) -> list[CreateJoinToken]:
+        """The same tokens with their digests, which only nodes may see."""
+        return self._layout.tokens.all
 
     @property
     def record(self) -> MetaRecord:

@@ -105,13 +105,13 @@ class Listener:
         clocks: Clocks,
         on_level: Callable[[int, int, int, LevelCallback], None],
         on_backup: Callable[[bytes], bytes],
-        on_join: Callable[[Connection, bytes], None],
+        on_join: Callable[[Connection, bytes, Msg], None],
     ) -> None:
         """Create a listener.
 
         ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
         a callback for the result. ``on_backup`` returns the response to a BACKUP message. ``on_join`` takes over a
-        connection that has begun with JOIN.
+        connection that has begun with JOIN or CREDENTIALS.
         """
         self._admission = admission
         self._write_numbers = writes
@@ -219,8 +219,8 @@ class Listener:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
             pass  # the message is too large
-        elif not caller.role and kind == Msg.JOIN and body is not None and not caller.is_forwarded:
-            self._on_join(connection, body)
+        elif not caller.role and kind in (Msg.JOIN, Msg.CREDENTIALS) and body is not None and not caller.is_forwarded:
+            self._on_join(connection, body, Msg(kind))
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:

@@ -9,6 +9,7 @@ from holdfast.protocol.security.tls import Certificates
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
 from ..raft.disk import Disk
+from .cluster.known_tokens import KnownTokens
 from .cluster.members import Members
 from .control.controller import Controller
 from .engine_loop import EngineLoop
@@ -47,6 +48,7 @@ class MetaDuties:
         self._controller = controller
         self._index = 0
         """The last index that :meth:`after_turn` has processed."""
+        self.tokens = KnownTokens(machine, disk)
         self.publisher = MetaPublisher(
             machine,
             replica,
@@ -85,6 +87,7 @@ class MetaDuties:
         self._index = self.machine.applied_index
         record_changed = self.publisher.after_turn()
         if record_changed:
+            self.tokens.update()
             self._update_members()
         self.balancer.after_turn()
         self._controller.on_meta_state(self.machine if self.balancer.is_leader else None)

@@ -71,6 +71,8 @@ class Member:
         it accepts no entries and does not campaign. It still votes, by the log that it has acknowledged."""
         self.has_state = has_state
         """Whether this replica has a log. A new replica has none until it has received a snapshot."""
+        self.abstains = False
+        """Whether the node keeps this replica out of elections, because its disk may be an old copy."""
         self.voters: tuple[int, ...] = ()
         """The voters in the newest CONFIG entry, even if it is uncommitted. A replica without state knows none."""
         self.peers: tuple[int, ...] = ()
@@ -107,7 +109,7 @@ class Member:
         disk, until it has caught up.
         """
         self.check_caught_up()
-        return self.has_state and not self._replaces_lost_disk
+        return self.has_state and not self._replaces_lost_disk and not self.abstains
 
     def check_caught_up(self) -> None:
         """Let a replica that replaces a lost disk vote, if it has an entry that its leader committed in this term.

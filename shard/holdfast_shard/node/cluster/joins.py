@@ -1,6 +1,7 @@
-"""Responds to the JOIN requests of newcomers. Any node passes a request on to the leader of the meta group.
+"""Responds to callers that have a join token: newcomers, and routers that need the cluster's credentials.
 
-The leader checks the token before it proposes anything, so a caller without one cannot write to the log.
+Any node passes a JOIN on to the leader of the meta group. The leader checks the token before it proposes anything, so a
+caller without one cannot write to the log. Any replica of the meta group responds to a router, even without a leader.
 """
 
 from __future__ import annotations
@@ -25,15 +26,17 @@ from holdfast.protocol.errors import (
 from holdfast.protocol.frames import DECODE_ERRORS, Kind, encode
 from holdfast.protocol.layout import Layout, NodeLayout
 from holdfast.protocol.messages import Msg, Role, refusal_of
-from holdfast.protocol.security.join_tokens import parse_join_token
+from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
 from holdfast.protocol.security.tls import Certificates, any_node_name, peer_dns_names
 from holdfast.protocol.stream import Connection
 from holdfast.servers.brief_connection import CONNECTION_ERRORS
 from holdfast.servers.connections import host_of
+from holdfast.servers.credentials import decode_credentials_request
+from holdfast.servers.formation import FormationFile
 from holdfast.servers.logs import LogThrottle
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import MetaMachine
-from holdfast_shard.machine.meta_state.joins import Join
+from holdfast_shard.machine.meta_state.joins import Join, JoinTokens
 from holdfast_shard.node.environment import Clocks
 
 from .admission import ServerAdmission
@@ -56,10 +59,11 @@ log = logging.getLogger("holdfast.node")
 
 
 class JoinServer:
-    """Handles the JOIN requests that reach this node.
+    """Handles the JOIN and CREDENTIALS requests that reach this node.
 
     ``meta_if_leader`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
-    ``down_nodes`` returns the nodes that seem to be down.
+    ``down_nodes`` returns the nodes that seem to be down. ``known_tokens`` returns None unless this node has a replica
+    of the meta group.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class JoinServer:
         meta_if_leader: Callable[[], MetaMachine | None],
         propose: Callable[[bytes], None],
         down_nodes: Callable[[], list[int]],
+        known_tokens: Callable[[], JoinTokens | None] = lambda: None,
     ) -> None:
         self._formation = formation
         self._members = members
@@ -82,38 +87,61 @@ class JoinServer:
         self._meta_if_leader = meta_if_leader
         self._propose = propose
         self._down_nodes = down_nodes
+        self._known_tokens = known_tokens
         self._tasks: dict[Connection, asyncio.Task[None]] = {}
         self._log_throttle = LogThrottle()
 
-    def serve(self, connection: Connection, body: bytes) -> None:
-        """Respond to the JOIN with which a connection began, and close the connection."""
+    def serve(self, connection: Connection, body: bytes, kind: Msg = Msg.JOIN) -> None:
+        """Respond to the request with which a connection began, and close the connection."""
         if connection in self._tasks:
             return
         if len(self._tasks) >= JOINS_MAX:
             self._refuse(connection, Overloaded(f"this node is already handling {JOINS_MAX} joins", RETRY_MS))
         else:
-            self._tasks[connection] = asyncio.create_task(self._respond(connection, body), name="join")
+            self._tasks[connection] = asyncio.create_task(self._respond(connection, body, kind), name="join")
 
     def close(self) -> None:
         for task in self._tasks.values():
             task.cancel()
 
-    async def _respond(self, connection: Connection, body: bytes) -> None:
+    async def _respond(self, connection: Connection, body: bytes, kind: Msg) -> None:
         try:
-            request = self._read_request(connection, body)
-            join = self._build_join(request)
-            if (meta := self._meta_if_leader()) is not None:
-                response = await self._admit(meta, join)
-            elif request.via:
-                raise NotLeader("the node does not lead the meta group")
-            else:
-                response = await self._forward(replace(request, via=self._members.record.node))
-            connection.send(Msg.JOIN, 0, 0, response)
+            respond = self._respond_to_newcomer if kind == Msg.JOIN else self._respond_to_router
+            connection.send(kind, 0, 0, await respond(connection, body))
             connection.close()
         except HoldfastError as error:
             self._refuse(connection, error)
         finally:
             del self._tasks[connection]
+
+    async def _respond_to_newcomer(self, connection: Connection, body: bytes) -> bytes:
+        request = self._read_request(connection, body)
+        join = self._build_join(request)
+        if (meta := self._meta_if_leader()) is not None:
+            return await self._admit(meta, join)
+        if request.via:
+            raise NotLeader("the node does not lead the meta group")
+        return await self._forward(Msg.JOIN, encode(replace(request, via=self._members.record.node)))
+
+    async def _respond_to_router(self, connection: Connection, body: bytes) -> bytes:
+        try:
+            request = decode_credentials_request(body)
+        except DECODE_ERRORS as error:
+            raise BadMessage(f"invalid CREDENTIALS: {error}") from None
+        if self._tls is not None:
+            self._admission.check_names(Role.ROUTER, 0, peer_dns_names(connection.transport))
+        self._admission.check_levels(request.levels)
+        token = self._read_token(request.token)
+        if (tokens := self._known_tokens()) is None:
+            if request.via:
+                raise NotLeader("the node has no replica of the meta group")
+            return await self._forward(Msg.CREDENTIALS, encode(replace(request, via=self._members.record.node)))
+        tokens.check(Join(token.id, token.digest, self._now_ms(), "", ""))
+        log.info("gave the cluster's secret to a router", extra={"address": host_of(connection), "id": token.id})
+        whole = self._formation()
+        return encode(
+            FormationFile(whole.cluster, whole.secret, whole.nodes, whole.groups, chosen_name=whole.chosen_name)
+        )
 
     def _refuse(self, connection: Connection, error: HoldfastError) -> None:
         refusal, address = refusal_of(error), host_of(connection)
@@ -136,11 +164,17 @@ class JoinServer:
         self._admission.check_levels(request.levels)
         return request
 
-    def _build_join(self, request: JoinRequest) -> Join:
-        token, cluster = parse_join_token(request.token, "the request"), self._formation().name
+    def _read_token(self, text: str) -> JoinToken:
+        token, cluster = parse_join_token(text, "the request"), self._formation().name
         if token.cluster != cluster:
             raise WrongCluster(f"this node belongs to cluster {cluster}, but the token is for cluster {token.cluster}")
-        now_ms = int(self._clocks.unix_s() * 1000)
+        return token
+
+    def _now_ms(self) -> int:
+        return int(self._clocks.unix_s() * 1000)
+
+    def _build_join(self, request: JoinRequest) -> Join:
+        token, now_ms = self._read_token(request.token), self._now_ms()
         return Join(
             token.id, token.digest, now_ms, request.identity, request.address, request.zone, tuple(self._down_nodes())
         )
@@ -166,14 +200,12 @@ class JoinServer:
                 "empty it, so that it joins as a new node"
             )
 
-    async def _forward(self, request: JoinRequest) -> bytes:
-        """Send the request to all members of the meta group at once, and return the leader's response."""
+    async def _forward(self, kind: Msg, body: bytes) -> bytes:
+        """Send the request to all members of the meta group at once, and return the first response."""
         members = self._members
-        messages = [(Msg.JOIN, 0, encode(request))]
+        messages = [(kind, 0, body)]
         attempts = [
-            asyncio.create_task(
-                exchange(address, members.tls_for(node, self._tls), messages, Msg.JOIN, FORWARD_TIMEOUT_S)
-            )
+            asyncio.create_task(exchange(address, members.tls_for(node, self._tls), messages, kind, FORWARD_TIMEOUT_S))
             for node, address in members.meta_addresses().items()
             if node != members.record.node
         ]
@@ -188,4 +220,4 @@ class JoinServer:
             for task in attempts:
                 task.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
-        raise Unavailable(f"node {request.via} cannot reach a leader of the meta group")
+        raise Unavailable(f"node {members.record.node} cannot reach a leader of the meta group")
