@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import datetime
 import ssl
 from typing import Final
 
-from holdfast.protocol.security.tls import CA_VARIABLE, TrustStore
+from holdfast.protocol.security.tls import CA_VARIABLE, CERT_KEY_VARIABLE, CERT_VARIABLE, TrustStore
 
 _OUTSIDE_VALIDITY: Final = (9, 10)
 """OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
@@ -18,7 +19,19 @@ def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
     if tls is None:
         # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
         return f"{reason} without a response (if the router uses TLS, the URL must start with holdfasts://)"
-    return f"{reason} without a response (the router may require a client certificate that it trusts)"
+    return f"{reason} without a response (the router may require a client certificate that it trusts: {_fix(tls)})"
+
+
+def _fix(tls: TrustStore) -> str:
+    """Return the advice for a client whose certificate a router may have rejected."""
+    if tls.reload_error:
+        return tls.reload_error
+    if tls.own is None:
+        return f"set {CERT_VARIABLE} and {CERT_KEY_VARIABLE} to the files of a certificate and its key"
+    file, end = tls.own.files.certificate, min(each.end for each in tls.own.chain)
+    if end < datetime.datetime.now(datetime.UTC):
+        return f"renew {file}, which expired on {end}"
+    return f"{file} must allow client authentication, and its chain must lead to a CA in the router's --tls-client-ca"
 
 
 def explain_dial_error(error: Exception, tls: TrustStore | None) -> str:

@@ -17,7 +17,7 @@ from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 
 from ._keys import Bearer
 from ._results import CONNECTION_FAILED, LIST_LIMIT, TTL_S, Grant, RequestFailed
-from ._target import client_certificate, trusted_cas_pem
+from ._target import grpc_credentials
 
 TIMEOUT_S: Final = 5.0
 """The deadline of a call, in addition to the time that it may wait for a lock."""
@@ -98,9 +98,7 @@ class GrpcClient:
 async def connect(address: str, api_key: str, *, tls: bool = False) -> GrpcClient:
     options = [("grpc.use_local_subchannel_pool", 1)]
     if tls:
-        chain, key = map(str.encode, client_certificate() or ("", ""))
-        credentials = grpc.ssl_channel_credentials(trusted_cas_pem().encode() or None, key or None, chain or None)
-        channel = grpc.aio.secure_channel(address, credentials, options)
+        channel = grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*grpc_credentials()), options)
     else:
         channel = grpc.aio.insecure_channel(address, options)
     return GrpcClient(channel, api_key)

@@ -28,13 +28,14 @@ from holdfast._transport.url import key_of, parse_url
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted, without_secrets
 from holdfast.protocol.text.addresses import join_address, parse_host_port
+from holdfast.protocol.text.values import read_env
 
 from . import _sdk
 from ._http import HttpClient
 from ._leases import Leases
 from ._messages import CLOSE, IS_CONNECTED, LENGTH_PREFIX, OPEN, Request, Result, encode_frame
 from ._results import CONNECTION_FAILED, RequestFailed
-from ._target import client_certificate, interface_of, tls_context
+from ._target import CERT_VARIABLE, http_context, interface_of, trust_store
 
 TIMEOUT_S: Final = 15.0
 """The deadline of an operation, in addition to the time that it may wait for a lock."""
@@ -150,8 +151,8 @@ def _failure_of(error: Exception) -> RequestFailed:
 async def _connect(through: str, address: str, api_key: str | None) -> Any:
     """Return a client that has reached the service."""
     if through == "sdk":
-        has_certificate = address and parse_url(address).tls and client_certificate()
-        return await _sdk.connect(address or None, api_key, tls_context() if has_certificate else None)
+        has_certificate = address and parse_url(address).tls and read_env(CERT_VARIABLE)
+        return await _sdk.connect(address or None, api_key, trust_store("sdk").current() if has_certificate else None)
     try:
         url = urlsplit(address)
         secure = url.scheme.endswith("s")
@@ -162,9 +163,7 @@ async def _connect(through: str, address: str, api_key: str | None) -> Any:
         raise InvalidArgument(f"the address must begin with {through}:// or {through}s://, got {quoted(address)}")
     client: Any
     if through == "http":
-        client = HttpClient(
-            endpoint, key_of(api_key), tls_context("http/1.1") if secure else None, url.path.rstrip("/")
-        )
+        client = HttpClient(endpoint, key_of(api_key), http_context if secure else None, url.path.rstrip("/"))
     else:
         from . import _grpc  # noqa: PLC0415 - the import is slow, and most runs do not need it
 

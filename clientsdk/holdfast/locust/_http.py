@@ -6,6 +6,7 @@ import asyncio
 import json
 import ssl
 import time
+from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -97,7 +98,7 @@ class HttpClient:
     """
 
     def __init__(
-        self, address: tuple[str, int], api_key: str, tls: ssl.SSLContext | None = None, base: str = ""
+        self, address: tuple[str, int], api_key: str, tls: Callable[[], ssl.SSLContext] | None = None, base: str = ""
     ) -> None:
         self._address = address
         self._tls = tls
@@ -188,7 +189,9 @@ class HttpClient:
             if connection.is_open:
                 return connection
         loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(HttpConnection, *self._address, ssl=self._tls)
+        _, connection = await loop.create_connection(
+            HttpConnection, *self._address, ssl=self._tls() if self._tls else None
+        )
         self._connections = [*(each for each in self._connections if each.is_open), connection]
         return connection
 

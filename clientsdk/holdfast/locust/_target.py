@@ -9,13 +9,15 @@ from typing import Final
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted, without_secrets
-from holdfast.protocol.security._pem import as_file, join_pem
-from holdfast.protocol.security.tls import CA_VARIABLE, Certificates, TlsFiles, TlsUnusable, TrustStore
+from holdfast.protocol.security import tls
+from holdfast.protocol.security._pem import join_pem
+from holdfast.protocol.security.tls import CA_VARIABLE, TrustStore
 from holdfast.protocol.text.addresses import is_loopback, parse_host_port
-from holdfast.protocol.text.values import clean_input, parse_path, read_env
+from holdfast.protocol.text.values import clean_input, read_env
 
 CERT_VARIABLE: Final = "HOLDFAST_LOCUST_CERT"
 CERT_KEY_VARIABLE: Final = "HOLDFAST_LOCUST_CERT_KEY"
+"""The variables that override ``HOLDFAST_CERT`` and ``HOLDFAST_CERT_KEY`` in a load test."""
 ADDRESS_VARIABLES: Final = {"sdk": "HOLDFAST_URL", "http": "HOLDFAST_HTTP_URL", "grpc": "HOLDFAST_GRPC"}
 """The environment variable with the address of each interface."""
 _INTERFACES: Final = {
@@ -86,47 +88,33 @@ def grpc_url(address: str, *hosts: str) -> str:
         secure = _is_secure(other)
     else:
         try:
-            secure = bool(read_env(CA_VARIABLE) or read_env(CERT_VARIABLE)) or not is_loopback(
-                parse_host_port(address)[0]
-            )
+            has_tls_settings = any(map(read_env, (CA_VARIABLE, tls.CERT_VARIABLE, CERT_VARIABLE)))
+            secure = has_tls_settings or not is_loopback(parse_host_port(address)[0])
         except ValueError as error:
             raise InvalidArgument(f"{ADDRESS_VARIABLES['grpc']}: {error}") from None
     return f"{'grpcs' if secure else 'grpc'}://{address}"
 
 
 @cache
-def client_certificate() -> tuple[str, str] | None:
-    """Return the client's certificate chain and private key as PEM, if any. Raises :class:`InvalidArgument`."""
+def trust_store(interface: str) -> TrustStore:
+    """Return the TLS settings of one interface's clients. Raises :class:`InvalidArgument`."""
     certificate, key = read_env(CERT_VARIABLE), read_env(CERT_KEY_VARIABLE)
-    if not certificate and not key:
-        return None
-    if not certificate:
+    if key and not certificate:
         raise InvalidArgument(f"{CERT_KEY_VARIABLE} requires {CERT_VARIABLE}")
-    try:
-        material = Certificates(TlsFiles(parse_path(certificate), parse_path(key or certificate))).material
-    except (TlsUnusable, ValueError) as error:
-        raise InvalidArgument(f"{CERT_VARIABLE}: {error}") from None
-    return join_pem(material.chain), material.key
+    return TrustStore(certificate=certificate, key=key)
 
 
-@cache
-def tls_context(alpn: str = "") -> ssl.SSLContext:
-    """Return a context that verifies the router, and presents the client certificate if there is one.
-
-    ``alpn`` replaces the SDK's application protocol. Raises :class:`InvalidArgument`.
-    """
-    context = TrustStore().context
-    if alpn:
-        context.set_alpn_protocols([alpn])
-    if chain_and_key := client_certificate():
-        with as_file("".join(chain_and_key)) as path:
-            context.load_cert_chain(path)
+def http_context() -> ssl.SSLContext:
+    """Return the context for a new HTTP connection. Raises :class:`InvalidArgument`."""
+    context = trust_store("http").current()
+    context.set_alpn_protocols(["http/1.1"])
     return context
 
 
-@cache
-def trusted_cas_pem() -> str:
-    """Return the CAs of ``HOLDFAST_CA``, or else those of the system, as PEM. Raises :class:`InvalidArgument`."""
-    trust = TrustStore()
-    configured_pem = "".join(map(join_pem, trust.active_certificates().values()))
-    return configured_pem or "".join(map(ssl.DER_cert_to_PEM_cert, trust.context.get_ca_certs(binary_form=True)))
+def grpc_credentials() -> tuple[bytes | None, bytes | None, bytes | None]:
+    """Return the CAs, the private key and the certificate chain for a new gRPC channel, as PEM."""
+    trust = trust_store("grpc")
+    context = trust.current()
+    cas = join_pem(trust.ca_certs) or "".join(map(ssl.DER_cert_to_PEM_cert, context.get_ca_certs(binary_form=True)))
+    key, chain = (trust.own.key.encode(), join_pem(trust.own.chain).encode()) if trust.own else (None, None)
+    return cas.encode() or None, key, chain

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -384,9 +385,28 @@ func ownClient() *http.Client {
 	if shared, ok := client.Transport.(*http.Transport); ok {
 		transport := shared.Clone()
 		transport.DisableKeepAlives, transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = true, 0, 0
+		if os.Getenv("HOLDFAST_CERT") != "" {
+			if transport.TLSClientConfig == nil {
+				transport.TLSClientConfig = &tls.Config{}
+			}
+			transport.TLSClientConfig.GetClientCertificate = clientCertificate
+		}
 		client.Transport = transport
 	}
 	return &client
+}
+
+// clientCertificate reads HOLDFAST_CERT and HOLDFAST_CERT_KEY for each connection, so that it finds renewed files.
+func clientCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+	chain, key := os.Getenv("HOLDFAST_CERT"), os.Getenv("HOLDFAST_CERT_KEY")
+	if key == "" {
+		key = chain
+	}
+	certificate, err := tls.LoadX509KeyPair(chain, key)
+	if err != nil {
+		return nil, fmt.Errorf("HOLDFAST_CERT and HOLDFAST_CERT_KEY must name a certificate and its key: %w", err)
+	}
+	return &certificate, nil
 }
 
 func (s service) open(ctx context.Context, path string, body map[string]any, key string) *stream {

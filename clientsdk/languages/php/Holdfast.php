@@ -138,6 +138,9 @@ final class Client
             CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->key", 'Content-Type: application/json', ...$headers],
             CURLOPT_POSTFIELDS => json_encode($body, JSON_THROW_ON_ERROR),
         ]);
+        if ($chain = getenv('HOLDFAST_CERT')) {
+            curl_setopt_array($http, [CURLOPT_SSLCERT => $chain, CURLOPT_SSLKEY => getenv('HOLDFAST_CERT_KEY') ?: $chain]);
+        }
         return $http;
     }
 }

@@ -121,11 +121,22 @@ class Holdfast
     request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers, 'Holdfast-Process' => Holdfast.process))
     request.body = JSON.generate(body)
     limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD }
-    Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits) do |http|
+    Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits, **client_certificate) do |http|
       socket = http.instance_variable_get(:@socket)&.io&.to_io
       Forks::SOCKETS[socket] = Thread.current if socket
       http.request(request) { |answer| block&.call(answer, http) }
     end
+  end
+
+  # Reads HOLDFAST_CERT and HOLDFAST_CERT_KEY for each connection, so that it finds renewed files.
+  private def client_certificate
+    chain, key = ENV.values_at('HOLDFAST_CERT', 'HOLDFAST_CERT_KEY').map(&:to_s)
+    return {} if chain.empty? || @url.scheme != 'https'
+
+    cert, *extra_chain_cert = OpenSSL::X509::Certificate.load(File.binread(chain))
+    { cert:, extra_chain_cert:, key: OpenSSL::PKey.read(File.binread(key.empty? ? chain : key), '') }
+  rescue SystemCallError, OpenSSL::OpenSSLError => e # A renewal may be under way, so the request is retried.
+    raise IOError, "HOLDFAST_CERT and HOLDFAST_CERT_KEY must name a certificate and its key: #{e.message}"
   end
 
   # Closes our sockets in a forked child. Otherwise the router would renew the lock of a dead parent for as long as the

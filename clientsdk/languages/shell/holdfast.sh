@@ -302,6 +302,7 @@ _holdfast_open() {
   _holdfast_now
   _hf_sent=$_hf_now _hf_path=$1 _hf_setting=$2
   shift 2
+  [ -z "$HOLDFAST_CERT" ] || set -- --cert "$HOLDFAST_CERT" --key "${HOLDFAST_CERT_KEY:-$HOLDFAST_CERT}" "$@"
   (
     trap '' HUP TERM # Only the supervisor hangs up, when the job has stopped.
     # Keys and secrets are not among the arguments, which all users can see.

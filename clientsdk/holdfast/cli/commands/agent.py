@@ -128,8 +128,8 @@ def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) 
     mode = int(values["mode"], 8)
     try:
         inherited = load_inherited_state(mode)
-        # After a reload, keep running with an unusable CA file, because exiting would lose the clients' locks.
-        trust_store = TrustStore(ca_file, required=inherited is None) if address.tls else None
+        # After a reload, keep running with unusable certificates, because exiting would lose the clients' locks.
+        trust_store = _load_tls(values, ca_file, required=inherited is None) if address.tls else None
         listener, saved_state = inherited or (
             ListeningSockets.start(values["listen"] or _socket_path(address), mode),
             None,
@@ -161,6 +161,10 @@ def _run_event_loop(main: Coroutine[Any, Any, None]) -> None:
         asyncio.run(main)
     else:
         uvloop.run(main)
+
+
+def _load_tls(values: Mapping[str, Any], ca_file: Path | str | None, *, required: bool = True) -> TrustStore:
+    return TrustStore(ca_file, required=required, certificate=values["cert"], key=values["cert_key"])
 
 
 def _create_server(
@@ -230,7 +234,7 @@ def _check_certificates(
 ) -> None:
     """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
     address, ca_file = _resolve_service(values["url"], values["ca"])
-    new_trust = TrustStore(ca_file) if address.tls else None
+    new_trust = _load_tls(values, ca_file) if address.tls else None
     if (
         new_trust is not None
         and trust_store is not None

@@ -32,6 +32,8 @@ from holdfast.protocol.text.values import clean_input, parse_path, read_env
 
 ALPN: Final = "holdfast/1"
 CA_VARIABLE: Final = "HOLDFAST_CA"
+CERT_VARIABLE: Final = "HOLDFAST_CERT"
+CERT_KEY_VARIABLE: Final = "HOLDFAST_CERT_KEY"
 _READS_MAX: Final = 4
 _CA_FILE: Final = "CA file"
 
@@ -99,7 +101,8 @@ def dialling_context(files: TlsFiles) -> ssl.SSLContext:
 def client_context(file: str | None = None) -> ssl.SSLContext:
     """Return a client context that trusts the CAs in ``file``, or else in ``HOLDFAST_CA``, or else the system's.
 
-    Raises :class:`InvalidArgument` if the file is missing or contains no certificates.
+    It presents the certificate in ``HOLDFAST_CERT``, if that is set. Raises :class:`InvalidArgument` if a file is
+    unusable.
     """
     return TrustStore(file).context
 
@@ -144,6 +147,8 @@ def _configure_context(context: ssl.SSLContext, material: TlsMaterial) -> ssl.SS
 def _restrict_protocols(context: ssl.SSLContext) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([ALPN])
+    # Trust an intermediate CA by itself. Its root would admit everything else that the organization issues.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 
@@ -295,24 +300,54 @@ class Certificates(ReloadableTls):
 
 
 class TrustStore(ReloadableTls):
-    """The CAs by which a client verifies routers: those in ``source``, or else in ``HOLDFAST_CA``, or else the
-    system's. A context as the ``source`` belongs to the application and is used unchanged.
+    """A client's TLS settings: the CAs by which it verifies routers, and the certificate that it presents, if any.
 
-    The constructor raises :class:`InvalidArgument` if the file is unusable. Without ``required``, it trusts no CA until
-    the file becomes usable.
+    The CAs are those in ``source``, or else in ``HOLDFAST_CA``, or else the system's. ``certificate`` and ``key``
+    default to ``HOLDFAST_CERT`` and ``HOLDFAST_CERT_KEY``. A context as the ``source`` belongs to the application and
+    is used unchanged.
+
+    The constructor raises :class:`InvalidArgument` if a file is unusable. Without ``required``, connections fail until
+    the files become usable.
     """
 
-    def __init__(self, source: ssl.SSLContext | Path | str | None = None, *, required: bool = True) -> None:
+    def __init__(
+        self,
+        source: ssl.SSLContext | Path | str | None = None,
+        *,
+        required: bool = True,
+        certificate: Path | str | None = None,
+        key: Path | str | None = None,
+    ) -> None:
         self._file: Path | None = None
         self._ca_file_bytes = b""
-        self._ca_certs: tuple[Certificate, ...] = ()
+        self.ca_certs: tuple[Certificate, ...] = ()
         self._uses_system_cas = False
+        self._own_files: TlsFiles | None = None
+        self.own: TlsMaterial | None = None
+        """The certificate chain and key that the client presents."""
         if isinstance(source, ssl.SSLContext):
             self.context = source
-        elif clean_input(str(source or "")) or (source := read_env(CA_VARIABLE)):
+            return
+        if not certificate and not key:
+            certificate, key = read_env(CERT_VARIABLE), read_env(CERT_KEY_VARIABLE)
+        if certificate:
+            self._use_certificate(certificate, key or certificate, required=required)
+        elif key:
+            raise InvalidArgument(f"{CERT_KEY_VARIABLE} requires {CERT_VARIABLE}: set it to the certificate's file")
+        if clean_input(str(source or "")) or (source := read_env(CA_VARIABLE)):
             self._use_ca_file(source or "", required=required)
         else:
             self._use_system_cas()
+
+    def _use_certificate(self, certificate: Path | str, key: Path | str, *, required: bool) -> None:
+        try:
+            self._own_files = TlsFiles(parse_path(certificate).absolute(), parse_path(key).absolute())
+            own = _read_material(self._own_files)
+            _build_dialling_context(own)  # Check that the key belongs to the certificate.
+            self.own = own
+        except (ValueError, TlsUnusable) as error:
+            if required:
+                raise InvalidArgument(f"{CERT_VARIABLE} and {CERT_KEY_VARIABLE}: {error}") from None
 
     def _use_ca_file(self, file: Path | str, *, required: bool) -> None:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -333,10 +368,10 @@ class TrustStore(ReloadableTls):
         if bundle := ssl.get_default_verify_paths().cafile:
             with contextlib.suppress(TlsUnusable):
                 self._file, self._ca_file_bytes = Path(bundle).absolute(), read_file(_CA_FILE, Path(bundle))
-        self.context = _restrict_protocols(ssl.create_default_context())
+        self._install((), self.own)
 
     def current(self) -> ssl.SSLContext:
-        """Return the context for a new connection, after reading the CA file again."""
+        """Return the context for a new connection, after reading the files again."""
         try:
             self.refresh()
         except TlsUnusable as error:
@@ -344,22 +379,35 @@ class TrustStore(ReloadableTls):
         return self.context
 
     def _load(self) -> bool:
-        if self._file is None:
+        own = _read_material(self._own_files) if self._own_files else None
+        data, ca_certs = self._ca_file_bytes, self.ca_certs
+        if self._file is not None and ((data := read_file(_CA_FILE, self._file)) != self._ca_file_bytes or not data):
+            ca_certs = parse_certificates(_CA_FILE, self._file, data)
+            _check_ca_renewal(self._file, self.ca_certs, ca_certs)
+        elif own == self.own:
             return False
-        data = read_file(_CA_FILE, self._file)
-        if data and data == self._ca_file_bytes:
-            return False
-        ca_certs = parse_certificates(_CA_FILE, self._file, data)
-        _check_ca_renewal(self._file, self._ca_certs, ca_certs)
-        with _ca_arguments(self._file, ca_certs) as (cafile, cadata):
-            context = ssl.create_default_context(cafile=cafile, cadata=cadata)
-            if self._uses_system_cas:
-                context.load_default_certs()
-        self.context, self._ca_certs, self._ca_file_bytes = _restrict_protocols(context), ca_certs, data
+        if own is not None and self.own is not None:
+            _check_renewal(self.own, own)
+        self._install(ca_certs, own)
+        self._ca_file_bytes = data
         return True
 
+    def _install(self, ca_certs: tuple[Certificate, ...], own: TlsMaterial | None) -> None:
+        if ca_certs:
+            with _ca_arguments(self._file or Path(CA_VARIABLE), ca_certs) as (cafile, cadata):
+                context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+                if self._uses_system_cas:
+                    context.load_default_certs()
+        else:
+            context = ssl.create_default_context() if self._uses_system_cas else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.context = _configure_context(context, own) if own is not None else _restrict_protocols(context)
+        self.ca_certs, self.own = ca_certs, own
+
     def active_certificates(self) -> dict[Path, tuple[Certificate, ...]]:
-        return {self._file: self._ca_certs} if self._file and self._ca_certs and not self._uses_system_cas else {}
+        by_file = {self._file: self.ca_certs} if self._file and self.ca_certs and not self._uses_system_cas else {}
+        if self.own is not None:
+            by_file[self.own.files.certificate] = by_file.get(self.own.files.certificate, ()) + self.own.chain
+        return by_file
 
 
 ClientTls = TrustStore | ssl.SSLContext | None
