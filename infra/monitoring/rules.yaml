@@ -224,10 +224,13 @@ spec:
             runbook: docs/operations/runbooks.md#holdfastclockwrong
 
         - alert: HoldfastCertificateExpiring
-          expr: holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          # Servers before 0.6.0 export only the expiry.
+          expr: >-
+            (holdfast_certificate_warning_timestamp_seconds or holdfast_certificate_expiry_timestamp_seconds - 30 * 86400)
+            < time()
           labels: {severity: warning}
           annotations:
-            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 30 days.
+            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires soon, and has not been renewed.
             runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
         - alert: HoldfastKeyExpiring

@@ -92,6 +92,8 @@ class NodeStatus(msgspec.Struct):
     """The changes that this node's controller cannot make yet, with their reasons."""
     unreached: str = ""
     """A phrase that says how few routers reach this node directly, or an empty string if enough do."""
+    certificates_expiring: list[str] | None = None
+    """The files in ``certificates`` that should have been renewed by now, or None if the server does not report it."""
 
 
 class AdmissionStatus(msgspec.Struct):
@@ -132,6 +134,7 @@ class RouterStatus(msgspec.Struct):
     """The number of open SDK connections."""
     start_addresses_outdated: bool = False
     """Whether neither the router's formation nor its ``--join`` option has the address of a present node."""
+    certificates_expiring: list[str] | None = None
 
 
 class ClusterStatus(msgspec.Struct):

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import datetime
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +15,9 @@ from holdfast.protocol.security._pem import Certificate, parse_certificates, rea
 from holdfast.protocol.security.tls import ReloadableTls, TlsUnusable
 
 WARN_DAYS: Final = 30
+WARN_SHARE: Final = 0.25
+"""The last part of a certificate's lifetime in which it causes warnings, though for ``WARN_DAYS`` at most. cert-manager
+and most other tools renew earlier, when a third is left."""
 WARNING_INTERVAL: Final = datetime.timedelta(days=1)
 
 Source = ReloadableTls | Path | None
@@ -22,16 +25,17 @@ Source = ReloadableTls | Path | None
 
 
 async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
-    """Log a warning for each certificate that expires within ``WARN_DAYS``: when it is loaded, when it expires, and
-    daily. Runs until cancelled."""
+    """Log a warning for each certificate that expires soon: at once, daily, and when it expires. Runs until
+    cancelled."""
     sources = [each for each in files if each is not None]
     warn_again_at: dict[tuple[Path, datetime.datetime, bool], datetime.datetime] = {}
     while sources:
         now = datetime.datetime.now(datetime.UTC)
         warn_again_at = {warning: at for warning, at in warn_again_at.items() if at > now}
+        expiring = _expiring_files(sources)
         for file, expiry in certificate_expiries(sources):
             days, expired = (expiry - now).days, expiry <= now
-            if days < WARN_DAYS and (file, expiry, expired) not in warn_again_at:
+            if file in expiring and (file, expiry, expired) not in warn_again_at:
                 warn_again_at[file, expiry, expired] = now + WARNING_INTERVAL
                 extra = {"file": str(file), "expires": expiry.isoformat(), "days": days}
                 if expired:
@@ -44,12 +48,29 @@ async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
 def certificate_expiries(files: Iterable[Source]) -> list[tuple[Path, datetime.datetime]]:
     """Return the earliest expiry time for each file. For loaded certificates, that is the time of those in force,
     whatever the file contains now."""
-    expiries: dict[Path, datetime.datetime] = {}
+    return _earliest(files, lambda certificate: certificate.end)
+
+
+def certificate_warning_times(files: Iterable[Source]) -> list[tuple[Path, datetime.datetime]]:
+    """Return the time from which each file counts as expiring soon, in the log, the status and the alert."""
+    longest = datetime.timedelta(days=WARN_DAYS)
+    return _earliest(files, lambda each: each.end - min((each.end - each.start) * WARN_SHARE, longest))
+
+
+def _expiring_files(files: Iterable[Source]) -> list[Path]:
+    now = datetime.datetime.now(datetime.UTC)
+    return [file for file, time in certificate_warning_times(files) if time <= now]
+
+
+def _earliest(
+    files: Iterable[Source], time_of: Callable[[Certificate], datetime.datetime]
+) -> list[tuple[Path, datetime.datetime]]:
+    times: dict[Path, datetime.datetime] = {}
     for source in files:
         for file, certificates in _certificates_of(source).items():
-            for certificate in certificates:
-                expiries[file] = min(certificate.end, expiries.get(file, certificate.end))
-    return list(expiries.items())
+            for time in map(time_of, certificates):
+                times[file] = min(time, times.get(file, time))
+    return list(times.items())
 
 
 def reload_errors(sources: Iterable[Source]) -> list[str]:
@@ -68,6 +89,7 @@ def certificate_status(sources: Iterable[Source]) -> dict[str, object]:
     sources = list(sources)
     return {
         "certificates": {escape_non_utf8(file): expiry.timestamp() for file, expiry in certificate_expiries(sources)},
+        "certificates_expiring": [escape_non_utf8(file) for file in _expiring_files(sources)],
         "certificate_errors": reload_errors(sources),
     }
 

@@ -18,6 +18,7 @@ SLOW_SYNC_MS: Final = 100
 SLOW_LOOP_MS: Final = 250
 CLOCK_WRONG_S: Final = 1
 CERTIFICATE_DAYS: Final = 30
+"""The warning period for servers before 0.6.0, which do not report when a certificate should have been renewed."""
 ROUTER: Final = 0
 """The value that stands for the router in a list of node numbers."""
 
@@ -117,11 +118,13 @@ def _server_warnings(name: str, nodes: tuple[int, ...], server: NodeStatus | Rou
         yield Finding("addresses", text, nodes)
     for error in server.certificate_errors:
         yield Finding("certificate", f"{name} keeps its previous certificates: {error}", nodes)
+    expiring = server.certificates_expiring
     for file, end in server.certificates.items():
         left_s = end - time.time()
-        if left_s < CERTIFICATE_DAYS * 86400:
+        if left_s < CERTIFICATE_DAYS * 86400 if expiring is None else file in expiring:
             verb = "expires" if left_s > 0 else "expired"
-            text = f"{name} has a certificate that {verb} on {format_date(end)}: replace {file}"
+            hour = time.strftime(" at %H:%M UTC", time.gmtime(end)) if abs(left_s) < 86400 else ""
+            text = f"{name} has a certificate that {verb} on {format_date(end)}{hour}: replace {file}"
             yield Finding("certificate", text, nodes)
 
 

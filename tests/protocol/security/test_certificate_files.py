@@ -17,8 +17,10 @@ from cryptography.hazmat.primitives import serialization
 from holdfast.cluster.certificates import make_certificates
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable, TrustStore
+from holdfast.protocol.status import ClusterStatus, NodeStatus, RouterStatus
 from holdfast.servers import expiry
 from holdfast.servers.expiry import certificate_expiries, certificate_status, warn_of_expiry
+from holdfast.servers.health import find_warnings
 
 NAMES = ("router.pem", "router-key.pem", "authority.pem")
 
@@ -197,8 +199,9 @@ def test_client_follows_the_bundle_of_the_system(files, monkeypatch):
 
 async def test_expiry_warning_follows_the_certificate_in_force(files, caplog, monkeypatch):
     monkeypatch.setattr(expiry, "TLS_LOOK_S", 0.001)
-    loaded = Certificates(files)
-    issue(files, -1, 10.5)
+    issue(files, -40, 1.5)
+    loaded = Certificates(files := TlsFiles(files.certificate, files.key))
+    issue(files, -40, 10.5)
     warning = asyncio.create_task(warn_of_expiry([loaded], logging.getLogger("expiry")))
     async with asyncio.timeout(30):
         for count in (1, 2):
@@ -207,6 +210,35 @@ async def test_expiry_warning_follows_the_certificate_in_force(files, caplog, mo
             loaded.refresh()
     warning.cancel()
     assert [record.days for record in caplog.records] == [1, 10]
+
+
+@pytest.mark.parametrize(
+    ("age_days", "left_days", "is_expiring"),
+    [(0.1, 0.9, False), (0.74, 0.26, False), (0.76, 0.24, True), (61, 29, False), (334, 31, False), (336, 29, True)],
+)
+def test_status_warns_in_the_last_quarter_of_the_lifetime_and_for_30_days_at_most(
+    files, age_days, left_days, is_expiring
+):
+    issue(files, -age_days, left_days)
+    status = {"node": 1, "up": True, **certificate_status([Certificates(files)])}
+    cluster = ClusterStatus(router=RouterStatus(""), nodes=[msgspec.convert(status, NodeStatus)])
+    assert [finding.kind for finding in find_warnings(cluster)] == ["certificate"] * is_expiring
+
+
+def test_client_follows_its_certificate_and_keeps_it_while_the_files_disagree(files, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_CERT", str(files.certificate))
+    monkeypatch.setenv("HOLDFAST_CERT_KEY", str(files.key))
+    trust, old_key = TrustStore(files.ca), files.key.read_bytes()
+    first = trust.current()
+    issue(files, -1, 10)
+    new_key = files.key.read_bytes()
+    files.key.write_bytes(old_key)
+    assert trust.current() is first
+    with pytest.raises(InvalidArgument, match=r"HOLDFAST_CERT and HOLDFAST_CERT_KEY: the key .* does not match"):
+        TrustStore(files.ca)
+    files.key.write_bytes(new_key)
+    assert trust.current() is not first
+    assert (trust.own.chain[0].end - trust.own.chain[0].start).days == 11
 
 
 def test_hosts_are_stored_as_clients_compare_them(tmp_path):

@@ -104,6 +104,15 @@ CASES = [
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
     (
+        "CertificateExpiring",
+        0,
+        0,
+        {
+            "holdfast_certificate_expiry_timestamp_seconds": gauge(2 * DAY_S, DAY_S),
+            "holdfast_certificate_warning_timestamp_seconds": gauge(DAY_S, 0),
+        },
+    ),
+    (
         "KeyExpiring",
         0,
         0,

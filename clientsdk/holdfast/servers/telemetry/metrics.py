@@ -43,7 +43,13 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from holdfast.servers.expiry import Source, certificate_expiries, escape_non_utf8, reload_errors
+from holdfast.servers.expiry import (
+    Source,
+    certificate_expiries,
+    certificate_warning_times,
+    escape_non_utf8,
+    reload_errors,
+)
 
 from . import variables
 from ._first_samples import SeriesAges
@@ -124,6 +130,14 @@ class Instruments:
                 for file, end in certificate_expiries(certificates())
             ),
             "Earliest expiry of the certificates in force from each `file`, in Unix time",
+        )
+        self.gauge(
+            "certificate.warning_timestamp_seconds",
+            lambda: (
+                Observation(start.timestamp(), {"file": escape_non_utf8(file)})
+                for file, start in certificate_warning_times(certificates())
+            ),
+            "Start of the last quarter of a certificate's lifetime, or of its last 30 days if later, by `file`",
         )
         self.gauge(
             "certificate.reload_errors",
