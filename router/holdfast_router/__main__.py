@@ -16,6 +16,7 @@ import uvloop
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.text.addresses import join_address, split_address
+from holdfast.servers._proxies import TrustedProxies
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
@@ -57,6 +58,7 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         connection_limit=lambda: ConnectionLimit(
             per_address=options.connections_per_address, per_tenant=options.connections_per_tenant
         ),
+        proxies=TrustedProxies(options.trusted_proxies),
         redis_url=options.redis_url,
         trace_ratio=standard_ratio() if options.trace_ratio is None else options.trace_ratio,
         trace_rate=options.trace_rate,
@@ -79,6 +81,8 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
                 if tls.clients is None:
                     require_plaintext(listen_address, allowed=options.plaintext)
                 await listen(*split_address(listen_address, port_min=0), tls.clients)
+        if listen_address := options.ready:
+            await router.listen_ready(listen_address)
     except (TlsUnusable, SettingError, AddressUnavailable):
         await router.close()
         raise
@@ -89,17 +93,13 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     router.install_signal_handlers()
     expiry_task = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
     # A router cannot distinguish a cluster that is down from one that it does not reach.
-    start_report_task = asyncio.create_task(report_start(lambda: _unready_reason(router), lambda: not router.ready))
+    start_report_task = asyncio.create_task(report_start(router.why_unready, lambda: not router.ready))
     print(json.dumps(listening_line(router)), flush=True)
     try:
         await router.serve()
     finally:
         expiry_task.cancel()
         start_report_task.cancel()
-
-
-async def _unready_reason(router: Router) -> str:
-    return "" if router.ready else "the router does not reach the leaders"
 
 
 @dataclass(frozen=True, slots=True)

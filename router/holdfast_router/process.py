@@ -30,6 +30,8 @@ from holdfast.protocol.messages import (
 from holdfast.protocol.security.signing import signing_key
 from holdfast.protocol.security.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.protocol.text.addresses import join_address
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
+from holdfast.servers._ready_port import ReadyPort
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile
@@ -94,6 +96,7 @@ class Router:
         trace_rate: int = TRACES_PER_SECOND,
         otlp: Otlp | None = None,
         connection_limit: Callable[[], ConnectionLimit | None] = lambda: None,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         """Create the router and start connecting to the nodes.
 
@@ -109,6 +112,7 @@ class Router:
             trace_rate: The maximum number of traces per second and tenant.
             otlp: The exporter for telemetry. The router closes it.
             connection_limit: Returns a new limit for the connections of a port, or None for the default limit.
+            proxies: The proxies that may report a client's address.
 
         Raises:
             RedisUrlUnusable: ``redis_url`` is invalid.
@@ -120,6 +124,7 @@ class Router:
         self.peers = Peers(random_bytes(8).hex())
         self._otlp = otlp
         self._connection_limit = connection_limit
+        self._proxies = proxies
         self.tracer = Tracer(trace_ratio, trace_rate, otlp.send_spans if otlp else None, self._tenant_id)
         self._watchdog = MetaWatchdog(self.directory)
         local = LocalLimiter(self._loop.time)
@@ -141,6 +146,8 @@ class Router:
         self._instruments: Instruments | None = None
         self.grpc: GrpcServer | None = None
         self.resp: RespServer | None = None
+        self._ready_port = ReadyPort(lambda: "", self.why_unready)
+        self.ready_address = ""
         self._is_isolated = False
         self._isolation_timer: asyncio.TimerHandle | None = None
         self._groups = Groups(self.limiter.charge_rows)
@@ -319,7 +326,7 @@ class Router:
     async def listen(self, host: str, port: int, tls: Certificates | None) -> None:
         """Open the port for SDK connections. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
-        acceptor = self._acceptor = self._listener.acceptor(tls)
+        acceptor = self._acceptor = self._listener.acceptor(tls, self._proxies)
         self.address = join_address(*await acceptor.listen(host, port))
         self.peers.announce_address(self.address)
 
@@ -338,6 +345,7 @@ class Router:
             console=self._console,
             tls=tls,
             cors_origins=cors_origins,
+            proxies=self._proxies,
             limit=self._connection_limit(),
         )
         self.directory.on_keys_invalid(server.on_keys_invalid)
@@ -352,6 +360,10 @@ class Router:
         """
         return self._serves_holders() and not self._isolation.is_cut_off
 
+    async def why_unready(self) -> str:
+        """Return why the router is not :attr:`ready`, or an empty string if it is."""
+        return "" if self.ready else "the router does not reach the leaders"
+
     def _serves_holders(self) -> bool:
         """Return whether renewals and releases can be served, which needs trusted metadata and at least one leader."""
         return self.directory.is_confirmed and any(self._groups.leaders.values())
@@ -365,15 +377,19 @@ class Router:
         """Open the gRPC port. Raise ``OSError`` if the port is in use."""
         tls = Certificates(tls) if isinstance(tls, TlsFiles) else tls
         self._certificates.add(tls)
-        self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer)
+        self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer, self._proxies)
         await self.grpc.listen(host, port, tls)
 
     async def listen_resp(self, host: str, port: int, tls: Certificates | None) -> None:
         """Open the port for Redis clients. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
-        self.resp = RespServer(self.operations, self.tracer, tls, self._connection_limit())
+        self.resp = RespServer(self.operations, self.tracer, tls, self._connection_limit(), self._proxies)
         self.directory.on_keys_invalid(self.resp.on_keys_invalid)
         await self.resp.listen(host, port)
+
+    async def listen_ready(self, address: str) -> None:
+        """Keep a port open while the router is ready. Raise ``OSError`` if the port is in use."""
+        self.ready_address = await self._ready_port.start(address)
 
     def install_signal_handlers(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before announcing the router's address."""
@@ -388,6 +404,7 @@ class Router:
         await self.close()
 
     async def close(self) -> None:
+        self._ready_port.close()
         if self._acceptor is not None:
             self._acceptor.close()
         self.operations.conversions.close()
@@ -554,6 +571,7 @@ def listening_line(router: Router) -> dict[str, object]:
         "event": "listening",
         "address": router.address,
         **{name: server.address for name, server in servers.items() if server is not None},
+        **({"ready": router.ready_address} if router.ready_address else {}),
         "pid": os.getpid(),
         "compiled": is_extension("holdfast_router.dispatch.group"),
     }

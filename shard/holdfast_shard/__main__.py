@@ -20,6 +20,7 @@ from holdfast.protocol.security.cluster_names import contradicts
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.characters import PYTHONS
+from holdfast.servers._ready_port import ReadyPort
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
@@ -54,7 +55,6 @@ from .node.addresses import default_addresses, reachable_listen_address
 from .node.cluster.joining import JoinRefused, JoinSettings, join
 from .node.environment import NodeEnvironment
 from .node.process import CONFIG, Node, listening_line
-from .node.telemetry.readiness import ReadyPort
 from .raft import LogDamaged
 from .raft.disk import Disk
 from .raft.disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed

@@ -2014,7 +2014,8 @@ RENAMED_IN_MODULE: Final = {
     "holdfast_shard.node.telemetry.metrics": {"Watched": "ObservedEngine"},
     "holdfast_shard.node.telemetry.readiness": {
         "LOOK_S": "POLL_S",
-        "PORT_LOOK_S": "PORT_POLL_S",
+        "PORT_LOOK_S": "holdfast.servers._ready_port.PORT_POLL_S",
+        "ReadyPort": "holdfast.servers._ready_port.ReadyPort",
         "why_incomplete": "why_not_voting",
     },
     "holdfast_shard.node.telemetry.tenant_metrics": {"_TenantSeries.failed": "failure_count"},

@@ -16,6 +16,7 @@ import socket
 import ssl
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from holdfast.protocol.errors import BadMessage, Code, Overloaded, TooLarge, VersionMismatch
@@ -37,6 +38,7 @@ from holdfast.protocol.messages import Hello, Msg, Refusal, decode_hello
 from holdfast.protocol.stream import Connection
 
 from ._listening import listening_sockets
+from ._proxies import NO_PROXIES, Peer, TrustedProxies, read_header
 from .logs import LogThrottle
 
 
@@ -176,6 +178,8 @@ RETRY_S: Final = 0.2
 """The pause after accept() has failed. New clients wait in the backlog meanwhile."""
 QUEUED_S: Final = 10.0
 """The longest time that a connection waits for the start of its TLS handshake."""
+PROXY_HEADERS_MAX: Final = 4096
+"""The most connections of trusted proxies that have not sent their first bytes yet."""
 LOG_INTERVAL_S: Final = 10.0
 """The shortest interval between two log messages about rejected connections."""
 
@@ -187,6 +191,8 @@ _ERRNO_MESSAGES: Final = {
     errno.ENFILE: "this machine has too many open files: raise its limit (sysctl fs.file-max)",
 }
 
+_Factory = Callable[[], asyncio.Protocol]
+
 log = logging.getLogger("holdfast.listener")
 
 
@@ -196,23 +202,29 @@ class Acceptor:
     ``tls`` returns the TLS context for the next connection, or is None for plaintext. ``on_failed(address, reason)`` is
     called for each failed handshake, but not for a client that simply disconnects. Up to ``queued_max``
     connections wait while too many handshakes are in progress, as when a crowd reconnects through one load balancer.
+
+    If one of ``proxies`` starts a connection with a PROXY header, the limits apply to the client that it names, and
+    ``connection`` is called with that client's address and port.
     """
 
     def __init__(
         self,
-        connection: Callable[[], asyncio.Protocol],
+        connection: Callable[..., asyncio.Protocol],
         *,
         tls: Callable[[], ssl.SSLContext] | None,
         on_failed: Callable[[str, str], None],
         queued_max: int = 0,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         self._protocol_factory = connection
         self._tls = tls
         self._on_failed = on_failed
         self._handshake_limit = AddressLimit(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX)
         self._queue_space_left = queued_max
-        self._handshake_queues: dict[str, dict[socket.socket, tuple[str, asyncio.TimerHandle]]] = {}
-        """The connections that wait for a handshake, each with its address and timeout, by origin."""
+        self._handshake_queues: dict[str, dict[socket.socket, tuple[str, _Factory, asyncio.TimerHandle]]] = {}
+        """The connections that wait for a handshake, each with its address, protocol and timeout, by origin."""
+        self._proxies = proxies
+        self._header_reads: dict[socket.socket, asyncio.Task[Peer | None]] = {}
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[object]] = set()
         self._refused_count = 0
@@ -263,16 +275,41 @@ class Acceptor:
             if _uses_reserved_descriptor(client_socket):
                 client_socket.close()
                 self._record_refusal(_TOO_MANY_FILES, 1)
-            elif self._tls is None:
-                self._spawn(loop.connect_accepted_socket(self._protocol_factory, client_socket))
-            elif self._handshake_limit.enter(address[0]):
-                self._spawn(self._handshake(client_socket, address[0], self._tls()))
-            elif self._queue_space_left:
-                self._queue_space_left -= 1
-                timer = loop.call_later(QUEUED_S, self._expire, client_socket, address[0])
-                self._handshake_queues.setdefault(origin_of(address[0]), {})[client_socket] = address[0], timer
+            elif address[0] not in self._proxies:
+                self._admit(client_socket, address[0], self._protocol_factory)
+            elif len(self._header_reads) < PROXY_HEADERS_MAX:
+                read = self._header_reads[client_socket] = loop.create_task(read_header(client_socket), name="proxy")
+                read.add_done_callback(partial(self._on_header, client_socket, address[0]))
             else:
-                self._reject_handshake(client_socket, address[0])
+                client_socket.close()
+                self._on_failed(address[0], "too many connections of proxies have sent nothing yet")
+
+    def _on_header(self, client_socket: socket.socket, proxy: str, read: asyncio.Task[Peer | None]) -> None:
+        """Continue with a proxy's connection after its PROXY header, or close it if that failed."""
+        del self._header_reads[client_socket]
+        error = None if read.cancelled() else read.exception()
+        if read.cancelled() or error is not None or not self._sockets:
+            client_socket.close()
+            if isinstance(error, ValueError):  # An OSError is a health check that has only opened the port.
+                self._on_failed(proxy, str(error))
+        elif (client := read.result()) is None:
+            self._admit(client_socket, proxy, self._protocol_factory)
+        else:
+            self._admit(client_socket, client[0], partial(self._protocol_factory, client))
+
+    def _admit(self, client_socket: socket.socket, address: str, factory: _Factory) -> None:
+        """Pass a connection to its protocol, after a TLS handshake if the port has TLS."""
+        loop = asyncio.get_running_loop()
+        if self._tls is None:
+            self._spawn(loop.connect_accepted_socket(factory, client_socket))
+        elif self._handshake_limit.enter(address):
+            self._spawn(self._handshake(client_socket, address, factory, self._tls()))
+        elif self._queue_space_left:
+            self._queue_space_left -= 1
+            timer = loop.call_later(QUEUED_S, self._expire, client_socket, address)
+            self._handshake_queues.setdefault(origin_of(address), {})[client_socket] = address, factory, timer
+        else:
+            self._reject_handshake(client_socket, address)
 
     def _reject_handshake(self, client_socket: socket.socket, address: str) -> None:
         client_socket.close()
@@ -287,7 +324,7 @@ class Acceptor:
         """Remove a socket from the TLS handshake queue of its source address or IPv6 network (``origin``)."""
         self._queue_space_left += 1
         queue = self._handshake_queues.pop(origin)
-        queue.pop(client_socket)[1].cancel()
+        queue.pop(client_socket)[-1].cancel()
         if queue:
             self._handshake_queues[origin] = queue  # It is now the last one, so the origins take turns.
 
@@ -295,16 +332,18 @@ class Acceptor:
         """Start a waiting handshake. The newest goes first, because the client of the oldest may have timed out."""
         assert self._tls is not None
         for origin, queue in self._handshake_queues.items():
-            client_socket, (address, _) = next(reversed(queue.items()))
+            client_socket, (address, factory, _) = next(reversed(queue.items()))
             if self._handshake_limit.enter(address):
                 self._dequeue(client_socket, origin)
-                self._spawn(self._handshake(client_socket, address, self._tls()))
+                self._spawn(self._handshake(client_socket, address, factory, self._tls()))
                 return
 
-    async def _handshake(self, client_socket: socket.socket, address: str, context: ssl.SSLContext) -> None:
+    async def _handshake(
+        self, client_socket: socket.socket, address: str, factory: _Factory, context: ssl.SSLContext
+    ) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._protocol_factory, client_socket, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
+                factory, client_socket, ssl=context, ssl_handshake_timeout=TLS_HANDSHAKE_S
             )
         except (ConnectionResetError, BrokenPipeError):
             pass  # The client disconnected, or was only checking that the port is open.
@@ -339,8 +378,10 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(sock)
             sock.close()
         self._sockets = []
+        for read in self._header_reads.values():
+            read.cancel()
         while self._handshake_queues:
-            for client_socket, (_, timer) in self._handshake_queues.popitem()[1].items():
+            for client_socket, (*_, timer) in self._handshake_queues.popitem()[1].items():
                 timer.cancel()
                 client_socket.close()
         if self._tls is not None:

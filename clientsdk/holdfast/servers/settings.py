@@ -44,6 +44,7 @@ from holdfast.protocol.text.characters import PYTHONS
 from holdfast.protocol.text.durations import parse_duration_s
 from holdfast.protocol.text.values import clean_input, file_text, parse_bool, parse_int, parse_path
 from holdfast.protocol.zones import check_zone
+from holdfast.servers._proxies import parse_networks
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
@@ -89,6 +90,10 @@ def _parse_optional_address(text: str) -> str:
 
 def _parse_address_list(text: str) -> str:
     return ",".join(parse_addresses(text))
+
+
+def _parse_networks(text: str) -> str:
+    return ",".join(map(str, parse_networks(text)))
 
 
 def _join_urls(urls: list[str]) -> str:
@@ -299,6 +304,10 @@ SETTINGS: Final = (
         parse=listening_address,
     ),
     Setting(
+        "ready", (ROUTER,), "address that accepts connections, without TLS, only while this router can serve requests",
+        "HOST:PORT", parse=listening_address,
+    ),
+    Setting(
         "listen", (NODE,),
         "address to listen on; defaults to all interfaces with --cluster, or else to the one the node was created with",
         "HOST:PORT", parse=listening_address,
@@ -359,6 +368,11 @@ SETTINGS: Final = (
         toml_type=bool, default=False,
     ),
     Setting(
+        "trusted-proxies", (ROUTER,),
+        "IP addresses or networks of proxies that may name a client by X-Forwarded-For or the PROXY protocol",
+        "NETWORK,...", parse=_parse_networks, join_list=",".join, default="", may_be_empty=True,
+    ),
+    Setting(
         "connections-per-address", (ROUTER,),
         "maximum connections per port from one address that have not sent an API key yet", "N",
         parse=_parse_connections,
@@ -383,6 +397,8 @@ SETTINGS: Final = (
         join_list=_join_urls,
     ),
     _file_setting("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
+    _file_setting("cert", (AGENT,), "certificate chain to present to routers (PEM)", variable="HOLDFAST_CERT"),
+    _file_setting("cert-key", (AGENT,), "private key for --cert (PEM)", variable="HOLDFAST_CERT_KEY"),
     Setting(
         "listen", (AGENT,),
         "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "

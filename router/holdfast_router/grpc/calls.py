@@ -18,6 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Unauthenticated
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast.servers.connections import AddressLimit
 from holdfast.v1.admin_pb2 import BreakTenantLockRequest
 from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequest
@@ -88,11 +89,13 @@ class CallRunner:
         address_limit: AddressLimit,
         call_limit: CallLimit,
         tracer: Tracer | None = None,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         """Create the runner. ``address_limit`` limits the rejected calls that wait for their first message, and
         ``call_limit`` the authenticated calls."""
         self._operations = operations
         self._tracer = tracer or Tracer()
+        self._proxies = proxies
         self._turns = Turns()
         self._call_limit = call_limit
         self._rejected_calls = address_limit
@@ -267,8 +270,8 @@ class CallRunner:
 
     def _authenticate(self, context: Context) -> Caller:
         """Authenticate the call. Raises ``Unauthenticated``, ``Forbidden`` or ``InvalidArgument``."""
-        peer = context.peer()
-        caller = replace(self._operations.caller(_api_key_of(context), address_of(peer)), connection=peer)
+        address = client_address(context, self._proxies)
+        caller = replace(self._operations.caller(_api_key_of(context), address), connection=context.peer())
         for name, value in context.invocation_metadata() or ():
             if name == "holdfast-process":
                 return caller.with_process(str(value))
@@ -280,7 +283,7 @@ class CallRunner:
         If the call were aborted while the client is still writing, the client's library could report a write failure
         instead of the real error.
         """
-        address = address_of(context.peer())
+        address = client_address(context, self._proxies)
         if not self._rejected_calls.enter(address):
             return None
         try:
@@ -409,6 +412,15 @@ async def read_message(context: Context, timeout_s: float) -> Any:
 async def decoded_messages(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
     async for message in messages:
         yield require_decoded(message)
+
+
+def client_address(context: Context, proxies: TrustedProxies) -> str:
+    """Return the IP address of a call's client, which a trusted proxy may have forwarded."""
+    peer = address_of(context.peer())
+    if peer not in proxies:
+        return peer
+    metadata = context.invocation_metadata() or ()
+    return proxies.client_address(peer, (value for name, value in metadata if name == "x-forwarded-for"))
 
 
 def address_of(peer: str) -> str:

@@ -11,6 +11,7 @@ from holdfast.protocol.limits import CONNECTIONS_MAX
 from holdfast.protocol.security._pem import join_pem
 from holdfast.protocol.security.tls import Certificates, TlsMaterial, TlsUnusable
 from holdfast.protocol.text.addresses import join_address
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast.servers.connections import AddressLimit
 
 from ..meta.directory import Directory
@@ -79,7 +80,12 @@ class GrpcServer:
     ``ready``."""
 
     def __init__(
-        self, operations: Operations, directory: Directory, ready: Callable[[], bool], tracer: Tracer | None = None
+        self,
+        operations: Operations,
+        directory: Directory,
+        ready: Callable[[], bool],
+        tracer: Tracer | None = None,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         calls = CallRunner(
             operations,
@@ -87,6 +93,7 @@ class GrpcServer:
             AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX),
             CallLimit(CALLS_MAX, operations.count_overloaded),
             tracer,
+            proxies,
         )
         services = (
             LockService(operations),
@@ -102,7 +109,7 @@ class GrpcServer:
         self._server.add_generic_rpc_handlers(
             (
                 *(calls.handlers(service.DESCRIPTOR, service.methods) for service in services),
-                *StandardServices(names, ready).handlers(),
+                *StandardServices(names, ready, proxies).handlers(),
             )
         )
         self.address = ""

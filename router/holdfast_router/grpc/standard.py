@@ -17,9 +17,10 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from holdfast.errors import BadMessage, HoldfastError, Overloaded
 from holdfast.protocol.limits import BUSY_RETRY_MS
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast.servers.connections import AddressLimit
 
-from .calls import MESSAGE_S, Context, address_of, deserializer, read_message, require_decoded
+from .calls import MESSAGE_S, Context, client_address, deserializer, read_message, require_decoded
 from .statuses import DETAILS, details_of, message_of, status_of
 
 HEALTH: Final = "grpc.health.v1.Health"
@@ -38,7 +39,8 @@ class StandardServices:
     """The health and reflection services. ``names`` lists the services to report, and ``ready`` returns whether the
     router can serve requests."""
 
-    def __init__(self, names: list[str], ready: Callable[[], bool]) -> None:
+    def __init__(self, names: list[str], ready: Callable[[], bool], proxies: TrustedProxies = NO_PROXIES) -> None:
+        self._proxies = proxies
         self._service_names = {"", HEALTH, *names}
         self._ready = ready
         self._address_limit = AddressLimit(STANDARD_MAX, STANDARD_PER_ADDRESS_MAX)
@@ -96,7 +98,7 @@ class StandardServices:
     @contextmanager
     def _count_call(self, context: Context) -> Iterator[None]:
         """Count a call for its duration. Raises :class:`Overloaded` if a limit is reached."""
-        address = address_of(context.peer())
+        address = client_address(context, self._proxies)
         if not self._address_limit.enter(address):
             raise Overloaded("too many health and reflection calls are in flight", BUSY_RETRY_MS)
         try:

@@ -18,6 +18,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from holdfast.errors import BadMessage, HoldfastError, Overloaded, Unavailable, after_a_change
 from holdfast.protocol.tenants import OPERATOR, Principal
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
 from .._turns import Turns
@@ -95,7 +96,9 @@ class Application:
         tracer: Tracer,
         console: ConsoleRoutes,
         cors_origins: Iterable[str] = (),
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
+        self._proxies = proxies
         self._operations = operations
         self._is_ready = ready
         self._reaches_all_groups = reaches_all_groups
@@ -121,8 +124,9 @@ class Application:
                 *((each.method, each.path, partial(self._serve, each, self._authenticate)) for each in ENDPOINTS),
                 ("GET", event_stream.PATH, self._watch),
                 ("GET", event_stream.OBSERVE_PATH, self._observe),
-                ("GET", "/healthz", self._healthz),
-                ("GET", "/readyz", self._readyz),
+                # HAProxy's health checks send OPTIONS by default.
+                *((method, "/healthz", self._healthz) for method in ("GET", "OPTIONS")),
+                *((method, "/readyz", self._readyz) for method in ("GET", "OPTIONS")),
                 ("GET", "/metrics", self._serve_metrics),
                 ("GET", "/openapi.json", self._serve_openapi),
                 ("GET", "/docs", self._serve_docs),
@@ -151,6 +155,9 @@ class Application:
             )
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if (peer := scope["client"]) is not None and peer[0] in self._proxies:
+            forwarded_for = (value.decode("latin-1") for name, value in scope["headers"] if name == b"x-forwarded-for")
+            scope["client"] = self._proxies.client_address(peer[0], forwarded_for), 0
         await (self._rejection(scope) or self._routes.asgi)(scope, receive, send)
 
     def _rejection(self, scope: Scope) -> HttpResponse | None:

@@ -25,6 +25,7 @@ from starlette.types import ASGIApp, Message, Scope
 from holdfast.errors import BadMessage, Overloaded
 from holdfast.protocol.limits import BUSY_RETRY_MS, STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import enable_keepalive
+from holdfast.servers._proxies import Peer
 from holdfast.servers.connections import ConnectionLimit
 
 from ..traces.recent import Trace
@@ -49,8 +50,17 @@ class HttpConnection(asyncio.Protocol):
     """One client connection. It counts against the connection limits, and it is closed if the client is too slow to
     finish a request or to read a response."""
 
-    def __init__(self, application: ASGIApp, address_limit: ConnectionLimit, connections: set[HttpConnection]) -> None:
-        """Create the protocol. Once connected, it adds itself to ``connections``, the set of all open connections."""
+    def __init__(
+        self,
+        application: ASGIApp,
+        address_limit: ConnectionLimit,
+        connections: set[HttpConnection],
+        client: Peer | None = None,
+    ) -> None:
+        """Create the protocol. Once connected, it adds itself to ``connections``, the set of all open connections.
+
+        ``client`` replaces the socket's peer if a trusted proxy has named one.
+        """
         self._application = application
         self._limit = address_limit
         self._connections = connections
@@ -61,7 +71,7 @@ class HttpConnection(asyncio.Protocol):
         self._tenant: int | None = None
         """The tenant of the latest authenticated request. The connection counts for it instead of its address."""
         self._scheme = "http"
-        self._client: tuple[str, int] | None = None
+        self._client = client
         self._parser = _new_parser(self)
         self._is_reading = True
         self.drain_waiter: asyncio.Future[None] | None = None
@@ -99,7 +109,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        peer = transport.get_extra_info("peername")
+        peer = self._client or transport.get_extra_info("peername")
         if peer:
             self._client = (str(peer[0]), int(peer[1]))
         address = self._client[0] if self._client is not None else ""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.text.addresses import join_address
+from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.telemetry.metrics import Instruments
@@ -44,6 +46,7 @@ class HttpServer:
         tls: Certificates | None = None,
         cors_origins: Iterable[str] = (),
         limit: ConnectionLimit | None = None,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         self._application = Application(
             operations,
@@ -54,16 +57,18 @@ class HttpServer:
             tracer=tracer,
             console=console,
             cors_origins=cors_origins,
+            proxies=proxies,
         )
         self.on_keys_invalid = self._application.on_keys_invalid
         self._limit = limit or ConnectionLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._connections: set[HttpConnection] = set()
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
-            lambda: HttpConnection(self._application.asgi, self._limit, self._connections),
+            partial(HttpConnection, self._application.asgi, self._limit, self._connections),
             tls=(lambda: tls.server_context) if tls is not None else None,
             on_failed=self._log_refused,
             queued_max=self._limit.per_address,
+            proxies=proxies,
         )
         self.address = ""
 

@@ -90,7 +90,7 @@ class RespConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.session.address = str((transport.get_extra_info("peername") or ("",))[0])
+        self.session.address = self.session.address or str((transport.get_extra_info("peername") or ("",))[0])
         if not self._limit.enter(self.session.address):
             self._transport.write(_MAX_CLIENTS_REPLY)
             transport.close()

@@ -11,6 +11,7 @@ from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.text.addresses import join_address
+from holdfast.servers._proxies import NO_PROXIES, Peer, TrustedProxies
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 
@@ -45,6 +46,7 @@ class RespServer:
         tracer: Tracer,
         tls: Certificates | None = None,
         limit: ConnectionLimit | None = None,
+        proxies: TrustedProxies = NO_PROXIES,
     ) -> None:
         self._operations = operations
         self._tracer = tracer
@@ -60,6 +62,7 @@ class RespServer:
             tls=(lambda: tls.server_context) if tls is not None else None,
             on_failed=self._log_refused,
             queued_max=self._limit.per_address,
+            proxies=proxies,
         )
         self.address = ""
 
@@ -67,8 +70,11 @@ class RespServer:
         """Start listening. Raises ``OSError`` if the port is in use."""
         self.address = join_address(*await self._acceptor.listen(host, port))
 
-    def protocol(self) -> RespConnection:
+    def protocol(self, client: Peer | None = None) -> RespConnection:
+        """Return the protocol for a new connection. ``client`` is its peer, if a trusted proxy has named one."""
         session = Session(self._operations, self._scripts, self._budgets, self._limit)
+        if client is not None:
+            session.address = client[0]
         return RespConnection(session, self._run, self._limit, self.connections, self._log_refused)
 
     def _log_refused(self, address: str, reason: str) -> None:

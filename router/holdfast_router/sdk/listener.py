@@ -47,7 +47,9 @@ from holdfast.protocol.process_info import PACKED_BYTES_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
+from holdfast.protocol.text.addresses import join_address
 from holdfast.protocol.tracing import decode_traced_request
+from holdfast.servers._proxies import NO_PROXIES, Peer, TrustedProxies
 from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnections, host_of
 
 from ..dispatch.decoders import decode_leases
@@ -129,20 +131,22 @@ class ClientListener:
         """The handshakes that are waiting because the router cannot reach the meta group."""
         self._new = NewConnections("router", limit)
 
-    def acceptor(self, tls: Certificates | None) -> Acceptor:
+    def acceptor(self, tls: Certificates | None, proxies: TrustedProxies = NO_PROXIES) -> Acceptor:
         """Return an acceptor that passes new connections to this listener."""
         return Acceptor(
             self.protocol,
             tls=(lambda: tls.server_context) if tls is not None else None,
             on_failed=self._new.log_refused,
             queued_max=self._new.limit.per_address,
+            proxies=proxies,
         )
 
-    def protocol(self) -> Connection:
+    def protocol(self, client: Peer | None = None) -> Connection:
+        """Return the protocol for a new connection. ``client`` is its peer, if a trusted proxy has named one."""
         return Connection(
             self._on_message,
             self._on_closed,
-            on_open=self._on_open,
+            on_open=partial(self._on_open, client=client),
             body_bytes_max=HELLO_BYTES_MAX,
             unsent_bytes_max=UNSENT_BYTES_MAX,
             on_flow=self._on_flow_control,
@@ -164,7 +168,9 @@ class ClientListener:
         if caller is not None:
             caller.update_reading()
 
-    def _on_open(self, connection: Connection) -> None:
+    def _on_open(self, connection: Connection, client: Peer | None = None) -> None:
+        if client is not None:
+            connection.peer = join_address(*client)
         # A rejected connection is not added to the callers, so its messages are ignored.
         if self._new.enter(connection):
             self._callers[connection] = ClientConnection(connection)

@@ -14,6 +14,8 @@ from holdfast.protocol.levels import SUPPORTED_LEVELS
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.security.join_tokens import new_join_token
 from holdfast.protocol.text.addresses import split_address
+from holdfast.servers import _ready_port
+from holdfast.servers._ready_port import ReadyPort
 from holdfast.servers.formation import FormationError
 from holdfast.servers.meta_leader import MetaLeader
 from holdfast_shard.formation import (
@@ -34,8 +36,6 @@ from holdfast_shard.node.cluster.members import MEMBERS_FILE
 from holdfast_shard.node.control import controller
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node, NodeRemoved
-from holdfast_shard.node.telemetry import readiness
-from holdfast_shard.node.telemetry.readiness import ReadyPort
 from holdfast_shard.replacement import Replacement
 from tests.simulation.disk import SimDisk
 from tests.support.polling import until
@@ -89,7 +89,7 @@ async def cluster(monkeypatch):
         (controller, "ROUND_S"),
         (joining, "RETRY_S"),
         (peers, "DISCOVERY_S"),
-        (readiness, "PORT_POLL_S"),
+        (_ready_port, "PORT_POLL_S"),
     ]:
         monkeypatch.setattr(module, name, 0.05)
     cluster, disk = Cluster(), SimDisk()
@@ -283,7 +283,7 @@ async def test_newcomer_without_a_token_waits_for_one_or_for_a_formed_directory(
 
 
 async def test_ready_port_opens_once_the_node_is_complete_and_closes_while_it_is_behind(monkeypatch):
-    monkeypatch.setattr(readiness, "PORT_POLL_S", 0.001)
+    monkeypatch.setattr(_ready_port, "PORT_POLL_S", 0.001)
     incomplete, unready = ["joining"], [""]
 
     async def why_unready():
