@@ -8,6 +8,7 @@ the formation.
 from __future__ import annotations
 
 import errno
+import os
 import secrets
 import struct
 from bisect import bisect
@@ -20,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 from uhashring import HashRing
 
+from holdfast.protocol.changes import CreateJoinToken
 from holdfast.protocol.frames import DECODE_ERRORS
 from holdfast.protocol.layout import REPLICA_COUNTS, meta_replicas
 from holdfast.protocol.levels import NEWEST, OLDEST
@@ -31,7 +33,7 @@ from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.values import file_text
 from holdfast.servers.formation import FormationError, FormationFile, check_unique, decode_formation, unreadable_error
 
-from .machine import META_GROUP, Genesis
+from .machine import META_GROUP, Genesis, MetaMachine
 from .machine.meta_state.quota_shares import first_shares
 from .raft.disk import Disk, RealDisk
 from .raft.disk_errors import DiskError, DiskFull
@@ -87,6 +89,8 @@ class Formation(FormationFile, frozen=True):
     restore wrote, and never from their genesis."""
     restored_ms: int | msgspec.UnsetType = msgspec.UNSET
     """The Unix time of that restore."""
+    join_tokens: tuple[CreateJoinToken, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The join tokens in the genesis of the meta group (level 6). Only ``holdfast init`` sets them."""
 
     @property
     def written_ms(self) -> int:
@@ -123,12 +127,21 @@ class Formation(FormationFile, frozen=True):
                 return NodeRecord(record.node, record.address, self.replaced.get(number, record.identity))
         raise FormationError(f"cluster {self.cluster} has no node {number}")
 
+    def founder(self, identity: str | None) -> int | None:
+        """Return the number of the node that was formed with this identity and still has it, if there is one."""
+        listed = (each.node for each in self.nodes if each.identity == identity and each.node not in self.replaced)
+        return next(listed, None)
+
     def members_of(self, node: int) -> dict[int, tuple[int, ...]]:
         """Return the members of each group that has a replica on ``node``."""
         return {record.group: record.members for record in self.groups if node in record.members}
 
     def meta(self) -> MetaRecord:
         return MetaRecord(1, self.cluster, self.nodes, self.groups, SlotTable(1, self.slots), self.tenants)
+
+    def meta_machine(self, python: str | None = None) -> MetaMachine:
+        """Return the meta group's state machine at its genesis."""
+        return MetaMachine(self.meta(), self.first_level, python, self.join_tokens or ())
 
     def genesis(self, group: int) -> Genesis:
         return self.geneses()[group]
@@ -279,7 +292,10 @@ def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDi
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"disk full: cannot create {directory}; free space on that volume") from None
-        raise FormationError(f"cannot create {directory}: {error.strerror}") from None
+        links = (path for path in (directory, *directory.parents) if os.path.islink(path) and not os.path.exists(path))
+        link = next(links, None)
+        reason = error.strerror if link is None else f"{link} is a link to {link.readlink()}, which does not exist"
+        raise FormationError(f"cannot create {directory}: {reason}") from None
     for path in new_paths:
         _sync_directory(path.parent)
     return RealDisk(directory)

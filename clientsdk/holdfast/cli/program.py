@@ -21,6 +21,7 @@ from .commands.bench import bench
 from .commands.certs import certs
 from .commands.cluster import cluster
 from .commands.deadlocks import deadlocks
+from .commands.init import init
 from .commands.lock import lock
 from .commands.pools import pool
 from .commands.restore import restore
@@ -70,6 +71,7 @@ program.command(rich_help_panel=LOCKS)(deadlocks)
 inspect.locks.command()(contention.history)
 program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
 program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
+program.command(rich_help_panel=SERVERS)(init)
 program.command(rich_help_panel=SERVERS)(status)
 program.add_typer(cluster, name="cluster", rich_help_panel=SERVERS)
 program.add_typer(pool, name="pool", rich_help_panel=SERVERS)

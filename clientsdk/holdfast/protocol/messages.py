@@ -114,6 +114,11 @@ class Msg(enum.IntEnum):
     """A segment of a tunnel in the opposite direction."""
     ELIGIBILITY = 44
     """Node to node: the routers that reach the sender, and the groups that it may lead."""
+    ASK = 45
+    """``holdfast init`` to a node, instead of HELLO. The response is also an ASK. This package interprets neither."""
+    FOUND = 46
+    """``holdfast init`` to an empty node, after ASK: a formation or a piece of a snapshot. The response is an empty
+    FOUND."""
     CREDENTIALS = 47
     """Router to any node, instead of HELLO: a join token. The response is also a CREDENTIALS, with the cluster's id and
     secret (``holdfast.servers.credentials``)."""

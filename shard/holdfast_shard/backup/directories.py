@@ -27,7 +27,7 @@ from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.recovery import JournalDamaged
 
 from ..formation import Formation, load_directory
-from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
+from ..machine import META_GROUP, Genesis, LockMachine, Machine, NewerRelease
 from ..raft import LogDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
@@ -257,7 +257,7 @@ class Survivors:
     def _replay_log(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
         machine: Machine
         if group == META_GROUP:
-            machine = MetaMachine(formation.meta(), formation.first_level, self._python)
+            machine = formation.meta_machine(self._python)
         elif snapshot is not None:
             machine = LockMachine(Genesis(formation.cluster, group, ()))
         else:

@@ -73,6 +73,7 @@ class Backup:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.cluster = ""
+        self.checksum = b""
         self.parts: dict[int, Part] = {}
         """The parts by group. The meta group is always present, but a lock group that was lost may be absent."""
         self.supplements: list[Part] = []
@@ -128,6 +129,7 @@ class Backup:
                     raise self._damage_error("its checksum is wrong")
                 if end != self.size:
                     raise self._damage_error(f"it has {self.size - end} unexpected bytes after its end")
+                self.checksum = payload
                 break
             digest.update(header)
             digest.update(payload)

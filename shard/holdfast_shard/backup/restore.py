@@ -26,7 +26,7 @@ from holdfast_shard.machine.snapshots.format import VERSION, Head
 from holdfast_shard.raft.disk import Disk
 from holdfast_shard.raft.disk_errors import DiskError
 
-from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, write_formation
+from ..formation import FORMATION_FILE, Formation, create_directory, fill_directory, new_formation, write_formation
 from ..machine import META_GROUP, Control, build_entry
 from ..machine.records import Restored
 from ..raft.snapshots import SnapshotStore
@@ -48,7 +48,7 @@ class Restore:
     """A new cluster that is made from a backup. The constructor reads the backup, but writes nothing.
 
     ``now_ms`` is Unix time in milliseconds. The groups stay closed for ``closed_ms``. With ``rerun_windows``, a job can
-    run again in a window in which it ran after the backup.
+    run again in a window in which it ran after the backup. ``amend`` returns the formation to use for the drawn one.
 
     Raises :class:`FormationError` if the nodes, the number of replicas or the time are invalid.
     """
@@ -62,6 +62,7 @@ class Restore:
         closed_ms: int,
         rerun_windows: bool,
         now_ms: int,
+        amend: Callable[[Formation], Formation] = lambda formation: formation,
     ) -> None:
         self._backup = backup
         self._closed_ms = closed_ms
@@ -69,13 +70,14 @@ class Restore:
         self._meta = read_meta(backup)
         record = self._meta.record
         groups = [each.group for each in record.groups if each.group != META_GROUP]
-        self.formation = replace(
+        drawn = replace(
             new_formation(addresses, len(groups), replicas, now_ms).formation,
             slots=record.table.groups,
             tenants=tuple(tenant for tenant in record.tenants if tenant.number == OPERATOR),
             restored_from=backup.cluster,
             restored_ms=now_ms,
         )
+        self.formation = amend(drawn)
         # The tables decide which group has a slot. The snapshots may be from before or after a move.
         self._index = BackupIndex(backup, self._meta)
         self._pools = self._meta.layout.pools_by_group()
@@ -127,7 +129,7 @@ class Restore:
         default, *added = (replace(pool, table=self._newer_table(pool.table)) for pool in meta.pools)
         record = replace(formation.meta(), version=meta.version + 1, table=default.table, added_pools=tuple(added))
         taken_ms = min(part.taken_ms for part in backup.parts.values())
-        meta.reset_cluster(record, shares, taken_ms, self._restore_guards(meta.clock_ms))
+        meta.reset_cluster(record, shares, taken_ms, self._restore_guards(meta.clock_ms), formation.join_tokens or ())
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
             AuditRecord(

@@ -79,17 +79,23 @@ replace = msgspec.structs.replace
 
 
 class MetaMachine(BaseMachine):
-    def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
+    def __init__(
+        self,
+        record: MetaRecord,
+        level: int = NEWEST,
+        python: str | None = None,
+        join_tokens: tuple[CreateJoinToken, ...] = (),
+    ) -> None:
         """Create a meta machine. See :class:`TextRules` for ``python``. If ``python`` is not given, ``apply`` may raise
         :class:`PythonUnknown`."""
-        super().__init__(encode(_stored_fields(record)), level)
+        super().__init__(encode((*_stored_fields(record), *join_tokens)), level)
         self._python_version = python
         self._record = replace(record, tenants=())
         """The cluster record without its tenants. The record's version also increases when a tenant changes."""
         self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_quota_share_inputs(record, self.tenancy), _membership(record, self.tenancy))
         self._key_usage = KeyUse()
-        self._layout = LayoutState(record)
+        self._layout = LayoutState(record, join_tokens)
 
     @property
     def version(self) -> int:
@@ -455,12 +461,17 @@ class MetaMachine(BaseMachine):
         self._key_usage, self._layout = key_use, layout
 
     def reset_cluster(
-        self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0, guards: Restored = NEVER_RESTORED
+        self,
+        record: MetaRecord,
+        shares: Iterable[ShareRow],
+        backed_up_ms: int = 0,
+        guards: Restored = NEVER_RESTORED,
+        join_tokens: tuple[CreateJoinToken, ...] = (),
     ) -> None:
         """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
         log: a restore uses it to prepare the first snapshot of a new cluster from a backup of ``backed_up_ms``."""
         self._record = replace(record, tenants=())
-        self._layout = self._layout.for_restored_cluster(record)
+        self._layout = self._layout.for_restored_cluster(record, join_tokens)
         self._layout.backed_up_ms, self._layout.restore_guards = backed_up_ms, guards
         self.quota_shares = QuotaShares.from_rows(
             *_quota_share_inputs(record, self.tenancy), shares, _membership(record, self.tenancy)

@@ -18,7 +18,7 @@ from holdfast.protocol.stream import turn_end
 from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
 from ..formation import Formation, caught_up_groups, note_group_caught_up
-from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine
+from ..machine import META_GROUP, Genesis, LockMachine, Machine
 from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
 from ..raft.loading import LoadJob
@@ -198,7 +198,7 @@ class EngineLoop:
         formation = self._formation
         machine: Machine
         if group == META_GROUP:
-            machine = MetaMachine(formation.meta(), formation.first_level, self._environment.replay_as_python)
+            machine = formation.meta_machine(self._environment.replay_as_python)
         else:
             # An added group always starts from a snapshot.
             machine = LockMachine(self._geneses.get(group) or Genesis(formation.cluster, group, ()))

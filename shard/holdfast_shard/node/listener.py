@@ -60,6 +60,7 @@ forgotten are evicted."""
 
 _OPS: Final = int(Msg.OPS)
 _ANSWERS: Final = int(Msg.ANSWERS)
+_WITH_TOKEN: Final = (Msg.JOIN, Msg.ASK, Msg.CREDENTIALS)
 
 ClientKey = tuple[int, int]
 """A client's identity within a group: (tenant, client number)."""
@@ -111,7 +112,7 @@ class Listener:
 
         ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
         a callback for the result. ``on_backup`` returns the response to a BACKUP message. ``on_join`` takes over a
-        connection that has begun with JOIN or CREDENTIALS.
+        connection that has begun with JOIN, ASK or CREDENTIALS.
         """
         self._admission = admission
         self._write_numbers = writes
@@ -219,7 +220,7 @@ class Listener:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
             pass  # the message is too large
-        elif not caller.role and kind in (Msg.JOIN, Msg.CREDENTIALS) and body is not None and not caller.is_forwarded:
+        elif not caller.role and kind in _WITH_TOKEN and body is not None and not caller.is_forwarded:
             self._on_join(connection, body, Msg(kind))
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)

@@ -15,7 +15,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
-from holdfast.protocol.security.tls import Certificates, watch_certificates
+from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers.formation import FormationError
 from holdfast_shard.machine.meta_state.quota_shares import Report
@@ -51,6 +51,7 @@ from .replica_manager import ReplicaManager
 from .roles import Roles
 from .serving.requests import GroupRequest
 from .serving.service import GroupService, LevelCallback
+from .startup import reload_certificates
 from .telemetry.readiness import why_not_voting, why_unready
 from .telemetry.status import is_compiled, status_of
 
@@ -209,6 +210,8 @@ class Node:
             ),
             propose=self._propose_to_meta,
             down_nodes=self._down_nodes,
+            known_tokens=lambda: None if self._meta is None else self._meta.tokens.current,
+            groups_with_leader=self.eligibility.groups_with_leader,
         )
         self.listener: Listener = Listener(
             self.members,
@@ -290,7 +293,7 @@ class Node:
         """Serve until a stop signal or a fatal error, then shut down. Re-raise the error if there was one."""
         tasks = [
             asyncio.create_task(self._announce(), name="announce"),
-            asyncio.create_task(self._watch_certificates(), name="certificates"),
+            asyncio.create_task(reload_certificates(self.tls), name="certificates"),
             asyncio.create_task(self.peers.discover(self._seeds), name="seek"),
             asyncio.create_task(self.eligibility.run(), name="eligibility"),
         ]
@@ -315,18 +318,6 @@ class Node:
             changed=self._meta_changed,
             members=self.members,
             tls=self.tls,
-        )
-
-    async def _watch_certificates(self) -> None:
-        if self.tls is None:
-            return
-        reload_now = asyncio.Event()
-        self._loop.add_signal_handler(signal.SIGHUP, reload_now.set)
-        await watch_certificates(
-            [self.tls],
-            now=reload_now,
-            on_loaded=lambda: log.info("certificates were read again"),
-            on_error=lambda reason: log.error("certificates cannot be used", extra={"why": reason}),
         )
 
     async def _hand_over(self) -> None:

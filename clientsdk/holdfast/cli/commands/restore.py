@@ -65,7 +65,7 @@ def restore(
         return Exit.OK
     if nodes is None or out is None:
         raise typer.BadParameter("--nodes and --out are required; to only verify the backup, use --check")
-    addresses, directory, closed_ms = _parse_addresses(nodes), _parse_directory(out), _parse_closed_ms(closed_for)
+    addresses, directory, closed_ms = parse_nodes(nodes), parse_out(out), parse_closed_ms(closed_for)
     if not yes and not sys.stdin.isatty():
         raise typer.BadParameter("standard input is not a terminal: confirm with --yes that the old cluster is stopped")
     with input_file(file) as path:
@@ -74,14 +74,13 @@ def restore(
         from holdfast_shard.backup import restore as restoring  # noqa: PLC0415 - needs the servers' dependencies
         from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415 - needs the server extra
 
-        warnings = _warnings(summary, closed_ms, rerun_windows=rerun_windows)
+        warnings = restore_warnings(summary, closed_ms, rerun_windows=rerun_windows)
         try:
             restoring.check_target(addresses, replicas, directory)
             for warning in warnings:
                 note(warning)
             if not yes:
-                question = f"Are all nodes and routers of cluster {summary.cluster} stopped, never to be started again?"
-                typer.confirm(question, abort=True, err=True)
+                confirm_old_cluster_stopped(summary.cluster)
             # Read the clock only now, because the old cluster may have run until the question was answered.
             now_ms = int(time.time() * 1000)
             with raising_on_sigterm(), Backup(path) as backup:
@@ -117,26 +116,32 @@ def restore(
     return Exit.OK
 
 
+def confirm_old_cluster_stopped(cluster: str) -> None:
+    """Ask on the terminal, and abort the command unless the operator confirms."""
+    question = f"Are all nodes and routers of cluster {cluster} stopped, never to be started again?"
+    typer.confirm(question, abort=True, err=True)
+
+
 def _read_summary(file: str, path: Path) -> Summary:
     summary = verify_backup(path)
     return msgspec.structs.replace(summary, file=file) if file in STDIN else summary
 
 
-def _parse_directory(text: str) -> Path:
+def parse_out(text: str) -> Path:
     try:
         return parse_path(text)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--out") from None
 
 
-def _parse_addresses(text: str) -> list[str]:
+def parse_nodes(text: str) -> list[str]:
     try:
         return [reachable_address(address.strip()) for address in text.split(",")]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--nodes") from None
 
 
-def _parse_closed_ms(text: str | None) -> int:
+def parse_closed_ms(text: str | None) -> int:
     """Parse ``--closed-for``, the time for which the restored cluster grants no locks, into milliseconds."""
     if text is None:
         raise typer.BadParameter(
@@ -149,7 +154,7 @@ def _parse_closed_ms(text: str | None) -> int:
     return math.ceil(closed_s * 1000)
 
 
-def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[str]:
+def restore_warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[str]:
     """List what a restore can lose or repeat, if the new cluster grants no locks for its first ``closed_ms``."""
     taken_at = format_time(summary.taken_ms)
     warnings = [

@@ -24,6 +24,11 @@ def parse_cluster_name(text: str) -> str:
     return name.lower()
 
 
+def is_chosen_name(name: str) -> bool:
+    """Return whether a cluster's name differs in form from the ids, which are all that earlier releases know."""
+    return _ID.fullmatch(name) is None
+
+
 def contradicts(setting: str | None, name: str) -> bool:
     """Return whether the setting ``cluster`` rules out the cluster with this name.
 
@@ -31,4 +36,4 @@ def contradicts(setting: str | None, name: str) -> bool:
     """
     if not setting or setting == name:
         return False
-    return _ID.fullmatch(name) is None or _ID.fullmatch(setting) is not None
+    return is_chosen_name(name) or not is_chosen_name(setting)

@@ -29,11 +29,12 @@ class MetricsServer:
     CA.
 
     With ``why_unready``, it also serves ``GET /readyz``, which succeeds if that function returns an empty string.
+    ``GET /healthz`` always succeeds. Without ``instruments``, a scrape fails, so that Prometheus sees the server down.
     """
 
     def __init__(
         self,
-        instruments: Instruments,
+        instruments: Instruments | None,
         tls: Certificates | None,
         why_unready: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
@@ -87,7 +88,11 @@ class MetricsServer:
             return _response(
                 "503 Service Unavailable" if reason else "200 OK", "text/plain", f"{reason or 'ready'}\n".encode()
             )
+        if path == b"/healthz":
+            return _response("200 OK", "text/plain", b"ok\n")
         if path == b"/metrics":
+            if self._instruments is None:
+                return _response("503 Service Unavailable", "text/plain", b"the server has not started yet\n")
             accept, timeout = _header(head, b"accept"), _header(head, TIMEOUT_HEADER)
             return _response("200 OK", *await self._instruments.scrape(accept, zero_period_s(timeout)))
         return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")

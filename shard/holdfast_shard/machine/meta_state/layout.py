@@ -111,17 +111,17 @@ class LayoutState:
     A method that changes the layout gives it the ``version`` that it receives.
     """
 
-    def __init__(self, record: MetaRecord) -> None:
+    def __init__(self, record: MetaRecord, tokens: Sequence[CreateJoinToken] = ()) -> None:
         self.current = genesis_layout(record.nodes, record.groups)
-        self.tokens = JoinTokens()
+        self.tokens = JoinTokens(tokens)
         self.moves = MoveLog()
         self.backed_up_ms = 0
         self.restore_guards = NEVER_RESTORED
         """The guards that added groups get, because the first groups of a pool import their slots from no other."""
 
-    def for_restored_cluster(self, record: MetaRecord) -> LayoutState:
+    def for_restored_cluster(self, record: MetaRecord, tokens: Sequence[CreateJoinToken] = ()) -> LayoutState:
         """Return the state of a restored cluster. It keeps the pools and the settings for slots, but no zones."""
-        state, old = LayoutState(record), self.current
+        state, old = LayoutState(record, tokens), self.current
         layout = replace(
             state.current,
             wanted_groups=old.wanted_groups,

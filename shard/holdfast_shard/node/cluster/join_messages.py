@@ -22,6 +22,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     zone: str = ""
     via: int = 0
     """The node that has forwarded the request, or 0. A request is forwarded only once."""
+    is_empty: bool = False
+    """Whether the identity exists only in the node's memory. Only a founder is then admitted."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "token")

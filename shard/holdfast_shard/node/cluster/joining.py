@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -65,26 +65,33 @@ async def join(
     settings: JoinSettings,
     tls: Certificates | None,
     random_bytes: Callable[[int], bytes] = secrets.token_bytes,
+    on_failed: Callable[[dict[str, Exception]], None] = lambda errors: None,
 ) -> None:
     """Return once the data directory is complete, joining the cluster if it is not.
 
     Without a token, wait until there is one, or until somebody has copied a formed node's files into the directory.
-    The caller must lock the directory. Raises :class:`JoinRefused`, :class:`FormationError` and disk errors.
+    ``on_failed`` receives the errors, by address, of each round that will be repeated. The caller must lock the
+    directory. Raises :class:`JoinRefused`, :class:`FormationError` and disk errors.
     """
     if disk.exists(FORMATION_FILE):
         return
-    token = await _await_token(disk, settings)
+    token = await await_token(disk, settings)
     if token is None:
         return
     identity = _load_or_create_identity(disk, random_bytes)
     request = JoinRequest(token.text, identity, settings.address, SUPPORTED_LEVELS, settings.zone)
-    joined = await _request_join(request, token, settings.addresses, tls)
+    joined = await _request_join(request, token, settings.addresses, tls, on_failed)
+    store_joined(disk, joined, settings.address, identity)
+
+
+def store_joined(disk: Disk, joined: Joined, address: str, identity: str) -> None:
+    """Complete the data directory of a newcomer that the cluster has admitted."""
     write_members(disk, joined.formation.cluster, joined.addresses)
-    fill_directory(disk, joined.formation, joined.node, joined=NodeRecord(joined.node, settings.address, identity))
-    log.info("joined the cluster", extra={"cluster": token.cluster, "node": joined.node})
+    fill_directory(disk, joined.formation, joined.node, joined=NodeRecord(joined.node, address, identity))
+    log.info("joined the cluster", extra={"cluster": joined.formation.name, "node": joined.node})
 
 
-async def _await_token(disk: Disk, settings: JoinSettings) -> JoinToken | None:
+async def await_token(disk: Disk, settings: JoinSettings) -> JoinToken | None:
     """Return the token, or None if the directory has been filled first."""
     log_throttle = LogThrottle()
     while True:
@@ -115,7 +122,11 @@ def _load_or_create_identity(disk: Disk, random_bytes: Callable[[int], bytes]) -
 
 
 async def _request_join(
-    request: JoinRequest, token: JoinToken, addresses: Sequence[str], tls: Certificates | None
+    request: JoinRequest,
+    token: JoinToken,
+    addresses: Sequence[str],
+    tls: Certificates | None,
+    on_failed: Callable[[dict[str, Exception]], None],
 ) -> Joined:
     """Send the request to one node after another, until the cluster accepts or refuses it."""
     loop, log_throttle = asyncio.get_running_loop(), LogThrottle()
@@ -123,11 +134,8 @@ async def _request_join(
     while True:
         resolved, errors = await resolve_all(addresses)
         for address in resolved:
-            # TLS proves that the server is a node of the token's cluster before the token is sent.
-            link_tls = None if tls is None else tls.for_any_node(token.cluster)
             try:
-                body = await exchange(address, link_tls, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_TIMEOUT_S)
-                return _validate_response(decode_joined(body), token)
+                return await send_join(request, token, address, tls)
             except Conflict as error:
                 conflict_deadline = conflict_deadline or loop.time() + CONFLICT_RETRY_FOR_S
                 if loop.time() >= conflict_deadline:
@@ -138,19 +146,30 @@ async def _request_join(
                 if is_final_refusal(error):
                     raise JoinRefused(f"cannot join: {error}") from None
                 errors[address] = error
-        reason = "; ".join(f"{address}: {_explain_error(error)}" for address, error in errors.items())
+        reason = describe_errors(errors)
         if all(isinstance(error, _WRONG_SERVER_ERRORS) for error in errors.values()):
             raise JoinRefused(f"cannot join: {reason}")
         if log_throttle.allow(tuple(map(type, errors.values()))):
             log.warning("cannot join yet; retrying", extra={"why": reason})
+        on_failed(errors)
         await asyncio.sleep(RETRY_S)
 
 
-def _validate_response(joined: Joined, token: JoinToken) -> Joined:
+async def send_join(request: JoinRequest, token: JoinToken, address: str, tls: Certificates | None) -> Joined:
+    """Send a JOIN to one node, and return its checked response. Raises ``CONNECTION_ERRORS``."""
+    # TLS proves that the server is a node of the token's cluster before the token is sent.
+    link_tls = None if tls is None else tls.for_any_node(token.cluster)
+    body = await exchange(address, link_tls, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_TIMEOUT_S)
+    joined = decode_joined(body)
     joined.formation.check()
     if joined.formation.name != token.cluster:
         raise WrongCluster(f"the node belongs to cluster {joined.formation.name}")
     return joined
+
+
+def describe_errors(errors: Mapping[str, Exception]) -> str:
+    """Return why each of these nodes has not responded, with hints."""
+    return "; ".join(f"{address}: {_explain_error(error)}" for address, error in errors.items())
 
 
 def _explain_error(error: Exception) -> str:
@@ -161,6 +180,8 @@ def _explain_error(error: Exception) -> str:
         )
     if isinstance(error, BadMessage):
         return f"{error} (is this a node, and has the cluster been upgraded?)"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused (is the node running?)"
     if isinstance(error, ConnectionResetError):
         return f"{error} (if the cluster uses TLS, check --tls-cert, --tls-key and --tls-ca)"
     return str(error) or "no response in time"

@@ -1,7 +1,8 @@
-"""Responds to callers that have a join token: newcomers, and routers that need the cluster's credentials.
+"""Responds to callers that have a join token: newcomers, founders, ``holdfast init`` and routers.
 
 Any node passes a JOIN on to the leader of the meta group. The leader checks the token before it proposes anything, so a
-caller without one cannot write to the log. Any replica of the meta group responds to a router, even without a leader.
+caller without one cannot write to the log. Any replica of the meta group responds to a founder, and to a router that
+needs the cluster's credentials, even without a leader.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import (
     BadMessage,
     HoldfastError,
+    NotFound,
     NotLeader,
     Overloaded,
     Unauthenticated,
@@ -41,6 +43,7 @@ from holdfast_shard.node.environment import Clocks
 
 from .admission import ServerAdmission
 from .exchange import exchange
+from .founding_messages import Member
 from .join_messages import Joined, JoinRequest, decode_join_request, is_final_refusal
 from .members import Members
 
@@ -59,7 +62,7 @@ log = logging.getLogger("holdfast.node")
 
 
 class JoinServer:
-    """Handles the JOIN and CREDENTIALS requests that reach this node.
+    """Handles the JOIN, ASK and CREDENTIALS requests that reach this node.
 
     ``meta_if_leader`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
     ``down_nodes`` returns the nodes that seem to be down. ``known_tokens`` returns None unless this node has a replica
@@ -78,6 +81,7 @@ class JoinServer:
         propose: Callable[[bytes], None],
         down_nodes: Callable[[], list[int]],
         known_tokens: Callable[[], JoinTokens | None] = lambda: None,
+        groups_with_leader: Callable[[], set[int]] = set,
     ) -> None:
         self._formation = formation
         self._members = members
@@ -88,6 +92,7 @@ class JoinServer:
         self._propose = propose
         self._down_nodes = down_nodes
         self._known_tokens = known_tokens
+        self._groups_with_leader = groups_with_leader
         self._tasks: dict[Connection, asyncio.Task[None]] = {}
         self._log_throttle = LogThrottle()
 
@@ -107,16 +112,37 @@ class JoinServer:
     async def _respond(self, connection: Connection, body: bytes, kind: Msg) -> None:
         try:
             respond = self._respond_to_newcomer if kind == Msg.JOIN else self._respond_to_router
-            connection.send(kind, 0, 0, await respond(connection, body))
+            connection.send(kind, 0, 0, self._describe_node() if kind == Msg.ASK else await respond(connection, body))
             connection.close()
         except HoldfastError as error:
             self._refuse(connection, error)
         finally:
             del self._tasks[connection]
 
+    def _describe_node(self) -> bytes:
+        """Respond to ASK. No token is checked, so that ``holdfast init`` gets the real reason for its refusal."""
+        with_leader = self._groups_with_leader()
+        leaderless = [each.group for each in self._members.layout.groups if each.group not in with_leader]
+        return encode(Member(self._formation().cluster, leaderless))
+
+    def _respond_to_founder(self, join: Join) -> bytes:
+        """Return the formation if it lists the identity, which exists only in the memory of the caller."""
+        formation = self._formation()
+        node = formation.founder(join.identity)
+        if node is None or self._members.layout.is_removed(node):
+            raise NotFound(f"the caller is not a founder of cluster {formation.cluster}")
+        if formation.restored_from:
+            raise Unavailable("a founder of a restored cluster needs its snapshots: repeat 'holdfast init --from'")
+        if (tokens := self._known_tokens()) is None:
+            raise Unavailable("the node has no replica of the meta group")
+        tokens.check(join)
+        return encode(Joined(node, formation, self._members.book.addresses))
+
     async def _respond_to_newcomer(self, connection: Connection, body: bytes) -> bytes:
         request = self._read_request(connection, body)
         join = self._build_join(request)
+        if request.is_empty:
+            return self._respond_to_founder(join)
         if (meta := self._meta_if_leader()) is not None:
             return await self._admit(meta, join)
         if request.via:
@@ -145,7 +171,7 @@ class JoinServer:
 
     def _refuse(self, connection: Connection, error: HoldfastError) -> None:
         refusal, address = refusal_of(error), host_of(connection)
-        if not isinstance(error, NotLeader) and self._log_throttle.allow(address):
+        if not isinstance(error, NotLeader | NotFound) and self._log_throttle.allow(address):
             log.warning("refused a caller", extra={"address": address, "why": refusal.message})
         connection.send(Msg.REFUSED, 0, 0, encode(refusal))
         connection.close()
