@@ -84,6 +84,18 @@ async def test_each_router_returns_the_same_counters_for_the_whole_cluster_and_n
         assert total(page, "tenant_metrics_partial") == 0
 
 
+async def test_request_series_of_new_routers_start_at_zero_for_prometheus(shop):
+    async def requests(router):
+        headers = {"Authorization": f"Bearer {shop.key}", "X-Prometheus-Scrape-Timeout-Seconds": "10"}
+        page = (await shop.http.get(f"http://{router.http.address}/metrics", headers=headers)).text
+        return sum(map(float, re.findall(r"request_seconds_count{.+} (.+)", page)))
+
+    await shop.request("v1/acquire", 1, name="a")
+    assert [await requests(router) for router in shop.routers] == [0, 0]
+    shop.routers[1]._tenant_metrics._started_s -= 31
+    assert all([await requests(router) >= 1 for router in shop.routers])
+
+
 async def test_waits_that_time_out_or_are_cancelled_are_counted_as_waits(shop):
     async with shop.connect() as holder, shop.connect(1) as client, holder.lock("a"):
         with pytest.raises(LockTimeout):

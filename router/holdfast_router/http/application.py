@@ -19,6 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from holdfast.errors import BadMessage, HoldfastError, Overloaded, Unavailable, after_a_change
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.servers._proxies import NO_PROXIES, TrustedProxies
+from holdfast.servers.telemetry._first_samples import TIMEOUT_HEADER, zero_period_s
 from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
 from .._turns import Turns
@@ -44,7 +45,7 @@ from .responses import HttpResponse
 from .routing import Routes, RouteSpec
 
 T = TypeVar("T")
-TenantPage = Callable[[Principal, str], Awaitable[bytes]]
+TenantPage = Callable[[Principal, str, float], Awaitable[bytes]]
 """Returns the metrics of a caller's tenant, given the caller and its address."""
 
 REQUESTS_MAX: Final = 16_384
@@ -229,10 +230,11 @@ class Application:
     async def _serve_metrics(self, request: Request) -> ASGIApp:
         """Serve Prometheus metrics: this router's to the operator, and to a tenant its own for the whole cluster."""
         caller = self._count_connection(request, self._authenticate(request))
+        period_s = zero_period_s(request.header(TIMEOUT_HEADER))
         if caller.tenant == OPERATOR:
-            media_type, body = await self._metrics.scrape(request.header(b"accept"))
+            media_type, body = await self._metrics.scrape(request.header(b"accept"), period_s)
         else:
-            media_type, body = MEDIA_TYPE, await self._tenant_metrics(caller.principal, caller.address)
+            media_type, body = MEDIA_TYPE, await self._tenant_metrics(caller.principal, caller.address, period_s)
         return Response(body, media_type=media_type, headers=responses.HEADERS)
 
     async def _serve_openapi(self, request: Request) -> ASGIApp:
