@@ -272,17 +272,18 @@ class Acceptor:
                 loop.call_later(RETRY_S, self._accept_from, listener)
                 self._record_refusal(_ERRNO_MESSAGES.get(error.errno or 0, str(error)), 0)
                 return
+            host = address[0] if isinstance(address, tuple) else ""  # The peer of a Unix socket has no address.
             if _uses_reserved_descriptor(client_socket):
                 client_socket.close()
                 self._record_refusal(_TOO_MANY_FILES, 1)
-            elif address[0] not in self._proxies:
-                self._admit(client_socket, address[0], self._protocol_factory)
+            elif host not in self._proxies:
+                self._admit(client_socket, host, self._protocol_factory)
             elif len(self._header_reads) < PROXY_HEADERS_MAX:
                 read = self._header_reads[client_socket] = loop.create_task(read_header(client_socket), name="proxy")
-                read.add_done_callback(partial(self._on_header, client_socket, address[0]))
+                read.add_done_callback(partial(self._on_header, client_socket, host))
             else:
                 client_socket.close()
-                self._on_failed(address[0], "too many connections of proxies have sent nothing yet")
+                self._on_failed(host, "too many connections of proxies have sent nothing yet")
 
     def _on_header(self, client_socket: socket.socket, proxy: str, read: asyncio.Task[Peer | None]) -> None:
         """Continue with a proxy's connection after its PROXY header, or close it if that failed."""
