@@ -24,7 +24,7 @@ from holdfast.servers._ready_port import ReadyPort
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
-from holdfast.servers.formation import FormationError
+from holdfast.servers.formation import MOVE_ADVICE, FormationError
 from holdfast.servers.logs import configure_logs, log_fatal, log_start
 from holdfast.servers.process import free_gradually, freezing_new_objects, prepare_process, tune_collector
 from holdfast.servers.settings import (
@@ -53,6 +53,7 @@ from .machine import NewerRelease
 from .machine.meta_state.text_rules import PythonUnknown
 from .node.addresses import default_addresses, reachable_listen_address
 from .node.cluster.joining import JoinRefused, JoinSettings, join
+from .node.cluster.late_start import note_late_start
 from .node.environment import NodeEnvironment
 from .node.process import CONFIG, Node, listening_line
 from .raft import LogDamaged
@@ -155,6 +156,7 @@ def _form_cluster(options: argparse.Namespace) -> None:
     for record in formation.nodes:
         write_directory(formation, record.node, options.out / f"node-{record.node}")
     write_formation(formation, options.out / FORMATION_FILE)
+    _warn(MOVE_ADVICE)
     print(
         json.dumps(
             {
@@ -200,6 +202,7 @@ async def _serve(options: argparse.Namespace, stack: contextlib.AsyncExitStack) 
     seeds = options.join.split(",") if options.join else []
     listen, options.advertise = _choose_addresses(options, seeds)
     disk = await _open_or_join(options, seeds, listen, tls) if seeds else open_directory(options.data)
+    note_late_start(disk, time.time())
     on_discard = partial(free_gradually, asyncio.get_running_loop())
     environment = NodeEnvironment(disk, replay_as_python=options.replay_as_python, on_discard=on_discard)
     with freezing_new_objects():  # The node loads its snapshots here.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -14,6 +14,11 @@ from holdfast.protocol.redact import redacted_repr
 from holdfast.protocol.security.cluster_names import parse_cluster_name
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.values import file_text
+
+MOVE_ADVICE: Final = (
+    "move each data directory to its host and delete the original: a copy that is started again after a disk is lost "
+    "can give a lock two holders"
+)
 
 
 class FormationError(Exception):

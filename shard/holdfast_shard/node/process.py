@@ -35,6 +35,7 @@ from ..raft import ReplicaConfig
 from .backups import SnapshotServer
 from .cluster.admission import ServerAdmission
 from .cluster.joins import JoinServer
+from .cluster.late_start import LateStart
 from .cluster.members import Members
 from .cluster.old_copies import OldCopy, WriteNumbers
 from .cluster.peers import DOWN_AFTER_S, Peers
@@ -172,6 +173,8 @@ class Node:
             on_fatal=self._on_fatal,
         )
         self._write_numbers.check()
+        replicas = self.engine.host.replicas.values()
+        self._late_start = LateStart(self.formation, number, disk, replicas, lambda: self.members.layout)
         self.peers.on_message = self.engine.receive
         note_journal(disk)
         if self.engine.journal.torn_tail is not None:
@@ -296,6 +299,7 @@ class Node:
             asyncio.create_task(reload_certificates(self.tls), name="certificates"),
             asyncio.create_task(self.peers.discover(self._seeds), name="seek"),
             asyncio.create_task(self.eligibility.run(), name="eligibility"),
+            asyncio.create_task(self._late_start.run(self._on_fatal), name="late start"),
         ]
         await self._stopping.wait()
         for task in tasks:
@@ -390,6 +394,7 @@ class Node:
         self.eligibility.add_peer(peer, connection, level)
 
     def _on_peer_connected(self, peer: int) -> None:
+        self._late_start.on_connected(peer)
         self.executor.connected_at[peer] = self._now()
         self.engine.host.connected(peer, self._now())
         self.engine.wake()
@@ -401,6 +406,7 @@ class Node:
         self.engine.wake()
 
     def _on_progress(self, changed: set[int]) -> None:
+        self._write_numbers.after_turn()
         self.listener.send_output(self.engine.active_services)
         if changed:
             self.roles.on_changed(changed)
@@ -521,7 +527,9 @@ class Node:
         layout, number = self.members.layout, self.record.node
         if self.replica_manager.is_outdated(layout) or layout.node(number) is None:
             return "the node has not learned the current members yet"
-        if behind := await why_unready(self.engine.host.replicas, self._voting_groups()):
+        if behind := self._late_start.why_waiting() or await why_unready(
+            self.engine.host.replicas, self._voting_groups()
+        ):
             return behind
         if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_AFTER_S:
             return "the node is connecting to the other nodes"  # Only they know which routers are missing.

@@ -16,7 +16,7 @@ from holdfast.cli.durations import parse_seconds
 from holdfast.cli.exits import CommandError, Exit, raising_on_sigterm
 from holdfast.cli.output import Json, format_duration, format_time, note, print_json, printable
 from holdfast.protocol.text.values import parse_path
-from holdfast.servers.formation import FormationError
+from holdfast.servers.formation import MOVE_ADVICE, FormationError
 from holdfast.servers.settings import reachable_address
 
 from .backup import print_summary, verify_backup
@@ -100,6 +100,7 @@ def restore(
             raise CommandError(Exit.CONFIG, str(error)) from None
         except FormationError as error:
             raise CommandError(Exit.NO, str(error)) from None
+    note(MOVE_ADVICE)
     if as_json:
         result = {
             "cluster": restored.formation.cluster,

@@ -39,8 +39,8 @@ def note_late_start(disk: Disk, now_s: float) -> None:
     if any(map(disk.exists, (JOURNAL_MARKER_FILE, JOINED_FILE, CATCHING_UP_MARKER_FILE))):
         return
     formation, _ = load_directory(disk)
-    # 'holdfast init', which names the cluster, leaves no directories to copy.
-    if not formation.chosen_name and abs(now_s - formation.written_ms / 1000) > LATE_AFTER_S:
+    # Only 'holdfast init' puts tokens into the genesis, and it leaves no directories to copy.
+    if not formation.join_tokens and abs(now_s - formation.written_ms / 1000) > LATE_AFTER_S:
         disk.lock()
         disk.write_atomic(LATE_MARKER_FILE, b"")
 

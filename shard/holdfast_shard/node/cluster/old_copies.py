@@ -2,7 +2,7 @@
 
 Such a node has lost votes and entries that the others rely on. The write number of its journal gives it away, because
 that number otherwise never falls. Nodes therefore tell each other the highest synced write number that they know of
-every identity, in each handshake, after their first write and once a minute. They do not use the meta group's log for
+every identity, in each handshake, when it has doubled, and once a minute. They do not use the meta group's log for
 this, because an old copy must be refused before it can take part in an election.
 
 A copy goes unnoticed if no peer has heard a later number, or if all directories are put back together.
@@ -79,7 +79,7 @@ class WriteNumbers:
         self._write_numbers = self._load()
         self._stored = dict(self._write_numbers)
         self._published = b""
-        self._has_written = False
+        self._last_doubled = 0
 
     def check(self) -> None:
         """Raise :class:`OldCopy` if this node's journal is known to be too short. Call this before the first write."""
@@ -130,8 +130,8 @@ class WriteNumbers:
             each: max(self._write_numbers.get(each, 0), received.get(each, 0)) for each in self._identities().values()
         }
         self._write_numbers = {each: number for each, number in highest.items() if number}
-        if self._write_numbers.keys() - self._stored.keys():
-            self._store()  # The first number is enough to expose a copy of a directory that has never run.
+        if any(number >= 2 * self._stored.get(each, 0) for each, number in self._write_numbers.items()):
+            self._store()
         try:
             self.check()
         except OldCopy as failure:
@@ -152,9 +152,9 @@ class WriteNumbers:
         self._publish_changes()
 
     def after_turn(self) -> None:
-        """Tell the peers at once when this node has made its first write."""
-        if not self._has_written and self._own_write_number():
-            self._has_written = True
+        """Tell the peers at once if this node's number has doubled, which exposes copies of a young cluster too."""
+        if (own := self._own_write_number()) >= 2 * self._last_doubled:
+            self._last_doubled = own
             self._publish_changes()
 
     def _publish_changes(self) -> None:
