@@ -10,23 +10,27 @@ import os
 import socket
 import sys
 from dataclasses import dataclass
+from functools import partial
 
 import uvloop
 
 from holdfast.protocol.redact import without_secrets
+from holdfast.protocol.security.cluster_names import contradicts
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers._proxies import TrustedProxies
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
-from holdfast.servers.formation import FormationError, read_formation
+from holdfast.servers.formation import FormationError, FormationFile, read_formation
 from holdfast.servers.logs import configure_logs, log_fatal, log_start
 from holdfast.servers.process import prepare_process, tune_collector
 from holdfast.servers.settings import Parser, SettingError, add_options, apply_settings
 from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
 from holdfast.servers.telemetry import create_exporter, standard_ratio
+from holdfast.servers.token_file import read_join_token
 
+from ._waiting import WaitingRouter
 from .admission import RedisUrlUnusable
 from .process import Router, listening_line
 
@@ -44,9 +48,24 @@ def _build_parser() -> argparse.ArgumentParser:
     return parser
 
 
+async def _get_formation(options: argparse.Namespace, join: list[str], tls: _Tls) -> FormationFile:
+    """Read the formation file if there is one, and otherwise ask the nodes."""
+    has_token = bool(join and (options.join_token or options.join_token_file))
+    if options.formation is not None and (not has_token or os.path.exists(options.formation)):  # noqa: ASYNC240 - at the start
+        formation = read_formation(options.formation)
+        if contradicts(options.cluster, formation.name):
+            raise SettingError(f"{options.formation} belongs to cluster {formation.name}, not {options.cluster}")
+        return formation
+    for address in (*(join if tls.nodes is None else ()), *([options.listen] if tls.clients is None else ())):
+        require_plaintext(address, allowed=options.plaintext)
+    token = partial(read_join_token, vars(options), "router")
+    waiting = WaitingRouter(join, token, node_tls=tls.nodes, client_tls=tls.clients)
+    return await waiting.wait(options.listen, options.http)
+
+
 async def _run(options: argparse.Namespace, tls: _Tls) -> None:
-    formation = read_formation(options.formation)
     join = options.join.split(",") if options.join else []
+    formation = await _get_formation(options, join, tls)
     if tls.nodes is None:
         for address in (*join, *(node.address for node in formation.nodes)):
             require_plaintext(address, allowed=options.plaintext)
@@ -134,6 +153,10 @@ def main() -> int:
             parser.error(f"--{cert.replace('_', '-')} and --{key.replace('_', '-')} must be given together")
     if options.tls_client_ca is not None and options.tls_cert is None:
         parser.error("--tls-client-ca requires --tls-cert and --tls-key")
+    if options.join_token and options.join_token_file:
+        parser.error("set either HOLDFAST_ROUTER_JOIN_TOKEN or --join-token-file, not both")
+    if options.formation is None and not options.join and not options.show_config:
+        parser.error("a router with a join token needs --join with the address of a node of the cluster")
     if options.show_config:
         print(configuration.toml())
         return 0

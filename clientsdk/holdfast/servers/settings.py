@@ -253,6 +253,8 @@ class Setting(msgspec.Struct, frozen=True):
     value."""
     join_list: Callable[[list[str]], str] | None = None
     """For a comma-separated setting, a function that converts a list in the TOML file to that form."""
+    alternatives: tuple[str, ...] = ()
+    """The settings of which any one makes a required setting optional."""
 
     @property
     def attribute(self) -> str:
@@ -264,7 +266,7 @@ class Setting(msgspec.Struct, frozen=True):
     def help_of(self, server: str) -> str:
         text = self.help.format(server=server)
         if self.required:
-            return f"{text} (required)"
+            return f"{text} (required{f' without --{self.alternatives[0]}' if self.alternatives else ''})"
         return text if self.default in (None, False, (), "") else f"{text} (default: {self.default})"
 
 
@@ -281,9 +283,12 @@ SETTINGS: Final = (
         "data", (NODE,), "data directory; an empty one needs --join", "DIR",
         parse=parse_path, map_path=_map_path, required=True,
     ),
-    _file_setting("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
+    _file_setting(
+        "formation", (ROUTER,), "path of the formation.json of 'holdfast node form'", required=True,
+        alternatives=("join-token-file", "join-token"),
+    ),
     Setting(
-        "join", (ROUTER,), "addresses at which to look for nodes, if those in the formation are out of date",
+        "join", (ROUTER,), "addresses of nodes through which to find the cluster",
         "HOST:PORT,...", parse=_parse_address_list, join_list=",".join,
     ),
     Setting(
@@ -312,8 +317,10 @@ SETTINGS: Final = (
         "address to listen on; defaults to all interfaces with --cluster, or else to the one the node was created with",
         "HOST:PORT", parse=listening_address,
     ),
-    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", parse=listening_address,
-            default="127.0.0.1:8420"),
+    Setting(
+        "listen", (ROUTER,), "address to listen on for SDK clients; [::]:8420 with --cluster and TLS or --plaintext",
+        "HOST:PORT", parse=listening_address, default="127.0.0.1:8420",
+    ),
     Setting(
         "advertise", (NODE,),
         "address at which other servers reach this node, if not the listening one; with --cluster, defaults to this "
@@ -488,8 +495,9 @@ class Configuration(msgspec.Struct, frozen=True):
 
     def missing(self) -> list[str]:
         """Return the options of the required settings that have no value."""
+        given = {setting.name for setting in settings_of(self.server) if self.values[setting.attribute] is not None}
         needed = (setting for setting in settings_of(self.server) if setting.required)
-        return [f"--{setting.name}" for setting in needed if self.values[setting.attribute] is None]
+        return [f"--{setting.name}" for setting in needed if given.isdisjoint((setting.name, *setting.alternatives))]
 
     def toml(self) -> str:
         """Return the settings, except secrets, as a TOML file that :func:`configure` can read from any directory."""
@@ -556,6 +564,9 @@ def configure(server: str, options: Mapping[str, Any], environment: Mapping[str,
             value = _parse_value(setting, options[setting.attribute], f"argument --{setting.name}")
             origin = f"from --{setting.name}"
         values[setting.attribute], origins[setting.attribute] = value, origin
+    is_default = server == ROUTER and origins["listen"] == "default"
+    if is_default and values["cluster"] and (values["tls_cert"] or values["plaintext"]):
+        values["listen"] = "[::]:8420"
     return Configuration(server, values, origins)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Final
 
+from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.limits import LINK_DIAL_S_MAX
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.brief_connection import CONNECTION_ERRORS, connect_to_node
@@ -70,7 +71,10 @@ class NodeSeeker:
 
     def _log_failure(self, address: str, error: Exception) -> None:
         if self._log_throttle.allow((address, type(error))):
-            log.warning("found no node at a --join address", extra={"address": address, "why": str(error) or "timeout"})
+            fields = {"address": address, "why": str(error) or "timeout"}
+            if isinstance(error, WrongCluster):
+                fields["advice"] = "a running router never changes its cluster: after a restore, restart it"
+            log.warning("found no node at a --join address", extra=fields)
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -1,4 +1,4 @@
-"""``holdfast key recover``: creates an operator key for an operator who has the formation file but no key."""
+"""``holdfast key recover``: creates an operator key for an operator who has a server's settings but no key."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import secrets
 import socket
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -23,6 +23,10 @@ from holdfast.protocol.text.addresses import is_loopback, parse_addresses, split
 from holdfast.protocol.text.values import parse_path
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from holdfast.protocol.security.join_tokens import JoinToken
+    from holdfast.servers.formation import FormationFile
     from holdfast.servers.meta_leader import MetaLeader
 
 WAIT_S: Final = 20.0
@@ -30,10 +34,18 @@ KEY_NAME: Final = "recovered"
 
 
 def recover(
-    formation: Annotated[str, typer.Option(metavar="FILE", help="Path of the cluster's formation.json.")],
+    formation: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE",
+            default_factory=lambda: None,
+            show_default=False,
+            help="Path of formation.json, instead of --config, for a cluster from 'holdfast node form'.",
+        ),
+    ],
     join: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT,...", help="Addresses of nodes, if those in the formation file are outdated."),
+        typer.Option(metavar="HOST:PORT,...", help="Addresses of nodes, if those in the file are outdated."),
     ] = None,
     tls_cert: Annotated[str | None, typer.Option(metavar="FILE", help="Certificate of a router or node.")] = None,
     tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of that certificate.")] = None,
@@ -42,25 +54,40 @@ def recover(
         bool, typer.Option("--plaintext", help="Allow connections to other machines without TLS.")
     ] = False,
     as_json: Json = False,
+    config: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Settings file of a router or node, which names the join token.")
+    ] = None,
 ) -> int:
     """Create a new operator key when the old ones are lost. The key is shown only once.
 
-    This command connects to the nodes as a router does, so it needs the formation file and, with TLS, a router's
-    certificate. It is recorded in the audit log. The old keys stay valid until you revoke them.
+    This command connects to the nodes as a router does, so it needs the join token or the formation file and, with TLS,
+    a router's certificate. It is recorded in the audit log. The old keys stay valid until you revoke them.
     """
     # Other commands must not pay for importing the code of the servers.
     from holdfast.servers.formation import FormationError, read_formation  # noqa: PLC0415 - slow to import
     from holdfast.servers.meta_leader import MetaLeader  # noqa: PLC0415 - slow to import
 
+    token = None
+    if config is not None:
+        settings, token = _read_settings(config)
+        join = settings["join"] if join is None else join
+        if formation is None and settings.get("formation") and (token is None or settings["formation"].exists()):
+            formation = str(settings["formation"])
+        if tls_cert is None and tls_key is None and tls_ca is None and settings["tls_ca"] and not plaintext:
+            files = (settings.get(f"tls_peer_{each}") or settings[f"tls_{each}"] for each in ("cert", "key", "ca"))
+            tls_cert, tls_key, tls_ca = (file and str(file) for file in files)
+        plaintext = plaintext or (settings["plaintext"] and tls_ca is None)
     tls = _load_certificates(tls_cert, tls_key, tls_ca, plaintext=plaintext)
-    join_addresses = None if join is None else _parse_addresses(join)
+    addresses = [] if join is None else _parse_addresses(join)
     try:
-        cluster = read_formation(_parse_path("--formation", formation))
+        cluster = None if formation is None else read_formation(_parse_path("--formation", formation))
     except FormationError as error:
         raise CommandError(Exit.CONFIG, str(error)) from None
-    addresses = join_addresses or [node.address for node in cluster.nodes]
+    if cluster is not None:
+        addresses = addresses or [node.address for node in cluster.nodes]
     if tls is None and not plaintext:
         _require_loopback(addresses)
+    cluster = cluster or _fetch_formation(addresses, token, tls)
     key, operator_key = new_key(KEY_NAME, KeyRole.ADMIN, "", int(time.time() * 1000))
     asyncio.run(_recover(MetaLeader(cluster, addresses, tls, plaintext=plaintext), key))
     if as_json:
@@ -69,6 +96,30 @@ def recover(
         note(f"created operator key {key.id}; save it now, because it cannot be shown again, and revoke the lost keys")
         print(operator_key)
     return Exit.OK
+
+
+def _read_settings(config: str) -> tuple[Mapping[str, Any], JoinToken | None]:
+    """Return the settings and the token of the router in the file, or of the node if there is no router."""
+    from holdfast.servers.settings import NODE, ROUTER, SettingError, configure  # noqa: PLC0415 - slow to import
+    from holdfast.servers.token_file import read_join_token  # noqa: PLC0415 - slow to import
+
+    try:
+        found = configure(ROUTER, {"config": config})
+        if found.missing() or (
+            found.values["tls_ca"] and not (found.values["tls_cert"] or found.values["tls_peer_cert"])
+        ):
+            found = configure(NODE, {"config": config})
+        return found.values, read_join_token(found.values, found.server)
+    except SettingError as error:
+        raise CommandError(Exit.CONFIG, str(error)) from None
+
+
+def _fetch_formation(addresses: list[str], token: JoinToken | None, tls: Certificates | None) -> FormationFile:
+    from holdfast.servers.credentials import fetch_formation  # noqa: PLC0415 - slow to import
+
+    if token is None or not addresses:
+        raise CommandError(Exit.USAGE, "give --config with a file that has join and a join token, or --formation")
+    return asyncio.run(fetch_formation(addresses, token, tls))
 
 
 def _parse_path(option: str, text: str) -> Path:

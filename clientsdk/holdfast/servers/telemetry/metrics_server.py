@@ -29,7 +29,7 @@ class MetricsServer:
     CA.
 
     With ``why_unready``, it also serves ``GET /readyz``, which succeeds if that function returns an empty string.
-    ``GET /healthz`` always succeeds. Without ``instruments``, a scrape fails, so that Prometheus sees the server down.
+    ``GET /healthz`` always succeeds. Without ``instruments``, all other requests get 503, so callers see it as down.
     """
 
     def __init__(
@@ -90,9 +90,9 @@ class MetricsServer:
             )
         if path == b"/healthz":
             return _response("200 OK", "text/plain", b"ok\n")
+        if self._instruments is None:
+            return _response("503 Service Unavailable", "text/plain", b"the server has not started yet\n")
         if path == b"/metrics":
-            if self._instruments is None:
-                return _response("503 Service Unavailable", "text/plain", b"the server has not started yet\n")
             accept, timeout = _header(head, b"accept"), _header(head, TIMEOUT_HEADER)
             return _response("200 OK", *await self._instruments.scrape(accept, zero_period_s(timeout)))
         return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")
