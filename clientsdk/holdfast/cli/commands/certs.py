@@ -80,6 +80,7 @@ def certs(
         raise CommandError(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
     hosts = [_parse_option("--host", certificate_host, each) for each in host or ()]
     directory = _parse_option("--out", parse_path, out)
+    nodes: list[int]
     if cluster is not None and formation is None:
         name, nodes = _parse_option("--cluster", parse_cluster_name, cluster), []
         _check_token(directory / "token", name)
