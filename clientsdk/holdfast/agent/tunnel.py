@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
+from holdfast._transport.diagnosis import explain_handshake_failure
 from holdfast._transport.dialing import DIAL_S_MAX
 from holdfast._transport.dns import addresses_of
 from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol._racing import race
+from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import CLOSING_S
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, refusal_of
 from holdfast.protocol.security.tls import TrustStore
 from holdfast.protocol.stream import enable_keepalive, open_connection, pack
 from holdfast.protocol.text.addresses import join_address
 
 T = TypeVar("T")
+REJECTION_S: Final = 0.5
+"""The time to wait for a router to reject the agent's certificate, which TLS 1.3 does only after the handshake."""
 
 
 class TunnelEnd(asyncio.Protocol):
@@ -79,19 +84,23 @@ class _Attempt(asyncio.Protocol):
         self._transport: asyncio.BaseTransport
         self._end: TunnelEnd | None = None
         self._early_data = b""
-        self._is_lost = False
+        self.lost = asyncio.Event()
+        self._silence_refusal = b""
 
     def close(self) -> None:
         self._transport.close()
 
-    def attach(self, end: TunnelEnd) -> None:
-        """Pass all events to ``end``, including those that have already happened."""
-        self._end = end
+    def attach(self, end: TunnelEnd, silence_refusal: bytes = b"") -> None:
+        """Pass all events to ``end``, including those that have already happened.
+
+        The client gets ``silence_refusal`` if the router closes the connection without having sent anything.
+        """
+        self._end, self._silence_refusal = end, silence_refusal
         end.connection_made(self._transport)
         if self._early_data:
-            end.data_received(self._early_data)
-        if self._is_lost:
-            end.connection_lost(None)
+            self.data_received(self._early_data)
+        if self.lost.is_set():
+            self.connection_lost(None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -101,6 +110,7 @@ class _Attempt(asyncio.Protocol):
         if self._end is None:
             self._early_data += data
         else:
+            self._silence_refusal = b""
             self._end.data_received(data)
 
     def pause_writing(self) -> None:
@@ -112,8 +122,9 @@ class _Attempt(asyncio.Protocol):
             self._end.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._is_lost = True
+        self.lost.set()
         if self._end is not None:
+            self._end.other.write(self._silence_refusal)
             self._end.connection_lost(exc)
 
 
@@ -127,16 +138,23 @@ class Routers:
         self._was_reached = False
 
     async def reachability_error(self) -> str:
-        """Return why the URL and the CAs lead to no router, or an empty string from the first success on."""
+        """Return why the URL and the certificates lead to no router, or an empty string from the first success on."""
         if not self._was_reached:
             host_indexes = list(range(len(self._address.hosts)))
             try:
                 _, attempt = await race(host_indexes, partial(self._connect, 0), lambda late: late[1].close())
             except Unavailable as error:
                 return str(error)
-            attempt.close()
+            with closing(attempt), suppress(TimeoutError):
+                if self._tls is not None:
+                    async with asyncio.timeout(REJECTION_S):
+                        await attempt.lost.wait()
+                    return self._explain_silence()
             self._was_reached = True
         return ""
+
+    def _explain_silence(self) -> str:
+        return explain_handshake_failure("a router closed the agent's connection", self._tls)
 
     async def connect(self, end: TunnelEnd, turn: int = 0) -> None:
         """Connect ``end`` to a router, or raise :class:`Unavailable`. ``turn`` numbers the client's attempts.
@@ -152,7 +170,8 @@ class Routers:
         )
         if host_index and is_ordered:
             end.other.write(pack(Msg.FALLBACK, host_index, 0, b""))
-        attempt.attach(end)
+        refusal = refusal_of(Unavailable(self._explain_silence()))
+        attempt.attach(end, pack(Msg.REFUSED, 0, 0, encode(refusal)))
 
     async def _connect(self, rotation: int, host_index: int) -> tuple[int, _Attempt]:
         host, port = self._address.hosts[host_index]
