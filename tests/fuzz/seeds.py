@@ -201,6 +201,11 @@ def seeds() -> dict[str, list[bytes]]:
             b"ZREMRANGEBYSCORE key -inf (5",
         ],
         "resp_pattern": [b"lock:*[^a-c]?\\* lock:orders*"],
+        "proxy_header": [
+            b"PROXY TCP6 2001:db8::1 ::1 5000 8420\r\nGET",
+            b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0f" + bytes(range(20)),
+        ],
+        "forwarded_for": [b"unknown, [2001:db8::1%a]:80\n192.0.2.1:80,10.0.0.2"],
         "backup_file": [backup_of([b'C{"cluster": "c"}', b'G{"group": 0, "taken_ms": 1}', b"S"])],
         "backup_record": [bytes([number]) + record for number, record in enumerate(sample_records())],
         "formation_file": [msgspec.json.encode(new_formation(["127.0.0.1:7001"], 1, 1, 0)[0])],

@@ -44,6 +44,7 @@ from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_backups import backup_file, backup_record
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, resp_stream, signed_text
+from tests.fuzz.targets_of_proxies import forwarded_for, proxy_header
 from tests.fuzz.targets_of_scripts import lua_script, resp_command, resp_pattern
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
@@ -332,6 +333,8 @@ TARGETS: Final[dict[str, Target]] = {
     "http_request": http_request,
     "grpc_request": grpc_request,
     "resp_stream": resp_stream,
+    "proxy_header": proxy_header,
+    "forwarded_for": forwarded_for,
     "signed_text": signed_text,
     "lock_id": lock_id,
     "stream": stream,
