@@ -50,3 +50,9 @@ def _next_number() -> int:
     finally:
         os.close(descriptor)
     return number
+
+
+def is_open(port: int) -> bool:
+    """Return whether a port on 127.0.0.1 accepts connections."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

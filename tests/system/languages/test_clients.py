@@ -22,6 +22,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.company import CompanyCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.released.checkout import check_out, environment_of
@@ -66,6 +67,38 @@ def command(request, tmp_path_factory):
 @pytest.fixture
 def name(request):
     return f'{request.node.name} "\\ é/1'
+
+
+@pytest.fixture(scope="module")
+def company(tmp_path_factory):
+    cluster = CompanyCluster(tmp_path_factory.mktemp("company"))
+    try:
+        cluster.start_node()
+        cluster.start_router("a", f"--tls-client-ca={cluster.file('root')}")  # So a client must send its chain.
+        cluster.await_ready("a")
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param("go", marks=needs("go")),
+        pytest.param("php", marks=needs("php", php_curl)),
+        pytest.param("ruby", marks=needs("ruby")),
+        pytest.param("shell", marks=needs("curl")),
+    ],
+    indirect=True,
+)
+def test_client_certificate_is_presented_with_its_chain(command, company):
+    ca = company.file("root" if command[0] == "ruby" else "servers")
+    if command[0] == "php":
+        command = ["php", "-d", f"curl.cainfo={ca}", *command[1:]]
+    with Program([*command, "120", "certified"], company, SSL_CERT_FILE=ca, CURL_CA_BUNDLE=ca) as program:
+        program.token()
+        assert program.said() == "released"
 
 
 def assert_ends(program, cluster, name):

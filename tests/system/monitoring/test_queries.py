@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import re
 import shlex
 import ssl
@@ -12,6 +13,8 @@ import pytest
 
 import holdfast.sync
 from holdfast import LockTimeout
+from holdfast.cluster import certificates
+from holdfast.servers.formation import read_formation
 from tests.support.metrics_page import undocumented_metrics
 from tests.support.optional import needs
 
@@ -73,14 +76,15 @@ def test_alert_fires_during_a_deadlock(cluster: WatchedCluster) -> None:
             cluster.fires("HoldfastTenantDeadlock", tenant="shop")
 
 
-def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:
+def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     certify = ("certs", "--formation", str(cluster.formation), "--out", str(cluster.tls))
     with cluster.expecting("HoldfastCertificateExpiring"):
-        cluster.command(*certify, "--days", "29")
+        monkeypatch.setattr(certificates, "CLOCK_SKEW", datetime.timedelta(days=9))
+        certificates.make_certificates(cluster.tls, read_formation(cluster.formation).cluster, list(NODES), days=2)
         for job in ("holdfast-node", "holdfast-router"):
             cluster.fires("HoldfastCertificateExpiring", job=job)
         cluster.status_says(0, "node 1 has a certificate that expires", "the router has a certificate that expires")
-        cluster.command(*certify, "--days", "31")
+        cluster.command(*certify, "--days", "2")
 
 
 def test_alert_fires_for_an_expiring_key_until_it_is_rotated(cluster: WatchedCluster) -> None:
