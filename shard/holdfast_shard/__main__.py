@@ -16,7 +16,7 @@ from pathlib import Path
 import uvloop
 
 from holdfast.protocol.redact import without_secrets
-from holdfast.protocol.security.cluster_names import contradicts
+from holdfast.protocol.security.cluster_names import contradicts, is_chosen_name
 from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.text.addresses import split_address
 from holdfast.protocol.text.characters import PYTHONS
@@ -52,10 +52,11 @@ from .formation import (
 from .machine import NewerRelease
 from .machine.meta_state.text_rules import PythonUnknown
 from .node.addresses import default_addresses, reachable_listen_address
-from .node.cluster.joining import JoinRefused, JoinSettings, join
+from .node.cluster.joining import JoinRefused, JoinSettings, await_token, join
 from .node.cluster.late_start import note_late_start
 from .node.environment import NodeEnvironment
 from .node.process import CONFIG, Node, listening_line
+from .node.startup import wait_for_cluster
 from .raft import LogDamaged
 from .raft.disk import Disk
 from .raft.disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed
@@ -268,7 +269,7 @@ async def _why_starting(node: Node) -> str:
 async def _open_or_join(
     options: argparse.Namespace, addresses: list[str], listen: str | None, tls: Certificates | None
 ) -> Disk:
-    """Open the data directory. Unless it is complete, join the cluster first."""
+    """Open the data directory. Unless it is complete, first become a founder or join the cluster."""
     if (options.data / FORMATION_FILE).exists():
         return open_directory(options.data)
     address = options.advertise or listen
@@ -280,13 +281,21 @@ async def _open_or_join(
     await _try_listening(listen)
     read_token = partial(read_join_token, vars(options), "node")
     read_token()  # Report a malformed token before anything is created.
-    disk = create_directory(options.data, may_have_files=True)
+    try:
+        disk = create_directory(options.data, may_have_files=True)
+    except FormationError as error:
+        # The disk may not be mounted yet, and systemd restarts a node after a disk error.
+        raise (DiskError(str(error)) if options.cluster else error) from None
     disk.lock()
     task = asyncio.current_task()
     assert task is not None
     # The first process of a container ignores a signal for which it has no handler.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    await join(disk, JoinSettings(addresses, read_token, address, options.zone), tls)
+    settings = JoinSettings(addresses, read_token, address, options.zone)
+    if options.cluster or ((token := await await_token(disk, settings)) and is_chosen_name(token.cluster)):
+        await wait_for_cluster(disk, settings, tls, listen=listen, metrics=options.metrics, plaintext=options.plaintext)
+    else:
+        await join(disk, settings, tls)
     return disk
 
 
