@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from holdfast.protocol import _tenant_rules
 from holdfast_router.meta.client import MetadataClient
 from holdfast_shard.machine.meta_state import tenancy
 from holdfast_shard.machine.meta_state.text_rules import TextRules
 from holdfast_shard.node.serving import service
 
-from .mutant import Mutant, Promise, Selection, patch
+from .mutant import Mutant, Promise, Selection, patch, patches
 
 _VERSIONS = "tests/system/released/test_python_versions.py"
 _MACHINE = Selection((_VERSIONS,))
@@ -25,7 +26,11 @@ def _guesses_the_oldest(self: TextRules, text: str, versions: tuple[str, ...]) -
 
 MUTANTS = (
     Mutant(
-        "labels: the interpreter decides", Promise.ALIKE, patch(TextRules, "is_label", _asks_the_interpreter),
+        "labels: the interpreter decides", Promise.ALIKE,
+        patches(
+            patch(TextRules, "is_label", _asks_the_interpreter),
+            patch(_tenant_rules, "has_control_character", lambda text: not text.isprintable()),
+        ),
         (_MACHINE,),
     ),
     Mutant(

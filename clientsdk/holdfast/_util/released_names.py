@@ -1686,6 +1686,7 @@ RENAMED_IN_MODULE: Final = {
     "holdfast_shard.machine.meta_state.slot_moves": {"is_possible": "is_valid_move"},
     "holdfast_shard.machine.meta_state.tenancy": {
         "ID_SHOWN": "ID_CHARS_SHOWN_MAX",
+        "QUOTA_RANGES": "holdfast.protocol._tenant_rules.QUOTA_RANGES",
         "Tenancy.of": "from_rows",
         "Tenancy.rise": "upgrade_level",
         "_Context.home": "actor_tenant",

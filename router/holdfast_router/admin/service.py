@@ -14,6 +14,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from holdfast.protocol import changes
+from holdfast.protocol._tenant_rules import apply_plan, is_default_burst, with_burst
 from holdfast.protocol.admin import requests as admin
 from holdfast.protocol.admin.cluster import ClusterRequest, ListPools, ShowCluster
 from holdfast.protocol.admin.requests import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, key_info, tenant_info
@@ -28,11 +29,10 @@ from holdfast.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     HISTORY_MAX,
     LIST_PAGE_MAX,
-    QUOTA_MAX,
 )
 from holdfast.protocol.security.api_keys import new_key
 from holdfast.protocol.security.permissions import check_permission
-from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 
 from ..admission._pool_slots import PoolSlots
@@ -44,8 +44,6 @@ from .locks import LockAdmin
 from .usage import UsageAdmin, key_visibility_filter
 
 FIRST_KEY_NAME: Final = "first"
-BURST_PER_RATE: Final = 2
-"""The ratio of burst to rate in every plan."""
 REQUESTS_MAX: Final = 1024
 """The limit on concurrent administrative requests per router and pool. The operator's requests are exempt."""
 
@@ -139,11 +137,10 @@ class Administration:
 
     async def _create_tenant(self, request: admin.CreateTenant, call: _CallContext) -> admin.TenantMade:
         _require_operator(call)
-        plan = _find_plan(request.plan)
-        weight = plan.weight if request.weight is None else request.weight
+        weight, quotas = apply_plan(request.plan, request.weight, request.quotas)
         key, key_string = new_key(FIRST_KEY_NAME, KeyRole.ADMIN, "", _now_ms())
         action = changes.CreateTenant(
-            request.id, request.display or request.id, request.plan, weight, _plan_quotas(plan, request.quotas), key
+            request.id, request.display or request.id, request.plan, weight, _to_quotas(quotas), key
         )
         if request.pool is not None:
             await self._cluster_admin.require_ready_pool(request.pool)
@@ -164,11 +161,9 @@ class Administration:
     async def _set_tenant(self, request: admin.SetTenant, call: _CallContext) -> TenantInfo:
         quotas, weight = request.quotas, request.weight
         if request.plan is not None:
-            plan = _find_plan(request.plan)
-            quotas = {**msgspec.structs.asdict(plan.quotas), **_with_burst(quotas)}
-            weight = plan.weight if weight is None else weight
+            weight, quotas = apply_plan(request.plan, weight, quotas)
         elif call.principal.tenant == OPERATOR and _has_default_burst(self._directory.find_tenant(request.tenant)):
-            quotas = _with_burst(quotas)
+            quotas = with_burst(quotas)
         action = changes.SetTenant(request.tenant, request.display, request.plan, weight, quotas)
         return await self._change_tenant(action, call, request.version)
 
@@ -393,32 +388,15 @@ def _check_limit(limit: int, maximum: int = LIST_PAGE_MAX) -> int:
     return limit
 
 
-def _find_plan(name: str) -> Plan:
-    if name not in PLANS:
-        raise InvalidArgument(f"there is no plan {name!r}: plans are {', '.join(PLANS)}")
-    return PLANS[name]
-
-
-def _plan_quotas(plan: Plan, overrides: dict[str, int]) -> Quotas:
-    unknown = overrides.keys() - set(plan.quotas.__struct_fields__)
+def _to_quotas(values: dict[str, int]) -> Quotas:
+    unknown = values.keys() - set(Quotas.__struct_fields__)
     if unknown:
         raise InvalidArgument(f"there is no quota {min(unknown)!r}: quotas are {', '.join(Quotas.__struct_fields__)}")
-    return msgspec.structs.replace(plan.quotas, **_with_burst(overrides))
-
-
-def _with_burst(overrides: dict[str, int]) -> dict[str, int]:
-    """Add the default burst to quotas that have a rate but no burst."""
-    if "rate" not in overrides or "burst" in overrides:
-        return overrides
-    return {**overrides, "burst": min(BURST_PER_RATE * overrides["rate"], QUOTA_MAX)}
+    return Quotas(**values)
 
 
 def _has_default_burst(tenant: Tenant | None) -> bool:
-    """Return whether the tenant's burst is the default for its rate or, as in earlier releases, for its plan."""
-    if tenant is None:
-        return False
-    plan, quotas = PLANS.get(tenant.plan), tenant.quotas
-    return quotas.burst == BURST_PER_RATE * quotas.rate or (plan is not None and quotas.burst == plan.quotas.burst)
+    return tenant is not None and is_default_burst(tenant.quotas.burst, tenant.quotas.rate, tenant.plan)
 
 
 def _now_ms() -> int:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
 
+from holdfast.protocol._tenant_rules import ID_PATTERN
 from holdfast.protocol.changes import CreatePool, RevokeJoinToken
 from holdfast.protocol.errors import InvalidArgument, NotFound
 from holdfast.protocol.limits import POOL_NAME_CHARS_MAX, TOKEN_MAX
@@ -40,7 +41,7 @@ AUDIT_ACTIONS: Final = (
     *("node.join", "node.remove", "node.token", "node.token.revoke"),
     "pool.create",
 )
-_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
+_fields_of: Final = cache(msgspec.structs.fields)  # It evaluates all annotations on each call.
 
 
 def normalize_request(request: AdminRequest) -> AdminRequest:
@@ -61,7 +62,7 @@ def normalize_request(request: AdminRequest) -> AdminRequest:
             if (label := fields.get(name)) and without_secrets(label) != label:
                 raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
     # An empty value selects the default, if the field has one.
-    given_fields = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
+    given_fields = {field.name for field in _fields_of(type(request)) if field.required or fields[field.name]}
     try:
         normalized = {name: normalize(fields[name]) for name, normalize in _NORMALIZERS.items() if name in given_fields}
         if isinstance(request, RevokeJoinToken):
@@ -112,12 +113,12 @@ def normalize_pool_name(text: str) -> str:
 
 def _normalize_id(subject: str, text: str) -> str:
     cleaned = clean_input(text)
-    if _ID.fullmatch(cleaned):
+    if ID_PATTERN.fullmatch(cleaned):
         return cleaned
     if cleaned.startswith("-"):
         hint = ": remove the leading hyphen"
     else:
-        hint = f": did you mean {quoted(cleaned.lower())}?" if _ID.fullmatch(cleaned.lower()) else ""
+        hint = f": did you mean {quoted(cleaned.lower())}?" if ID_PATTERN.fullmatch(cleaned.lower()) else ""
     raise InvalidArgument(f"{subject} must consist of a-z, 0-9 and hyphens, got {quoted(text)}{hint}")
 
 

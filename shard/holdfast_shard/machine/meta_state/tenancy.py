@@ -6,7 +6,6 @@ key revoked in an earlier entry is rejected even if the router still considered 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
@@ -15,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
+from holdfast.protocol._tenant_rules import DISPLAY_LABEL, check_label, check_quotas, check_tenant_id, check_weight
 from holdfast.protocol.changes import (
     CHANGE_ID_BYTES,
     Action,
@@ -47,78 +47,37 @@ from holdfast.protocol.limits import (
     KEY_PREFIX_BYTES_MAX,
     KEYS_MAX,
     KEYS_PER_TENANT_MAX,
-    METADATA_BYTES_MAX,
     PLAN_BYTES_MAX,
-    QUOTA_MAX,
-    TENANT_ID_CHARS_MAX,
     TENANTS_MAX,
-    TTL_MS_MAX,
-    TTL_MS_MIN,
-    WAITERS_PER_LOCK_MAX,
-    WEIGHT_MAX,
 )
 from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
-from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
+from holdfast.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Tenant, TenantState
 
 from ._key_expiries import KeyExpiries, requested_end_ms
 from .audit import Audit, AuditEntry, AuditFields, Retention, describe_key, describe_tenant
 from .layout import LayoutState
 from .text_rules import TextRules, quoted
 
-_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 _ROLES: Final = frozenset(KeyRole)
 _NEWEST_RULES: Final = TextRules()
-QUOTA_RANGES: Final[dict[str, tuple[int, int]]] = {
-    "rate": (1, QUOTA_MAX),
-    "burst": (1, QUOTA_MAX),
-    "in_flight": (1, QUOTA_MAX),
-    "held": (0, QUOTA_MAX),
-    "sessions": (0, QUOTA_MAX),
-    "waiters": (0, QUOTA_MAX),
-    "waiters_per_lock": (0, WAITERS_PER_LOCK_MAX),
-    "ttl_ms": (TTL_MS_MIN, TTL_MS_MAX),
-    "metadata_bytes": (0, METADATA_BYTES_MAX),
-}
-
-
-def check_tenant_id(text: str) -> None:
-    """Raise :class:`InvalidArgument` if the tenant id is invalid."""
-    if len(text) > TENANT_ID_CHARS_MAX or _ID.fullmatch(text) is None:
-        raise InvalidArgument(f"a tenant's id is 1 to {TENANT_ID_CHARS_MAX} of a-z, 0-9 and hyphen, a hyphen not first")
 
 
 def check_text(
     label: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False
 ) -> None:
-    size = len(text.encode())
-    if size <= bytes_max and rules.is_label(text, stored=stored):
-        return
-    if rules.level < HARDENED_LEVEL:
+    if rules.level >= HARDENED_LEVEL:
+        check_label(label, text, bytes_max)
+    elif len(text.encode()) > bytes_max or not rules.is_label(text, stored=stored):
         raise InvalidArgument(f"{label} is printable text of at most {bytes_max} bytes")
-    if size > bytes_max:
-        raise InvalidArgument(f"{label} must have at most {bytes_max} bytes as UTF-8, got {size}")
-    raise InvalidArgument(f"{label} must not contain control characters")
 
 
 def check_display(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
-    check_text("a tenant's display name", text, DISPLAY_BYTES_MAX, rules, stored=stored)
+    check_text(DISPLAY_LABEL, text, DISPLAY_BYTES_MAX, rules, stored=stored)
 
 
 def check_plan(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
     """Validate the form of a plan name. Only routers know which plans exist."""
     check_text("a plan's name", text, PLAN_BYTES_MAX, rules, stored=stored)
-
-
-def check_weight(weight: int) -> None:
-    if not 1 <= weight <= WEIGHT_MAX:
-        raise InvalidArgument(f"a weight is 1 to {WEIGHT_MAX}, not {weight}")
-
-
-def check_quotas(quotas: Quotas) -> None:
-    for name, (low, high) in QUOTA_RANGES.items():
-        value = getattr(quotas, name)
-        if not low <= value <= high:
-            raise InvalidArgument(f"quota {name} is {low} to {high}, not {value}")
 
 
 def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:

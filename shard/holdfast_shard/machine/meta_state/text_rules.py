@@ -10,7 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST
-from holdfast.protocol.names import has_control_character
 from holdfast.protocol.text.characters import is_version_dependent, pythons_where_decimal, pythons_where_printable
 
 
@@ -30,13 +29,11 @@ class TextRules:
     specified it."""
 
     def is_label(self, text: str, *, stored: bool = False) -> bool:
-        """Return whether the characters of ``text`` are allowed in a label. May raise :class:`PythonUnknown`.
+        """Return whether a label may have these characters below level 5. May raise :class:`PythonUnknown`.
 
         ``stored`` means that the state already contains this label, which proves that the Python version that first
         applied it accepted it.
         """
-        if self.level >= HARDENED_LEVEL:
-            return not has_control_character(text)
         versions = pythons_where_printable(text)
         return bool(versions) if stored and self.python is None else self._is_accepted(text, versions)
 
