@@ -164,7 +164,7 @@ def audit(
     rows = [
         (
             record["seq"], format_time(record["when_ms"]), record["actor"]["tenant"], record["actor"]["key_name"],
-            record["address"], record["action"], record["target"], _format_changes(record["before"], record["after"]),
+            record["address"], record["action"], record["target"], format_changes(record["before"], record["after"]),
         )
         for record in records
     ]  # fmt: skip
@@ -174,7 +174,7 @@ def audit(
     return Exit.OK
 
 
-def _format_changes(before: dict[str, str | int], after: dict[str, str | int]) -> str:
+def format_changes(before: dict[str, str | int], after: dict[str, str | int]) -> str:
     names = [*before, *(name for name in after if name not in before)]
     return ", ".join(
         f"{name}: {before[name]} -> {after[name]}" if name in before and name in after

@@ -20,6 +20,8 @@ from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast.protocol.text.values import clean_input, parse_int
 
+from ._tenant_apply import apply
+from ._tenant_file import quota_name
 from .admin import Tenant, TenantArgument, ask, fetch_all
 from .recover import recover
 
@@ -122,6 +124,9 @@ def set_tenant(
     changed = ask(lambda admin: admin.set_tenant(name, display=display, plan=plan, weight=weight, **quotas))
     _print_tenant(changed, {}, as_json=as_json)
     return Exit.OK
+
+
+tenant.command()(apply)
 
 
 @tenant.command()
@@ -278,7 +283,7 @@ def _parse_quotas(options: list[str] | None) -> dict[str, int]:
     quotas: dict[str, int] = {}
     for text in options or []:
         name, _, number = clean_input(text).partition("=")
-        name = name.strip().lower().replace("-", "_")
+        name = quota_name(name)
         if name not in Quotas.__struct_fields__ or not number:
             raise typer.BadParameter(
                 f"--quota must be NAME=N with NAME one of {', '.join(Quotas.__struct_fields__)}, got {quoted(text)}"

@@ -1,0 +1,258 @@
+"""``holdfast tenant apply`` makes a real cluster match a file, or changes nothing."""
+
+import codecs
+import io
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from holdfast.admin import Admin
+from holdfast.cli.commands import _tenant_apply
+from holdfast.cli.program import run_program
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.errors import OutcomeUnknown, Throttled, Unavailable
+from holdfast.protocol.limits import TENANTS_MAX
+from tests.support.tenants import TENANT_KEY
+
+from .examples import BIN, ROOT, blocks, run
+
+PAGE = (ROOT / "docs" / "operations" / "tenants.md").read_text()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        yield cluster
+
+
+class Operator:
+    def __init__(self, capfd):
+        self._capfd = capfd
+
+    def run(self, line, code=0):
+        """Run a command, and return its standard output. ``messages`` has its standard error."""
+        actual = run_program(line.split())
+        output, self.messages = self._capfd.readouterr()
+        assert actual == code, self.messages
+        return output
+
+    def apply(self, content, options="", code=0):
+        Path("tenants.toml").write_bytes(content.encode() if isinstance(content, str) else content)
+        return self.run(f"tenant apply tenants.toml {options}", code)
+
+    def tenants(self):
+        return {each["id"]: each for each in json.loads(self.run("tenant list --json"))}
+
+
+@pytest.fixture
+def operator(cluster, monkeypatch, capfd, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(_tenant_apply, "RETRY_PAUSE_S", 0)
+    for name, value in cluster.environment.items():
+        monkeypatch.setenv(name, value)
+    return Operator(capfd)
+
+
+def settings_of(tenant):
+    return {name: tenant[name] for name in ("display", "plan", "weight", "quotas")}
+
+
+@pytest.mark.long
+def test_example_in_the_manual_runs_as_written(operator, tmp_path):
+    (tmp_path / "tenants.toml").write_text(blocks(PAGE, "toml")[0])
+    output = run(["sh", "-ec", blocks(PAGE, "sh")[0]], os.environ | {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"})
+    assert output.startswith(2 * blocks(PAGE, "text")[0] + "hf_")
+    assert operator.run("tenant apply tenants.toml") == ""
+
+
+def test_dry_run_shows_what_apply_then_does_once(operator):
+    for line in ("create paused --plan free", "suspend paused", "create unlisted"):
+        operator.run(f"tenant {line}")
+    before = operator.tenants()
+    content = "[tenants.paused]\nweight = 3\n[tenants.007]\ndisplay = ''\npool = 'default'"
+    planned = json.loads(operator.apply(content, "--dry-run --json"))
+    assert planned[0] == {"id": "paused", "action": "set", "before": {"weight": 1}, "after": {"weight": 3}}
+    assert operator.tenants() == before
+
+    output = operator.apply(content, "--json")
+    assert (json.loads(output), "hf_" in output + operator.messages) == (planned, False)
+    after = operator.tenants()
+    assert (after["paused"]["state"], after["paused"]["weight"]) == ("suspended", 3)
+    assert after["unlisted"] == before["unlisted"]
+    assert planned[1]["after"] == {"display": "007", "plan": "standard", "weight": 10, **after["007"]["quotas"]}
+
+    audit = operator.run("audit --json")
+    assert operator.apply(content) == ""
+    assert "0 created, 0 changed, 2 unchanged" in operator.messages
+    assert operator.run("audit --json") == audit
+
+
+def test_entries_have_the_effect_of_the_same_options(operator):
+    steps = [
+        ("plan = ' Free'\nquotas.rate = 7\ndisplay = 'Café'", "--plan Free --quota rate=7 --display Café"),
+        ("quotas = { rate = 9, In-Flight = 5 }", "--quota rate=9 --quota In-Flight=5"),
+        ("quotas.burst = 77\nweight = 4", "--quota burst=77 --weight 4"),
+        ("quotas.rate = 11", "--quota rate=11"),
+        ("plan = 'standard'\nquotas.in_flight = 5", "--plan standard --quota in_flight=5"),
+        ("plan = 'standard'", "--plan standard"),
+    ]
+    settings = {}
+    for fields, options in steps:
+        (change,) = json.loads(operator.apply(f"[tenants.by-file]\n{fields}", "--json"))
+        operator.run(f"tenant {change['action']} by-options {options}")
+        tenants = operator.tenants()
+        assert settings_of(tenants["by-file"]) == settings_of(tenants["by-options"])
+        settings |= change["after"]
+        actual = settings_of(tenants["by-file"])
+        assert settings == actual.pop("quotas") | actual
+        assert operator.apply(f"[tenants.by-file]\n{fields}") == ""
+
+
+SAVED = '# Größe\n[tenants.12]  # a comment\ndisplay = "Café"'
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        SAVED.encode("utf-8-sig"),
+        SAVED.replace("\n", "\r\n").encode("utf-16"),
+        codecs.BOM_UTF16_BE + SAVED.encode("utf-16-be"),
+        "# the first of two files\n".encode("utf-8-sig") + SAVED.encode("utf-8-sig"),
+    ],
+)
+def test_file_and_standard_input_work_as_people_save_them(operator, monkeypatch, content):
+    output = operator.apply(content, "--dry-run")
+    assert output.split()[3:] == ["12", "create", "plan:", "standard,", "display:", "Café"]
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
+    assert operator.run("tenant apply - --dry-run") == output
+
+
+@pytest.mark.parametrize("content", [b"", codecs.BOM_UTF16_LE, "# nothing yet", "[tenants]"])
+def test_file_without_tenants_changes_nothing(operator, content):
+    assert json.loads(operator.apply(content, "--json")) == []
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("[tenants.a]\n[tenants.a]", "line 2, column 11): write each table and each key only once"),
+        ("[tenants.a]\nweight = 1\nweight = 2", "only once"),
+        ("tenants:\n  a: {}", "tenants.toml is not valid TOML"),
+        (SAVED.encode("cp1252"), "is not valid UTF-8"),
+        ("[[tenants]]\nid = 'a'", "tenants must be a table, got a list"),
+        ("[tenant.a]", "'tenant' is outside [tenants]"),
+    ],
+)
+def test_file_of_another_form_is_rejected(operator, content, message):
+    operator.apply(content, code=64)
+    assert message in operator.messages
+
+
+MISTAKES = {
+    "[tenants.Upper]": "did you mean 'upper'?",
+    "[tenants.shop.eu]": "must not contain dots, got 'shop.eu'",
+    "[tenants.1.5]": "must not contain dots, got '1.5'",
+    '[tenants."a.b"]': "must consist of a-z, 0-9 and hyphens",
+    '[tenants.""]': "must consist of a-z, 0-9 and hyphens",
+    f"[tenants.{'x' * 64}]": "is 1 to 63",
+    '[tenants." valid"]': "has valid twice",
+    "[tenants.a]\nplan = 'gold'": "tenant 'a': there is no plan 'gold': plans are free,",
+    "[tenants.b]\nwieght = 1": "did you mean weight?",
+    "[tenants.c]\nheld = 1": "did you mean quotas.held?",
+    "[tenants.d.quota]\nheld = 1": "did you mean quotas?",
+    "[tenants.e]\nquotas.sesions = 1": "did you mean sessions?",
+    "[tenants.f]\nquotas.ttl_ms = 99": "quota ttl_ms is 100 to 86400000, not 99",
+    "[tenants.g]\nweight = 0": "a weight is 1 to 1000",
+    "[tenants.h]\nweight = true": "must be an integer without quotes, got true",
+    "[tenants.i]\ndisplay = 2024": "must be a quoted string, got 2024",
+    '[tenants.j]\ndisplay = "a\\nb"': "control characters",
+    f"[tenants.k]\ndisplay = '{TENANT_KEY}'": "must not contain an API key",
+    f"[tenants.l]\napi_key = '{TENANT_KEY}'": "'holdfast key create'",
+    "[tenants.m]\npool = 'defualt'": "there is no pool defualt: did you mean default?",
+    "[tenants.default]\npool = 'eu'": "pool must be default, got eu",
+    "[tenants.n.quotas]\nweight = 2": "move it directly below [tenants.n]",
+    "[tenants.o]\nquotas = { in_flight = 1, in-flight = 2 }": "given twice",
+    "[tenants.p]\ncolour = 1": "expected one of display, plan, weight, quotas\n",
+}
+
+
+def test_all_errors_are_reported_and_nothing_changes(operator):
+    before = operator.tenants()
+    assert operator.apply("\n".join(["[tenants.valid]", *MISTAKES]), code=64) == ""
+    assert [message for message in MISTAKES.values() if message not in operator.messages] == []
+    assert f"nothing was changed: fix {len(MISTAKES)} errors" in operator.messages
+    assert TENANT_KEY not in operator.messages
+    assert operator.tenants() == before
+
+
+def test_file_may_fill_the_cluster_but_not_exceed_its_limit(operator, monkeypatch):
+    before = operator.tenants()
+    monkeypatch.setattr(_tenant_apply, "TENANTS_MAX", len(before) + 1)
+    operator.apply("[tenants.last]\n[tenants.default]", "--dry-run")
+    operator.apply("[tenants.last]\n[tenants.beyond]", code=64)
+    assert f"got {len(before)} existing and 2 new ones" in operator.messages
+    assert operator.tenants() == before
+
+
+def test_only_an_operators_admin_key_applies_and_a_read_key_may_try(operator, monkeypatch, cluster):
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", operator.run("key create ci --role read").strip())
+    assert "denied" in operator.apply("[tenants.denied]", "--dry-run")
+    operator.apply("[tenants.denied]", code=77)
+    assert "the role admin" in operator.messages
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", cluster.api_key)
+    operator.apply("[tenants.default]\nwieght = 1", "--dry-run", code=77)
+    assert ("only the operator" in operator.messages, "did you mean weight" in operator.messages) == (True, True)
+
+
+def test_change_is_repeated_after_a_rate_limit_and_a_lost_response(operator, monkeypatch):
+    create, errors = Admin.create_tenant, [OutcomeUnknown("lost"), Throttled("slow down", 1)]
+
+    async def unreliable(*arguments, **options):
+        if len(errors) < 2:
+            await create(*arguments, **options)
+        raise errors.pop()
+
+    monkeypatch.setattr(Admin, "create_tenant", unreliable)
+    operator.apply("[tenants.retried]\nweight = 5")
+    assert (errors, operator.tenants()["retried"]["weight"]) == ([], 5)
+
+
+def test_interrupted_run_shows_what_it_did_and_the_next_does_the_rest(operator, monkeypatch):
+    content, create = "[tenants.early]\n[tenants.late]", Admin.create_tenant
+
+    async def failing(admin, tenant, **options):
+        if tenant == "late":
+            raise Unavailable("no leader")
+        await create(admin, tenant, **options)
+
+    with monkeypatch.context() as outage:
+        outage.setattr(Admin, "create_tenant", failing)
+        outage.setattr(_tenant_apply, "RETRY_FOR_S", 0)
+        assert [each["id"] for each in json.loads(operator.apply(content, "--json", code=69))] == ["early"]
+    assert ("after 1 of 2 changes" in operator.messages, "tenant late: no leader" in operator.messages) == (True, True)
+    assert [each["id"] for each in json.loads(operator.apply(content, "--json"))] == ["late"]
+
+
+@pytest.mark.long
+def test_tenant_is_created_in_its_pool_and_stays_there(operator):
+    operator.run("pool create second --groups 1")
+    operator.apply("[tenants.placed]\npool = 'second'")
+    assert operator.tenants()["placed"]["pool"] == "second"
+    assert operator.apply("[tenants.placed]\npool = 'second'") == operator.apply("[tenants.placed]") == ""
+    operator.apply("[tenants.placed]\npool = 'default'", code=64)
+    assert "pool must be second, got default" in operator.messages
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_file_fills_a_cluster_to_its_limit(operator, monkeypatch):
+    with LocalCluster(shape=Shape(1, 1, 1)) as empty:
+        for name, value in empty.environment.items():
+            monkeypatch.setenv(name, value)
+        content = "".join(f"[tenants.t{number}]\n" for number in range(TENANTS_MAX - len(operator.tenants())))
+        operator.apply(f"{content}[tenants.beyond]", code=64)
+        operator.apply(content)
+        assert (operator.apply(content), len(operator.tenants())) == ("", TENANTS_MAX)
