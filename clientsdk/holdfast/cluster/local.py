@@ -140,7 +140,11 @@ class LocalCluster:
     def environment(self) -> dict[str, str]:
         """The environment variables that point a program at this cluster."""
         trust = {CA_VARIABLE: str(self.authority)} if self._tls else {}
-        interfaces = {"HOLDFAST_URL": self.url, "HOLDFAST_HTTP_URL": self.http_url, "HOLDFAST_GRPC": self.grpc_address}
+        interfaces = {
+            "HOLDFAST_URL": self.url,
+            "HOLDFAST_HTTP_URL": self.http_url,
+            "HOLDFAST_GRPC": _for_clients(self.grpc_address),
+        }
         keys = {"HOLDFAST_API_KEY": self.api_key, "HOLDFAST_OPERATOR_KEY": self.operator_key}
         return {**interfaces, "HOLDFAST_RESP_URL": self.resp_url, **keys, **trust}
 
