@@ -13,7 +13,7 @@ import json
 import os
 import re
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
 from urllib.parse import unquote, urlsplit
@@ -33,6 +33,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.redact import REDACTED, contains_api_key, quoted, without_secrets
 from holdfast.protocol.security.cluster_names import parse_cluster_name
 from holdfast.protocol.security.join_tokens import parse_join_token
+from holdfast.protocol.text._toml import parse_toml, suggest_name
 from holdfast.protocol.text.addresses import (
     SET_BY_KUBERNETES,
     join_address,
@@ -42,7 +43,7 @@ from holdfast.protocol.text.addresses import (
 )
 from holdfast.protocol.text.characters import PYTHONS
 from holdfast.protocol.text.durations import parse_duration_s
-from holdfast.protocol.text.values import clean_input, file_text, parse_bool, parse_int, parse_path
+from holdfast.protocol.text.values import clean_input, parse_bool, parse_int, parse_path
 from holdfast.protocol.zones import check_zone
 from holdfast.servers._proxies import parse_networks
 
@@ -610,30 +611,25 @@ def _check_variables(server: str, environment: Mapping[str, str]) -> None:
     for name in environment:
         rest = name.removeprefix(prefix)
         if name.startswith(prefix) and name not in known.values() and not _IGNORED_VARIABLE_SUFFIX.fullmatch(rest):
-            raise SettingError(f"unknown variable {name}{_suggest_name(rest, known, known.__getitem__)}")
+            raise SettingError(f"unknown variable {name}{suggest_name(rest, known, known.__getitem__)}")
 
 
 def _read_file(path: Path, server: str) -> dict[str, tuple[Any, str]]:
     """Return this server's values in the file, each with its place. Other servers' keys are validated too."""
-    import tomllib  # noqa: PLC0415 - most servers have no file
-
     try:
-        raw = path.read_bytes()
-        tables = tomllib.loads(file_text(raw))
+        tables = parse_toml(path.read_bytes())
     except OSError as error:
         raise SettingError(f"argument --config: cannot read {path}: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise SettingError(f"{path} is not valid UTF-8: save it in that encoding") from None
-    except (ValueError, RecursionError) as error:
-        raise SettingError(f"{path} is not valid TOML: {error}") from None
+    except ValueError as error:
+        raise SettingError(f"{path} {error}") from None
     shared = {key: tables.pop(key) for key in _SHARED_KEYS if key in tables}
     for name, table in tables.items():
         if not isinstance(table, dict):
             if owners := [each for each in (server, *SERVERS) if name in (item.name for item in settings_of(each))]:
                 raise SettingError(f"{path}: {name} is outside any table: put it below a line [{owners[0]}]")
-            raise SettingError(f"{path}: there is no setting {name}{_suggest_name(name, _SHARED_KEYS)}")
+            raise SettingError(f"{path}: there is no setting {name}{suggest_name(name, _SHARED_KEYS)}")
         if name not in SERVERS:
-            hint = _suggest_name(f"[{name}]", [f"[{item}]" for item in SERVERS])
+            hint = suggest_name(f"[{name}]", [f"[{item}]" for item in SERVERS])
             raise SettingError(f"{path}: there is no table [{name}]{hint}")
         known = [setting.name for setting in settings_of(name)]
         for key in table:
@@ -647,16 +643,7 @@ def _read_file(path: Path, server: str) -> dict[str, tuple[Any, str]]:
 
 def _unknown_key_hint(key: str, known: list[str]) -> str:
     others = [f"[{server}]" for server in SERVERS if key in (setting.name for setting in settings_of(server))]
-    return f": it belongs to {' and '.join(others)}" if others else _suggest_name(key, known)
-
-
-def _suggest_name(name: str, known: Iterable[str], display: Callable[[str], str] = str) -> str:
-    from difflib import get_close_matches  # noqa: PLC0415 - seldom needed
-
-    matches = get_close_matches(name, list(known), 1)
-    return (
-        f": did you mean {display(matches[0])}?" if matches else f"; expected one of {', '.join(map(display, known))}"
-    )
+    return f": it belongs to {' and '.join(others)}" if others else suggest_name(key, known)
 
 
 _TOML_TYPES: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
