@@ -14,6 +14,17 @@ import pytest
 import holdfast
 from holdfast.cluster import LocalCluster, Shape
 
+from .running import Deployment
+
+
+@pytest.fixture
+def deployment() -> Iterator[Deployment]:
+    deployment = Deployment()
+    yield deployment
+    for server in deployment.servers.values():
+        server.kill()
+    deployment.stop()
+
 
 @pytest.fixture(scope="package")
 def service() -> Iterator[LocalCluster]:

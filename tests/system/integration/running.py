@@ -103,14 +103,22 @@ class Deployment:
     def __init__(self) -> None:
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
 
-    def run(self, name: str, *arguments: str) -> str:
-        """Start a server and return the address on which it listens."""
-        server = subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        self.servers[name] = server
+    def start(self, name: str, *arguments: str) -> None:
+        self.servers[name] = subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+
+    def address(self, name: str) -> str:
+        """Wait until a server has a cluster, and return the address on which it listens."""
+        server = self.servers[name]
         assert server.stdout is not None
-        found = json.loads(server.stdout.readline())
+        while (found := json.loads(server.stdout.readline()))["event"] == "waiting":
+            pass
         assert found["pid"] == server.pid
         return str(found["address"])
+
+    def run(self, name: str, *arguments: str) -> str:
+        """Start a server and return the address on which it listens."""
+        self.start(name, *arguments)
+        return self.address(name)
 
     def stop(self) -> list[int]:
         """Send SIGTERM to all servers and return their exit codes."""

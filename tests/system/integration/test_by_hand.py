@@ -1,5 +1,4 @@
-"""Manual deployment as described in ``docs/operations/deploy.md``, and replacement of a lost disk as described in
-``recovery.md``."""
+"""Manual deployment and replacement of a lost disk, as described in ``docs/reference/node-form.md``."""
 
 from __future__ import annotations
 
@@ -7,7 +6,6 @@ import json
 import os
 import shutil
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,15 +15,6 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import Deployment, holdfast
-
-
-@pytest.fixture
-def deployment() -> Iterator[Deployment]:
-    deployment = Deployment()
-    yield deployment
-    for server in deployment.servers.values():
-        server.kill()
-    deployment.stop()
 
 
 def start(deployment: Deployment, directories: list[Path], formation: Path) -> str:

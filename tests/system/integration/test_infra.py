@@ -20,14 +20,7 @@ from tests.support.ports import free_ports
 from .infra import INFRA, agent_running, replaced, with_lock
 from .running import HOLDFAST, Deployment, formation, holdfast
 
-
-@pytest.fixture
-def deployment() -> Iterator[Deployment]:
-    deployment = Deployment()
-    yield deployment
-    for server in deployment.servers.values():
-        server.kill()
-    deployment.stop()
+HOSTS = "host-1.example:{0},host-2.example:{0},host-3.example:{0}"
 
 
 @pytest.fixture
@@ -38,10 +31,11 @@ def absent() -> Iterator[str]:
         yield f"127.0.0.1:{taken.getsockname()[1]}"
 
 
+@pytest.mark.long
 def test_systemd_unit_commands_start_working_cluster(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    out, settings = tmp_path / "cluster", tmp_path / "holdfast.toml"
+    settings = tmp_path / "holdfast.toml"
 
     def command_of(unit: str) -> list[str]:
         (line,) = re.findall("^ExecStart=/opt/holdfast/bin/holdfast (.+)$", (units / unit).read_text(), re.MULTILINE)
@@ -49,16 +43,17 @@ def test_systemd_unit_commands_start_working_cluster(
 
     units = INFRA / "systemd"
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    formed = holdfast("node", "form", "--nodes", address, "--groups", "1", "--replicas", "1", "--out", str(out))
-    key = re.findall('"api_key": "(.+?)"', formed.stdout)[0]
-    holdfast("certs", "--formation", str(out / "formation.json"), "--out", str(tmp_path / "tls"))
-    places = {"/var/lib/holdfast/node": "cluster/node-1", '"formation.json"': '"cluster/formation.json"'}
-    ports = dict.fromkeys(("0.0.0.0:8420", "0.0.0.0:7002", "127.0.0.1:7003"), "127.0.0.1:0")
-    text = replaced((units / "holdfast.toml").read_text(), places | ports)
+    holdfast("certs", "--cluster", "prod", "--out", str(tmp_path / "tls"))
+    ports = dict.fromkeys(("[::]:8420", "[::]:7002", "127.0.0.1:7003"), "127.0.0.1:0")
+    text = replaced(
+        (units / "holdfast.toml").read_text(), {"/var/lib/holdfast/": "", HOSTS.format(7001): address} | ports
+    )
     settings.write_text(text)
-    deployment.run("node", *command_of("holdfast-node.service"))
-    router = deployment.run("router", *command_of("holdfast-router.service"))
-    settings.write_text(replaced(text, {"locks.example:8420": router}))
+    deployment.start("node", *command_of("holdfast-node.service"))
+    deployment.start("router", *command_of("holdfast-router.service"))
+    founded = holdfast("init", "--config", str(settings), "--replicas", "1", "--out", str(tmp_path / "prod.json"))
+    key = json.loads(founded.stdout)["api_key"]
+    settings.write_text(replaced(text, {HOSTS.format(8420): deployment.address("router")}))
     monkeypatch.setenv("HOLDFAST_AGENT_LISTEN", str(tmp_path / "agent.sock"))
     with agent_running(command_of("holdfast-agent.service"), tmp_path / "agent.sock") as url:
         with_lock(url, key)
@@ -99,19 +94,14 @@ def test_systemd_template_adds_a_node_in_the_zone_of_its_machine(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_ports(1)[0]
-    places = {"0.0.0.0:71%i": f"127.0.0.1:{port}", "%H:71%i": f"127.0.0.1:{port}", "0.0.0.0:72%i": "127.0.0.1:0"}
+    places = {"[::]:71%i": f"127.0.0.1:{port}", "%H:71%i": f"127.0.0.1:{port}", "[::]:72%i": "127.0.0.1:0"}
     places |= {"%i": "01", "%H": "host-1.example", "/var/lib/holdfast": str(tmp_path), "/etc/holdfast": str(tmp_path)}
     unit = replaced((INFRA / "systemd" / "holdfast-node@.service").read_text(), places)
     with LocalCluster(tmp_path, shape=Shape(1, 1, 1), tls=True) as cluster:
         operator = os.environ | cluster.environment
         token = json.loads(holdfast("node", "token", "--json", environment=operator).stdout)["token"]
-        (tmp_path / "token").write_text(token)
-        joining = {
-            "#join = ": "join = ",
-            "node-1.example:7001,node-2.example:7001": formation(cluster)["nodes"][0][1],
-            '#join-token-file = "/run/holdfast-join-': 'join-token-file = "',
-            "tls/node-1": "tls/node",
-        }
+        (tmp_path / "tls" / "token").write_text(token)
+        joining = {HOSTS.format(7001): formation(cluster)["nodes"][0][1]}
         (tmp_path / "holdfast.toml").write_text(replaced((INFRA / "systemd" / "holdfast.toml").read_text(), joining))
         for variable, value in re.findall(r"^Environment=(\w+)=(.+)$", unit, re.MULTILINE):
             monkeypatch.setenv(variable, value)
@@ -119,22 +109,6 @@ def test_systemd_template_adds_a_node_in_the_zone_of_its_machine(
         _, node = json.loads(holdfast("cluster", "wait", "--json", environment=operator).stdout)["nodes"]
     assert (node["address"], node["zone"]) == (f"127.0.0.1:{port}", "host-1.example")
     assert (tmp_path / "node-01" / "identity").exists()
-
-
-@pytest.mark.parametrize(
-    ("files", "starts"),
-    [("node/formation.json", True), ("node/lock token", True), ("node/lock", False), ("token", False)],
-)
-def test_systemd_starts_a_node_only_with_data_or_with_a_directory_and_a_join_token(
-    files: str, starts: bool, tmp_path: Path
-) -> None:
-    for name in files.split():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).touch()
-    unit = (INFRA / "systemd" / "holdfast-node.service").read_text()
-    condition = re.findall("^ExecStartPre=(.+)$", unit, re.MULTILINE)[0]
-    words = replaced(condition, {"/var/lib/holdfast/": "", "/run/holdfast-join-": ""}).split()
-    assert (subprocess.call(words, cwd=tmp_path) == 0) == starts
 
 
 @pytest.mark.long
