@@ -11,7 +11,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.ports import free_ports
 
-from .examples import BIN, ROOT, blocks, run
+from .examples import BIN, ROOT, blocks, commands, run
 from .infra import replaced
 from .running import formation
 
@@ -29,7 +29,7 @@ def background():
 
     def start(script, environment):
         started.append(subprocess.Popen(["sh", "-c", f"exec env {script}"], env=environment, stdout=subprocess.PIPE))
-        return json.loads(started[-1].stdout.readline())
+        return next(line for line in map(json.loads, started[-1].stdout) if line["event"] == "listening")
 
     yield start
     for process in started:
@@ -40,7 +40,8 @@ def background():
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path, monkeypatch, background):
-    show, create_token, join, remove, more_replicas, more_groups, leader_zone, fewer_replicas = blocks(PAGE, "sh")
+    (join,) = commands("docs/reference/node-form.md", "Add a node")  # test_deploy_page.py runs this page's own.
+    show, _, create_token, remove, more_replicas, more_groups, leader_zone, fewer_replicas = blocks(PAGE, "sh")
     cluster = ZonedCluster(tmp_path, shape=Shape(nodes=4, groups=1), tls=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")

@@ -1,0 +1,69 @@
+"""The commands of the pages on deployment and recovery run as written, with processes in place of hosts.
+
+``tests/system/hosts`` runs those that need systemd.
+"""
+
+import json
+import os
+import shutil
+
+import pytest
+
+from tests.support.ports import free_addresses
+
+from .examples import BIN, ROOT, blocks, commands, run
+from .infra import replaced
+
+DEPLOY, SCALING, RECOVERY = (f"docs/operations/{name}.md" for name in ("deploy", "scaling", "recovery"))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
+    *nodes, router = free_addresses(5)
+    (settings,) = blocks((ROOT / DEPLOY).read_text(), "toml")
+    names = {f"host-{number}.example:7001": address for number, address in enumerate(nodes[:3], start=1)}
+    (tmp_path / "holdfast.toml").write_text(replaced(settings, names))
+    run_node, run_router = commands(DEPLOY, "Start nodes and routers")[0].splitlines()
+    init, trial = commands(DEPLOY, "Found the cluster")
+    url = trial.split()[1].removeprefix("HOLDFAST_URL=")
+
+    def shell(script):
+        return run(["sh", "-ec", script], os.environ)
+
+    def start_node(number, command=run_node):
+        deployment.start(f"node-{number}", *command.split()[1:], "--data", f"{number}", "--listen", nodes[number - 1])
+
+    def start_servers():
+        for number in (1, 2, 3):
+            start_node(number)
+        deployment.start("router", *run_router.split()[1:], "--listen", router, "--http", "", "--grpc", "")
+
+    shell(*commands(DEPLOY, "Prepare the files"))
+    start_servers()
+    keys = json.loads(shell(init))
+    variables = {"URL": f"holdfasts://{router}", "CA": "tls/authority.pem"}
+    for name, value in (variables | {"API_KEY": keys["api_key"], "OPERATOR_KEY": keys["operator_key"]}).items():
+        monkeypatch.setenv(f"HOLDFAST_{name}", value)
+    assert "locked" in shell(replaced(trial, {url: variables["URL"]}))
+
+    start_node(4, commands(SCALING, "Add a node")[0])
+    assert deployment.address("node-4") == nodes[3]
+
+    back_up, audit = commands(RECOVERY, "Back up")
+    shell(back_up)
+    assert "cluster.backup" in shell(audit)
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", shell(*commands(RECOVERY, "Lost operator key")).strip())
+    deployment.stop()
+    (rescue,) = commands(RECOVERY, "Lost majority")
+    shell(replaced(rescue, {"/var/lib/holdfast/node": "1 --data 2"}))
+    for number in (1, 2, 3):
+        shutil.rmtree(f"{number}")
+    start_servers()
+    # Only the rescued backup has the recovered key.
+    shell(replaced(commands(RECOVERY, "Restore")[-1], {"cluster.backup": "rescued.backup --yes"}))
+    deployment.address("router")
+    records = json.loads(shell("holdfast audit --json"))
+    assert [record["action"] for record in records[:3]] == ["cluster.restore", "key.create", "key.recover"]
