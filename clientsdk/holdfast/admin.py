@@ -675,7 +675,7 @@ def connect(
         api_key: The operator's key, or a tenant's key with the role ``admin``. The default is ``HOLDFAST_API_KEY``.
         timeout: The longest time to wait for a response, in seconds.
         tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
-            ``HOLDFAST_CA``, or else those of the system.
+            ``HOLDFAST_CA``, or else those of the system, and presents ``HOLDFAST_CERT`` with ``HOLDFAST_CERT_KEY``.
 
     Returns:
         An awaitable and asynchronous context manager that gives the :class:`Admin`.

@@ -135,7 +135,7 @@ async def port_that_trusts(networks, tls=None):
         ("127.0.0.1", V1 + b"PING", (CLIENT, b"PING")),
         ("127.0.0.1", v2("192.0.2.1") + V1, (CLIENT, V1)),
         ("127.0.0.1", b"POST", (None, b"POST")),
-        ("10.0.0.0/8", V1, (None, V1)),
+        ("10.0.0.0/8", V1 + b"PING", (None, V1 + b"PING")),
     ],
 )
 async def test_header_counts_once_and_only_from_a_trusted_proxy(trusted, sent, seen):
