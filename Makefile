@@ -170,8 +170,8 @@ redis-suites: .venv/installed .venv/redis-suites/installed  ## Run the lock test
 
 SEEDS ?= 10000
 # Lower seeds lack the newer kinds of client and fault.
-FIRST ?= 2000000
-sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=2000000)
+FIRST ?= 3000000
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=3000000)
 	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST)
 
 MINUTES ?= 10

@@ -220,6 +220,10 @@ class Plan:
     occupants: tuple[Occupancy, ...] = ()
     has_stray: bool = False
     """Whether a further router sends the tenant's requests to another pool (``strays.py``)."""
+    founds: bool = False
+    """Whether the run ends with new clusters that ``holdfast init`` founds under faults (``foundings.py``)."""
+    restores_by_init: bool = False
+    """Whether a restore uses ``holdfast init --from``."""
 
     @property
     def faults_end(self) -> float:

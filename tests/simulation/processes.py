@@ -6,6 +6,7 @@ import asyncio
 import random
 import signal
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Self
 
 import holdfast
@@ -15,8 +16,9 @@ from holdfast._transport.url import Address
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
-from holdfast_shard.formation import Formation, fill_directory
+from holdfast_shard.formation import FORMATION_FILE, Formation, fill_directory
 from holdfast_shard.node.cluster.joining import JoinSettings, join
+from holdfast_shard.node.cluster.waiting import WaitingNode
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
@@ -150,6 +152,9 @@ class NodeMachine(Machine):
         self._on_start = on_start
         self._hints: list[str] = []
         self._token: JoinToken | None = None
+        self._waits = False
+        self.waiting: WaitingNode | None = None
+        """The part of the process that runs while the disk has no formation."""
 
     @classmethod
     def formed(cls, world: World, number: int, formation: Formation, on_start: Callable[[Self], None]) -> Self:
@@ -159,9 +164,9 @@ class NodeMachine(Machine):
         fill_directory(machine.disk, formation, number)
         return machine
 
-    def join_with(self, addresses: list[str], token: JoinToken | None) -> None:
-        """Run every process with ``--join`` and this token."""
-        self._hints, self._token = addresses, token
+    def join_with(self, addresses: list[str], token: JoinToken | None, *, waits: bool = False) -> None:
+        """Run every process with ``--join`` and this token. With ``waits``, it has ``--cluster`` too."""
+        self._hints, self._token, self._waits = addresses, token, waits
 
     @property
     def address(self) -> str:
@@ -176,7 +181,9 @@ class NodeMachine(Machine):
         return self.node is not None and not await self.node.why_unready()
 
     def start(self) -> None:
-        self.failure = None
+        self.failure = self.waiting = None
+        if self._waits:
+            self.node = None
         process = self.boot()
         process.spawn(self._main(process), "main")
 
@@ -192,7 +199,13 @@ class NodeMachine(Machine):
         try:
             if self._hints:
                 settings = JoinSettings(self._hints, lambda: self._token, self.address, self.zone)
-                await join(self.disk, settings, None, self.world.stream(f"identity of {process.name}").randbytes)
+                random_bytes = self.world.stream(f"identity of {process.name}").randbytes
+                if self._waits and not self.disk.exists(FORMATION_FILE):
+                    with closing(WaitingNode(self.disk, settings, None, random_bytes)) as self.waiting:
+                        await self.waiting.listen(self.host, self.port)
+                        await self.waiting.wait()
+                else:
+                    await join(self.disk, settings, None, random_bytes)
             self.node = Node(environment, self.address, config=CONFIG, seeds=self._hints, zone=self.zone)
             self.number = self.node.record.node
             self._on_start(self)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 from unittest import mock
@@ -22,10 +23,14 @@ from holdfast.protocol.levels import COORDINATING_LEVEL
 from holdfast.servers.formation import FormationFile
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
+from holdfast_shard.formation import Formation
+from holdfast_shard.founding.drafts import RestoreDraft
+from holdfast_shard.founding.record import Record
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from tests.simulation.callers import clocks
 from tests.simulation.disk import SimDisk
 from tests.simulation.faults import Nemesis
+from tests.simulation.inits import TOKEN, InitMachine, RecordSlot
 from tests.simulation.key_callers import RELEASE, STRING, Key
 from tests.simulation.lines import NoAnswer
 from tests.simulation.logs import Logs
@@ -51,6 +56,9 @@ PATIENCE_S = 40.0
 AGAIN_S = 0.1
 STARTS_BEFORE = 1000
 """The number from which the new servers' processes are counted, so that they draw other random numbers."""
+INIT_STEPS_MAX = 500
+PIECE_BYTES = 1500
+"""A small size, so that most snapshots take several messages."""
 TROUBLE = (holdfast.Unavailable, holdfast.OutcomeUnknown, holdfast.Throttled, holdfast.LockLost, ErrorReply, NoAnswer)
 LONG_KEY, LASTING_KEY, LATE_KEY = "restore: long key", "restore: key without a TTL", "restore: late key"
 KEY_TTLS_S = {LONG_KEY: 2 * TTL_S, LASTING_KEY: inf, LATE_KEY: TTL_S}
@@ -72,6 +80,8 @@ class Circumstances:
     """Whether a node of the new cluster is replaced before it has ever run, if its groups have other replicas."""
     has_keys: bool = False
     """Whether the programs also hold Redis keys."""
+    by_init: bool = False
+    """Whether the new cluster is founded by ``holdfast init --from``."""
 
 
 def drawn_circumstances(world: World, plan: Plan) -> Circumstances:
@@ -83,6 +93,7 @@ def drawn_circumstances(world: World, plan: Plan) -> Circumstances:
         chance.choice(("", *FAULTS)),
         chance.random() < 0.3,
         any(client.redis for client in plan.clients),
+        plan.restores_by_init,
     )
 
 
@@ -273,37 +284,91 @@ class Disaster:
     def _restore(self, path: Path) -> Logs:
         """Start new servers at the addresses of the first ones, and return the checker of their logs."""
         world, how, chance = self._world, self._how, self._world.stream("restored cluster")
-        numbers = range(1, len(self._nodes) + 1)
-        addresses = [f"node{number}:{NODE_PORT}" for number in numbers]
+        addresses = [f"node{number}:{NODE_PORT}" for number in range(1, len(self._nodes) + 1)]
         replicas = 3 if len(addresses) >= 3 else 1
-        disks = {number: SimDisk(seed=number, sector_bytes=SECTOR_BYTES) for number in numbers}
         with Backup(path) as backup, mock.patch("secrets.token_hex", lambda size: chance.randbytes(size).hex()):
-            restore = Restore(
-                backup, addresses, replicas=replicas, closed_ms=int(TTL_S * 1000),
-                rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
-            )  # fmt: skip
-            restore.fill(disks)
-        formation = restore.formation
-        logs, meta = Logs(Watch(world, formation, self.logs.pools.home)), MetaMachine(formation.meta())
-        meta.restore(restore.chunks(META_GROUP))
-        logs.inherit(self.logs, meta)
-        self._nodes = [NodeMachine.formed(world, number, formation, logs.watch_node) for number in disks]
-        for node in self._nodes:
-            node.disk = disks[node.number]
-            node.disk.crash(chance)
-            node.set_wall(how.nodes_ahead_s)
+            formation, logs = (self._init if how.by_init else self._write)(backup, addresses, replicas, chance)
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         routers = [RouterMachine(world, number, file) for number in range(1, len(self._routers) + 1)]
         nemesis = Nemesis(world, self._nodes, routers, [])
-        if how.loses_disk and replicas > 1:
+        if how.loses_disk and replicas > 1 and not how.by_init:
             nemesis.replace_disks(self._nodes[:1])
         for machine in (*self._nodes, *routers):
-            machine.starts = STARTS_BEFORE
-            machine.start()
+            if not machine.running:
+                machine.starts = STARTS_BEFORE
+                machine.start()
         if how.fault:
             at = world.now + chance.uniform(0.5, TTL_S - 1)
             nemesis.schedule((Fault(at, how.fault, chance.randrange(6), chance.randrange(6), seconds=0.5),))
         return logs
+
+    def _logs_of(self, restore: Restore) -> Logs:
+        formation = restore.formation
+        logs, meta = Logs(Watch(self._world, formation, self.logs.pools.home)), MetaMachine(formation.meta())
+        meta.restore(restore.chunks(META_GROUP))
+        logs.inherit(self.logs, meta)
+        return logs
+
+    def _write(self, backup: Backup, addresses: list[str], replicas: int, chance: Random) -> tuple[Formation, Logs]:
+        """Prepare the new nodes as ``holdfast restore`` does."""
+        world, how = self._world, self._how
+        disks = {number: SimDisk(seed=number, sector_bytes=SECTOR_BYTES) for number in range(1, len(addresses) + 1)}
+        restore = Restore(
+            backup, addresses, replicas=replicas, closed_ms=int(TTL_S * 1000),
+            rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
+        )  # fmt: skip
+        restore.fill(disks)
+        logs = self._logs_of(restore)
+        self._nodes = [NodeMachine.formed(world, number, restore.formation, logs.watch_node) for number in disks]
+        for node in self._nodes:
+            node.disk = disks[node.number]
+            node.disk.crash(chance)
+            node.set_wall(how.nodes_ahead_s)
+        return restore.formation, logs
+
+    def _init(self, backup: Backup, addresses: list[str], replicas: int, chance: Random) -> tuple[Formation, Logs]:
+        """Start empty nodes, on which two operators run ``holdfast init --from``. Their first runs are killed."""
+        world, how = self._world, self._how
+        logs: dict[str, Logs] = {}
+        started: set[str] = set()
+
+        def on_start(node: NodeMachine) -> None:
+            started.add(node.node.formation.cluster)
+            if len(started) > 1:
+                self._watch.violate("one cluster accepts the old keys", f"clusters {sorted(started)} have started")
+            logs[node.node.formation.cluster].watch_node(node)
+
+        def operator(number: int) -> InitMachine:
+            slot = RecordSlot(lambda record: logs.update({record.cluster: self._logs_of(init.draft.restore)}))
+            init = InitMachine(world, f"init{number}", addresses, slot)
+            init.set_wall(how.restorer_ahead_s)
+            return init
+
+        def run(inits: list[InitMachine], *, is_killed: bool) -> None:
+            for init in inits:
+                draft = RestoreDraft(
+                    backup, replicas, closed_ms=int(TTL_S * 1000), rerun_windows=how.rerun_windows, confirm=bool
+                )
+                init.start(draft, chance.randrange(INIT_STEPS_MAX) if is_killed else None)
+            world.run(world.now + PATIENCE_S, lambda: not any(init.running for init in inits))
+
+        self._nodes = [NodeMachine(world, address.partition(":")[0], on_start) for address in addresses]
+        for node in self._nodes:
+            node.starts = STARTS_BEFORE
+            node.set_wall(how.nodes_ahead_s)
+            node.join_with(addresses, TOKEN, waits=True)
+            node.start()
+        inits = [operator(1), operator(2)]
+        with mock.patch("holdfast_shard.founding.requests.PIECE_BYTES", PIECE_BYTES):
+            for _ in range(3):
+                run(chance.sample(inits, chance.randint(1, 2)), is_killed=True)
+            for init in inits:
+                run([init], is_killed=False)
+        records = [init.outcome for init in inits if isinstance(init.outcome, Record)]
+        if len(records) != 1 or not all(node.node for node in self._nodes):
+            raise Violation("one cluster accepts the old keys", f"the runs gave {[init.outcome for init in inits]}")
+        world.count("state: restored by init")
+        return records[0].formation, logs[records[0].cluster]
 
     def _is_settled(self, logs: Logs) -> bool:
         return all(each.running and each.node for each in self._nodes) and logs.settled(self._nodes) is None

@@ -35,6 +35,7 @@ from tests.simulation.ambushes import Ambushes
 from tests.simulation.changes import Changes, join_addresses
 from tests.simulation.conditions import Conditions
 from tests.simulation.faults import Nemesis
+from tests.simulation.foundings import Foundings
 from tests.simulation.idle import Idle
 from tests.simulation.key_callers import with_redis
 from tests.simulation.lines import is_cut, listen
@@ -255,6 +256,8 @@ class Run:
         try:
             with self.simulated(), _hurried_controller(self.plan):
                 self._go()
+            if self.plan.founds:
+                self._found_clusters()
         except Violation as error:
             violation = error
         world = self.world
@@ -393,6 +396,22 @@ class Run:
             world.violate(Violation("nothing goes unhandled", failed))
         if world.violation is not None:
             raise world.violation
+
+    def _found_clusters(self) -> None:
+        """Run the foundings in a world of their own, and add its counts and its trace to this one's."""
+        other = Run(Plan(self.plan.seed, 1, 0, (), ()))
+        other.world.counts, other.world.trace = self.world.counts, self.world.trace
+        other.found_clusters()
+
+    def found_clusters(self, events: tuple[str, ...] = ()) -> None:
+        """Run :class:`Foundings` instead of the plan, and raise the first violation."""
+        try:
+            with self.simulated():
+                Foundings(self.world, events).check()
+            for failed in self.world.unretrieved():
+                raise Violation("nothing goes unhandled", failed)
+        finally:
+            self.world.dispose()
 
     def _await_clients(self) -> None:
         world = self.world

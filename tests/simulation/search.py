@@ -18,7 +18,7 @@ import pytest
 from tests.simulation.key_plans import has_keys
 from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.run import Verdict, run
-from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, make_plan
+from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, has_foundings, make_plan
 from tests.simulation.tenant_plans import TENANTS_FROM, has_pools
 from tests.simulation.tenures import SURVIVED
 from tests.simulation.totals import RESOURCES
@@ -210,6 +210,22 @@ POOL_STATES = (
 )
 """The states that the runs with pools must reach."""
 
+FOUNDING_STATES = (
+    "empty node joined",
+    "formation passed on",
+    "founded again after a total loss",
+    "founding begun again",
+    "founding continued",
+    "init ended with ClusterExists",
+    "init ended with FoundersLost",
+    "init killed",
+    "init killed with its record",
+    "old key rejected",
+    "power lost before the formation",
+    "restored by init",
+)
+"""The states that the runs with foundings must reach."""
+
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -254,6 +270,7 @@ class Tally(msgspec.Struct):
     spaced: int = 0
     with_quotas: int = 0
     with_pools: int = 0
+    with_foundings: int = 0
 
     def add(self, verdict: Verdict) -> None:
         self.following = verdict.seed + 1
@@ -263,6 +280,7 @@ class Tally(msgspec.Struct):
         self.spaced += is_spaced(verdict.seed)
         self.with_quotas += verdict.seed >= TENANTS_FROM
         self.with_pools += has_pools(verdict.seed)
+        self.with_foundings += has_foundings(verdict.seed)
         self.simulated_s += verdict.seconds
         for what, times in verdict.counts.items():
             self.counts[what] = self.counts.get(what, 0) + times
@@ -278,7 +296,8 @@ class Tally(msgspec.Struct):
         changing = self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
         spaced = self._missed(SPACED_STATES, ZONE_FAULTS, self.spaced)
         tenants = self._missed(QUOTA_STATES, (), self.with_quotas) + self._missed(POOL_STATES, (), self.with_pools)
-        return ordinary + changing + spaced + tenants + self._missed(KEY_STATES, (), self.with_keys)
+        foundings = self._missed(FOUNDING_STATES, (), self.with_foundings)
+        return ordinary + changing + spaced + tenants + foundings + self._missed(KEY_STATES, (), self.with_keys)
 
     def _missed(self, states: Iterable[str], faults: Iterable[str], runs: int) -> list[str]:
         if runs < 5 / SHARE_MIN:

@@ -65,6 +65,11 @@ LOST_CHANGE_SHARE = 0.3
 CHANGE_FAULTS = ("slow_sync", "lose_members", "power_zone")
 """The kinds of faults that only runs with changes have."""
 
+FOUNDINGS_FROM = 3_000_000
+"""The first seed that runs ``holdfast init``."""
+FOUNDINGS_SHARE = 0.4
+RESTORES_BY_INIT_SHARE = 0.7
+
 
 def has_changes(seed: int) -> bool:
     return seed >= CHANGES_FROM and seed % 2 == 0 and not is_spaced(seed)
@@ -76,7 +81,16 @@ def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
     return list(itertools.islice(filter(has_changes, seeds) if only_changes else seeds, max(count, 0)))
 
 
+def has_foundings(seed: int) -> bool:
+    return seed >= FOUNDINGS_FROM and random.Random(f"{seed}/has foundings").random() < FOUNDINGS_SHARE
+
+
 def make_plan(seed: int) -> Plan:
+    by_init = seed >= FOUNDINGS_FROM and random.Random(f"{seed}/restores by init").random() < RESTORES_BY_INIT_SHARE
+    return replace(_draw_any_plan(seed), founds=has_foundings(seed), restores_by_init=by_init)
+
+
+def _draw_any_plan(seed: int) -> Plan:
     if is_spaced(seed):
         return with_tenants(draw_spaced_plan(seed))
     plan = _draw_changing_plan(seed) if has_changes(seed) else draw_plan(seed)

@@ -45,6 +45,11 @@ def test_restore_with_slow_clocks_repeats_no_holder_token_or_job_and_loses_no_of
 
 
 @pytest.mark.long
+def test_restore_by_two_killed_inits_gives_one_cluster_and_no_second_holder() -> None:
+    _check(Circumstances(by_init=True, has_keys=True))
+
+
+@pytest.mark.long
 def test_restore_gives_no_redis_key_a_second_holder() -> None:
     _check(Circumstances(has_keys=True))
 

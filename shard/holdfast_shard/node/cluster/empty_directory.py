@@ -49,8 +49,7 @@ class EmptyDirectory:
         return not self._files()
 
     def _files(self) -> list[str]:
-        marker = FOUNDING_MARKER_FILE + TEMPORARY_SUFFIX
-        return [name for name in self._disk.names() if name not in (*_UNRELATED_FILES, marker)]
+        return [name for name in self._disk.names() if name not in _UNRELATED_FILES]
 
     def clear(self) -> None:
         """Delete the files of an unfinished founding. A directory in which a node has run is left as it is."""
@@ -74,7 +73,8 @@ class EmptyDirectory:
         self._abort_transfer()
         if cluster not in self.snapshots:
             self.clear()
-            self._disk.write_atomic(FOUNDING_MARKER_FILE, b"")
+            self._disk.append(FOUNDING_MARKER_FILE).close()
+            self._disk.sync_directory()
             self.snapshots = {cluster: []}
 
     def _abort_transfer(self) -> None:
