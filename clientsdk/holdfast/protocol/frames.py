@@ -87,6 +87,10 @@ class Kind(enum.IntEnum):
     """Read the most contended locks under a prefix, as ``list[Contention]``."""
     USAGE = 42
     """Read the usage of the tenant whose number is in ``tokens`` (servers only, level 4 and up)."""
+    JOBS = 43
+    """List and count the jobs under a prefix (servers only; see ``holdfast.protocol._recipes``)."""
+    QUEUES = 44
+    """List the queues under a prefix, with their sizes (servers only)."""
 
 
 FIRST_READ_KIND = int(Kind.GET)

@@ -96,6 +96,8 @@ OPERATIONS: Final = {
     Kind.MOVE: Operation(SERVERS_ONLY),
     Kind.AUDIT: Operation(SERVERS_ONLY),
     Kind.USAGE: Operation(SERVERS_ONLY),
+    Kind.JOBS: Operation(SERVERS_ONLY, scans_rows=True),
+    Kind.QUEUES: Operation(SERVERS_ONLY, scans_rows=True),
 }
 
 ROLES: Final = {int(kind): row.role for kind, row in OPERATIONS.items() if row.role is not None}
@@ -113,7 +115,9 @@ RENEWING: Final = bytes(kind for kind, row in OPERATIONS.items() if row.renews)
 ENDING: Final = bytes(kind for kind, row in OPERATIONS.items() if row.ends)
 _WITHOUT_META: Final = bytes(kind for kind, row in OPERATIONS.items() if row.role and not row.needs_meta)
 DELAYABLE: Final = bytes(kind for kind, row in OPERATIONS.items() if row.is_delayable)
-SCANNING_KINDS: Final = bytes(kind for kind, row in OPERATIONS.items() if row.scans_rows)
+CHARGED_BY_ROWS: Final = bytes(kind for kind, row in OPERATIONS.items() if row.scans_rows)
+SCANNING_KINDS: Final = bytes(kind for kind in CHARGED_BY_ROWS if kind in ROLES)
+"""The kinds among ``CHARGED_BY_ROWS`` that clients may send."""
 ORDERED: Final = bytes(kind for kind, row in OPERATIONS.items() if row.is_ordered)
 COMMUTATIVE: Final = bytes(kind for kind, row in OPERATIONS.items() if row.commutes)
 PARKED: Final = bytes(kind for kind, row in OPERATIONS.items() if row.parks)

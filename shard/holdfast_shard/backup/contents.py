@@ -33,10 +33,11 @@ from holdfast_shard.machine.snapshots.format import (
     TenantRow,
 )
 from holdfast_shard.machine.snapshots.writer import CHUNK_ROWS
-from holdfast_shard.machine.table.rows import OFFER
+from holdfast_shard.machine.table.rows import OFFER, WINDOW
 
 from ..machine import META_GROUP, MetaMachine
-from ..machine.move_records import MovedKey, MovedMark, MoveState, decode_import
+from ..machine.move_records import MovedJob, MovedKey, MovedMark, MoveState, decode_import
+from ..machine.records import LAPSED
 from .decoding import decode_chunk, decode_locks, decoding, read_globals
 from .file import Backup, Part
 from .keys import live_keys, recency, revoked_hold
@@ -264,7 +265,8 @@ class GroupMarks:
             else:
                 until = self.clock + row.remaining_ms if row.remaining_ms else 0
                 order = order_offsets[row.tenant] + position if row.kind == OFFER else 0
-                rows.append(_restored_row(row.tenant, row.name, (MarkRow(row.kind, row.value, until, order),), []))
+                mark = MarkRow(row.kind, row.value, until, order, row.job if isinstance(row, MovedJob) else None)
+                rows.append(_restored_row(row.tenant, row.name, (mark,), []))
         return rows
 
 
@@ -299,6 +301,8 @@ def _merge_rows(batches: Iterable[list[LockRow]]) -> Iterator[list[LockRow]]:
             marks = names.setdefault((row.tenant, row.name), {})
             for mark in row.marks:
                 marks[mark.kind] = max(marks.get(mark.kind, mark), mark, key=mark_rank)
+            if WINDOW in marks:
+                marks.pop(LAPSED, None)
     rows = [
         _restored_row(*name, tuple(marks[kind] for kind in sorted(marks)), keys[name]) for name, marks in names.items()
     ]

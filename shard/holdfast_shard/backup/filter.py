@@ -43,7 +43,7 @@ class RestoredGroup:
         """The number of each tenant's rows that get a new arrival number."""
         for _, rows in self._marks:
             for row in rows:
-                self.held[row.tenant] += len(row.marks) + len(row.holders)
+                self.held[row.tenant] += sum(not mark.is_lapsed for mark in row.marks) + len(row.holders)
                 for key in row.holders:
                     self._unnumbered_row_counts[row.tenant] += 1
                     if deadline_of(key) == NEVER:

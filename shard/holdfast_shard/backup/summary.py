@@ -63,7 +63,7 @@ def summarize(backup: Backup) -> Summary:
     marks = redis_keys = 0
     groups = (contents.marks_of(group) for contents in index.pools for group in set(contents.owners) - {META_GROUP})
     for row in (row for group in groups for _, rows in group for row in rows):
-        marks += len(row.marks)
+        marks += sum(not mark.is_lapsed for mark in row.marks)
         redis_keys += len(row.holders)
     return Summary(
         file=str(backup.path),

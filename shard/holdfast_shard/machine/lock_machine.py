@@ -66,7 +66,7 @@ revoked."""
 EXPIRED_IDS_PER_BATCH: Final = 128
 """The number of a tenant's expired request ids of each kind that a batch removes, beyond one for each operation."""
 _READS_OF_SLOT: Final = (Kind.GET, Kind.CHECK, Kind.WAITERS)
-_READS_OF_GROUP: Final = (Kind.LIST, Kind.CONTENDED, Kind.SESSIONS, Kind.HISTORY)
+_READS_OF_GROUP: Final = (Kind.LIST, Kind.CONTENDED, Kind.SESSIONS, Kind.HISTORY, Kind.JOBS, Kind.QUEUES)
 """The reads that need no particular slot. The history of a name stays behind when its slot moves."""
 
 
@@ -332,6 +332,11 @@ class LockMachine(BaseMachine):
         """Return the tenant's held locks, waiters and sessions in this group."""
         tenant = self._lock_table.tenants.get(tenant_number)
         return ZERO_AMOUNTS if tenant is None else (tenant.held, tenant.waiters, tenant.sessions)
+
+    def holds_of(self, tenant_number: int) -> int:
+        """Return the number of the tenant's holds. Unlike its use of the quota, this does not include marks."""
+        tenant = self._lock_table.tenants.get(tenant_number)
+        return 0 if tenant is None else tenant.stats.active_holds
 
     def take_usage(self, tenant_number: int) -> Usage:
         """Return the tenant's usage and the number of quota rejections since the last call."""

@@ -23,6 +23,7 @@ from holdfast.protocol.limits import (
     TOKEN_MAX,
 )
 from holdfast.protocol.redis_keys import FOREVER, KeyType
+from holdfast_shard.machine.records import LAPSED, Job
 
 MoveNumber = Annotated[int, Meta(ge=1, lt=1 << 62)]
 TenantNumber = Annotated[int, Meta(ge=1)]
@@ -55,6 +56,13 @@ class MovedMark(_Tagged, frozen=True, tag=1):
     """The time until the mark expires, or 0 if it never does."""
 
 
+class MovedJob(MovedMark, frozen=True, tag=4):
+    """A window mark with the record of its job, or a lapsed mark (level 6 and later)."""
+
+    kind: Annotated[int, Meta(ge=int(MarkKind.WINDOW), le=LAPSED)]
+    job: Job | None
+
+
 class MovedRequest(_Tagged, frozen=True, tag=2):
     """The record of a request id (``PastRequest``), with its age instead of a time on the source's clock."""
 
@@ -84,7 +92,7 @@ class MovedKey(_Tagged, frozen=True, tag=3):
     """The reason and text with which the key was revoked."""
 
 
-MovedRow = MovedCounter | MovedMark | MovedRequest | MovedKey
+MovedRow = MovedCounter | MovedMark | MovedJob | MovedRequest | MovedKey
 
 
 class PauseSlots(_Tagged, frozen=True, tag="pause"):

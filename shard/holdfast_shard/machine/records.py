@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from holdfast.protocol._recipes import RunOutcome
 from holdfast.protocol.frames import Event, QuotaShare
 from holdfast.protocol.levels import NEWEST
 
@@ -56,6 +57,29 @@ class Restored(msgspec.Struct, array_like=True, frozen=True):
 
 
 NEVER_RESTORED: Final = Restored()
+
+LAPSED: Final = 3
+"""The kind of mark that replaces an expired window to keep its job listed. It uses no quota, and no client sees it."""
+
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class Job(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The record of a job's runs, which is stored with its mark (level 6 and later).
+
+    The times are those of ``LockTable.wall_ms``, so they stay valid in another group and after a restore.
+    """
+
+    period_ms: _Count
+    """The longest expected time between the starts of two runs, or 0 if there is no limit."""
+    started_ms: int
+    """The start of the last run that has ended or, before that, the creation of this record."""
+    ended_ms: int = 0
+    outcome: Annotated[int, msgspec.Meta(ge=0, le=int(RunOutcome.LOST))] = 0
+    token: _Count = 0
+    """The fencing token of the current run, or 0."""
+    implied_outcome: Annotated[int, msgspec.Meta(ge=0, le=int(RunOutcome.SKIPPED))] = 0
+    """The outcome of the current run if its lock is released without a report."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,8 @@ _BREAKS = {
     "generous_to_strangers": Promise.COUNTED,
     "heavy_waiter_overtaken": Promise.IN_ORDER,
     "history_lost_in_a_snapshot": Promise.KEPT,
+    "stopped_job_disappears": Promise.KEPT,
+    "lapsed_job_uses_quota": Promise.COUNTED,
     "hold_attributed_to_who_released": Promise.KEPT,
     "keepalive_shortens_a_lease": Promise.FULL_TIME,
     "late_acquire_after_release": Promise.ONCE,

@@ -14,6 +14,7 @@ from holdfast_shard.machine.handlers.claims import Claims
 from holdfast_shard.machine.handlers.dispatch import Dispatcher
 from holdfast_shard.machine.handlers.leases import Leases
 from holdfast_shard.machine.handlers.marks import Marks
+from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.snapshots import reader, writer
 from holdfast_shard.machine.snapshots.format import GlobalsRow
 from holdfast_shard.machine.table import tree
@@ -231,3 +232,22 @@ def lock_time_from_before_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
 @MUTANTS.add
 def history_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "_history_rows", lambda lock_table: [])
+
+
+# Jobs.
+
+
+@MUTANTS.add
+def lapsed_job_uses_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = LockTable.add_mark
+
+    def add_mark(self: LockTable, mark: Mark) -> None:
+        real(self, mark)
+        mark.lock.tenant.held += mark.kind == LAPSED
+
+    monkeypatch.setattr(LockTable, "add_mark", add_mark)
+
+
+@MUTANTS.add
+def stopped_job_disappears(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LockTable, "expire_mark", LockTable.remove_mark)

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import convert
 from msgspec.structs import replace
 
+from holdfast.protocol._recipes import JobPage, RunOutcome
 from holdfast.protocol.changes import Change, RotateKeyWithExpiry
 from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status, encode
 from holdfast.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
@@ -379,3 +381,19 @@ def test_sample_backup_is_restored_with_its_marks_and_nothing_else() -> None:
             machine.restore(made.chunks(group))
             counts += machine.counts()
         assert counts == {"held": summarize(backup).marks, "slots": 4096, "closed_ms": 2 * CLOSED_MS}
+
+
+def test_jobs_keep_their_records_and_lapsed_ones_use_no_quota(cluster: Machines) -> None:
+    old = cluster.first.client()
+    for name, ttl in (("running", 0), ("stopped", 10)):
+        token = old.acquire(name).token
+        old.mark(name, WINDOW, 1, ttl)
+    old.op(Kind.RELEASE, "stopped", token=token, ttl=RunOutcome.SUCCEEDED)
+    cluster.first.pass_time(10)
+    with Backup(cluster.back_up()) as backup:
+        assert summarize(backup).marks == 1
+    (cluster.folder / "backup").unlink()
+    cluster.restore()
+    jobs = convert(cluster.first.client().look(Kind.JOBS).detail, JobPage).jobs
+    assert [(job.outcome, job.is_overdue) for job in jobs] == [(RunOutcome.LOST, False), (RunOutcome.SUCCEEDED, True)]
+    assert cluster.first.machine.counts()["held"] == 1

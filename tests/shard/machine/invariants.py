@@ -6,6 +6,7 @@ from itertools import combinations, compress
 
 from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CLAIM_POOL_SLOT,
@@ -79,7 +80,7 @@ def check_rows(machine: LockMachine) -> None:
                 )
                 assert lock.holders or lock.queue or lock.marks or lock.in_lock_delay, "a free lock leaves no row"
                 rows.setdefault(tenant, []).append(lock)
-                held[tenant] = held.get(tenant, 0) + len(lock.marks or ())
+                held[tenant] = held.get(tenant, 0) + sum(kind != LAPSED for kind in lock.marks or ())
                 tokens = [hold.token for hold in lock.holders]
                 assert tokens == sorted(set(tokens))
                 assert all(0 < token <= lock.tenant.last_token for token in tokens)

@@ -37,6 +37,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.operations import CHARGED_BY_ROWS
 from holdfast.protocol.redis_keys import FOREVER
 from holdfast_shard.machine import Control, EntryResult, Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import (
@@ -191,7 +192,8 @@ class World:
             self._look(Look(Kind.LIST, who, 3))
             self._look(Look(Kind.SESSIONS, who))
         for tenant in sorted(set(TENANTS)):
-            self._read(Caller(0, tenant), Op(Kind.CONTENDED))
+            for kind in (Kind.CONTENDED, Kind.JOBS, Kind.QUEUES):
+                self._read(Caller(0, tenant), Op(kind))
         for tenant, name in self.tokens:
             self._read(Caller(0, tenant), Op(Kind.HISTORY, 0, name))
         self._check_rows()
@@ -472,7 +474,7 @@ class World:
     def _read(self, caller: Caller, op: Op) -> Answer:
         body = section(caller.number, 1, [op])
         answer = plain(decode_answer_list(self.machine.read(encode([stamped(caller.tenant, body)])))[0])[0]
-        if op.kind in (Kind.LIST, Kind.SESSIONS, Kind.HOLDS, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED):
+        if op.kind in CHARGED_BY_ROWS:
             answer = (answer[0], 0, *answer[2:])  # the number of rows scanned is an implementation detail
         expected = encoded(Reads(self.reference).read(caller.tenant, body)[0])
         assert answer == expected or not self.compared, f"{Kind(op.kind).name} {op}"

@@ -386,6 +386,7 @@ class Reference(Book):
         name = (client.tenant, asked.name)
         if not good_name(asked.name):
             return INVALID
+        self.jobs.reported(name, asked.token, asked.ttl)
         hold = next((hold for hold in self.holders(name) if hold.has(asked.token)), None)
         if hold is None:
             return NOT_HELD
@@ -525,6 +526,12 @@ class Reference(Book):
     # Marks.
 
     def _mark(self, client: Client, asked: Asked) -> Answer:
+        answer = self._set_mark(client, asked)
+        if asked.lease == MarkKind.WINDOW and answer[0] in ((Status.OK,) if asked.token else (Status.OK, Status.BUSY)):
+            self.jobs.marked((client.tenant, asked.name), asked.token, asked.ttl, asked.options.limit)
+        return answer
+
+    def _set_mark(self, client: Client, asked: Asked) -> Answer:
         tenant, name, kind, value = client.tenant, (client.tenant, asked.name), asked.lease, asked.token
         if not good_name(asked.name) or kind not in list(MarkKind):
             return INVALID
@@ -580,13 +587,15 @@ class Reference(Book):
             self.marks.append(Mark(name, MarkKind.WINDOW, window, until))
         elif mark.value < window:
             mark.value, mark.until = window, max(mark.until, until)
-        return self._release(client, replace(asked, lease=0))
+        if asked.lease == MarkKind.WINDOW:
+            self.jobs.finished(hold, asked.ttl)
+        return self._release(client, replace(asked, lease=0, ttl=0))
 
     def _unmark(self, client: Client, asked: Asked) -> Answer:
         if not good_name(asked.name):
             return INVALID
         before, self.marks = self.marks, [mark for mark in self.marks if mark.name != (client.tenant, asked.name)]
-        return DONE if before != self.marks else NOT_HELD
+        return DONE if self.jobs.forget((client.tenant, asked.name)) or before != self.marks else NOT_HELD
 
     # Claims.
 

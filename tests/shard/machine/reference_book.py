@@ -14,6 +14,7 @@ from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
 from holdfast_shard.machine.handlers.expiry import FREED_PER_TURN
+from tests.shard.machine.reference_jobs import Jobs
 from tests.shard.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
 
 
@@ -55,6 +56,7 @@ class Book:
         """The expired items, in the order in which they will be freed."""
         self.events: list[tuple[int, int, int, int, int, str, int, int, int, int, str]] = []
         self.marks: list[Mark] = []
+        self.jobs = Jobs(self)
         self.turns = count(1)
         self.free_since: dict[Name, int] = {}
         """The sequence number at which each name was last passed on or newly offered."""
@@ -148,6 +150,7 @@ class Book:
             self.is_stranger(tenant)
             and not any(client.tenant == tenant for client in self.clients)
             and not self.held(tenant)
+            and not self.jobs.names(tenant)
             and max(self.tokens.get(tenant, [0])) <= self.stamp << TOKENS_PER_SECOND_BITS
             and max(self.client_numbers.get(tenant, [0])) <= self.stamp << CLIENTS_PER_SECOND_BITS
         ):
@@ -178,6 +181,7 @@ class Book:
         ]
         times += [until for until in self.closed.values() if until > self.clock]
         times += [int(mark.until) for mark in self.marks if mark.until < inf]
+        times += self.jobs.lapsed.values()
         return min((time for time in times if time < inf), default=None)
 
     def backlog(self) -> bool:
@@ -202,6 +206,8 @@ class Book:
             if any(client.tenant == tenant for client in self.clients):
                 self.gone[tenant] = clock
                 continue
+            for name in self.jobs.names(tenant):
+                self.jobs.forget(name)
             self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
             keys = [lease for lease in self.leases if lease.client.tenant == tenant]
             doomed += sorted(keys, key=lambda lease: (lease.deadline, lease.number))
@@ -231,6 +237,7 @@ class Book:
             del self.closed[name]
         for _, name in opened:
             self.pass_on(name)
+        self.jobs.expire()
         self.marks = [mark for mark in self.marks if mark.until > clock]
         for lease in doomed:
             self.end_lease(lease, Reason.EXPIRED)
@@ -334,6 +341,7 @@ class Book:
         metadata = hold.metadata or hold.lease.metadata if self.level >= 5 else b""
         ended = Ended(hold, self.clock - hold.since, self.wall_ms(), reason, text, metadata)
         self.diaries[hold.name[0]].ended.append(ended)
+        self.jobs.freed(hold, reason)
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         lease = hold.lease

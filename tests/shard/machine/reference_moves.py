@@ -13,6 +13,7 @@ from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
 from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_jobs import Record
 from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter
 
 
@@ -20,6 +21,8 @@ from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter
 class Away:
     """The state of one export. Its times are relative to the moment of the export."""
 
+    jobs: list[tuple[Name, Record | None, int | None]]
+    """Each job's name, its record and, if it has lapsed, the time for which it is still kept."""
     marks: list[Mark]
     keys: list[Hold]
     requests: list[dict[tuple[Name, bytes], int]]
@@ -109,11 +112,17 @@ class Moving:
         marks.sort(key=lambda mark: (mark.name[0], book.free_since.get(mark.name, 0)))
         keys = self._cut_keys(slots)
         requests = [self._cut(times, slots) for times in (book.ended_requests, book.robberies)]
-        self._away[slots] = Away(marks, keys, requests)
+        self._away[slots] = Away(self._cut_jobs(slots), marks, keys, requests)
         held = self._shift([*marks, *keys], -1, version_after_move(step.move) - 1)
         self.last, self._pause = MoveResult(step.move, slots, held, stayed), (0, [], 0)
         if slots and self._has_old_claimers():
             self.claims_to_end = step.move
+
+    def _cut_jobs(self, slots: tuple[int, ...]) -> list[tuple[Name, Record | None, int | None]]:
+        book, jobs = self._book, self._book.jobs
+        names = [name for name in {*jobs.records, *jobs.lapsed} if slot_of(*name) in slots]
+        cut = [(name, jobs.records.pop(name, None), jobs.lapsed.pop(name, None)) for name in names]
+        return [(name, record, until and until - book.clock) for name, record, until in cut if name[0] not in book.gone]
 
     def _cut_keys(self, slots: tuple[int, ...]) -> list[Hold]:
         book = self._book
@@ -150,6 +159,11 @@ class Moving:
                 book.marks.append(replace(mark, until=book.clock + mark.until))
                 if mark.kind == MarkKind.OFFER:
                     book.free_since[mark.name] = next(book.turns)
+        for name, record, kept_ms in away.jobs:
+            if record is not None and name[0] not in book.gone:
+                book.jobs.records[name] = record
+            if kept_ms is not None and name[0] not in book.gone:
+                book.jobs.lapsed[name] = book.clock + kept_ms
         for key in away.keys:
             if key.name[0] not in book.gone:
                 key.since += book.clock

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 
-from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Mode, OperationBatch, Reason, Status, Totals
+from holdfast.protocol.frames import DURATION_BUCKETS, Kind, MarkKind, Mode, OperationBatch, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, KEY_TTL_MS_MAX, LIST_PAGE_MAX
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER
@@ -47,6 +48,10 @@ class Reads:
                 return (Status.OK, 0, 0, self._history(name)[: page_of(asked)])
             case Kind.CONTENDED:
                 return (Status.OK, 0, 0, self._contended(tenant, asked.name)[: page_of(asked)])
+            case Kind.JOBS:
+                return (Status.OK, 0, 0, self._jobs(tenant))
+            case Kind.QUEUES:
+                return (Status.OK, 0, 0, self._queues(tenant))
             case Kind.SESSIONS:
                 return self._sessions(tenant, asked)
             case Kind.HOLDS if asked.options.session:
@@ -64,17 +69,36 @@ class Reads:
     def _holders(self, name: Name) -> list[Hold]:
         return self._book.holders(name)
 
-    def _view(self, name: Name) -> list[object]:
+    def _view(self, name: Name, holders_max: int | None = None) -> list[object]:
         book = self._book
         living = [hold for hold in self._holders(name) if hold.mode != Mode.CACHE and not book.is_over(hold)]
         closed = max(book.closed.get(name, 0) - book.clock, 0)
-        holders = [self._holder(hold) for hold in living]
+        holders = [self._holder(hold) for hold in living[:holders_max]]
         marks = sorted(
             [mark.kind, mark.value, mark.until - book.clock if mark.until < inf else 0]
             for mark in book.marks
             if mark.name == name
         )
         return [name[1], book.capacity(name), len(book.queue(name)), holders, closed, len(living), marks]
+
+    def _jobs(self, tenant: int) -> list[object]:
+        jobs = self._book.jobs
+        rows = [[self._view(name, holders_max=1), *jobs.state(name)] for name in jobs.names(tenant)]
+        outcomes, running, overdue = ([row[column] for row in rows] for column in (1, 2, 3))
+        return [rows, [outcomes.count(outcome) for outcome in range(5)], running.count(True), overdue.count(True), ""]
+
+    def _queues(self, tenant: int) -> list[object]:
+        book = self._book
+        queues: dict[str, list[Name]] = {}
+        for mark in book.marks:
+            if mark.kind == MarkKind.OFFER and mark.name[0] == tenant:
+                queues.setdefault(re.sub(r"[^/:]*$", "", mark.name[1]), []).append(mark.name)
+        rows = []
+        for queue, names in sorted(queues.items()):
+            available = sum(map(book.is_free, names))
+            ages = [book.clock - hold.since for name in names for hold in self._holders(name)[:1]]
+            rows.append((queue, available, len(names) - available, max(ages, default=0)))
+        return [rows, sum(row[1] for row in rows), sum(row[2] for row in rows)]
 
     def _waiters(self, name: Name) -> list[object]:
         return [

@@ -9,7 +9,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from tests.shard.machine.comparison import TRACES, agree, drawn
-from tests.shard.machine.traces import coordinating_trace, keys_trace, moving_trace, sessions_trace, trace
+from tests.shard.machine.traces import coordinating_trace, jobs_trace, keys_trace, moving_trace, sessions_trace, trace
 
 # Shrinking is disabled: Hypothesis would only shrink the seed, while a trace gets shorter by dropping steps.
 run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generate])
@@ -23,6 +23,7 @@ run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generat
         (moving_trace, 20),
         (keys_trace, 15),
         (sessions_trace, 15),
+        (jobs_trace, 15),
         pytest.param(trace, TRACES, marks=pytest.mark.long),
         pytest.param(coordinating_trace, 100, marks=pytest.mark.long),
         pytest.param(keys_trace, 60, marks=pytest.mark.long),
@@ -43,4 +44,5 @@ def test_machine_matches_reference_on_random_traces(make, count: int) -> None:
 @settings(run, max_examples=20_000)
 @given(st.randoms(use_true_random=True))
 def test_machine_matches_reference_in_soak_run(rng: Random) -> None:
-    agree(*drawn(rng, rng.choice([trace, coordinating_trace, moving_trace, keys_trace, sessions_trace])))
+    traces = [trace, coordinating_trace, moving_trace, keys_trace, sessions_trace, jobs_trace]
+    agree(*drawn(rng, rng.choice(traces)))

@@ -234,7 +234,7 @@ def test_deep_name_uses_no_more_memory_than_flat_name_of_same_length(kind, field
     sizes = []
     for step in ("-folder-of-file", "/folder-of-file"):
         cluster = Cluster()
-        many(cluster.client(), kind, "{t}/#" + step * 31, **fields)
+        many(cluster.client(), kind, "{t}/#" + step * 30 + "/file", **fields)  # Each offer is in a queue of its own.
         sizes.append(bytes_of(cluster.machine, 1) // MANY)
     assert sizes[0] == sizes[1] < 2500
 

@@ -478,6 +478,30 @@ def _marked_twice(rng: Random, leaning: Leaning) -> list[Step]:
     return [Do(Kind.MARK, who, name, kind, rng.randrange(3), rng.choice([0, 300, 1000])) for who in range(2)]
 
 
+def _job_run(rng: Random, name: int) -> list[Step]:
+    """Return the steps of one run of a job, by a current or a released SDK, and any way in which it can end."""
+    who, ttl = rng.randrange(2), rng.choice([0, 300, 1000, 300_400])
+    options = Options(limit=rng.choice([0, 0, 200, 400_000, -1]))
+    marks = [Do(Kind.MARK, who, name, MarkKind.WINDOW, value, ttl, options=options) for value in (0, rng.randrange(9))]
+    endings: list[Step] = [
+        *(Do(Kind.RELEASE, who, name, ttl=report) for report in (0, 0, 0, rng.randrange(7))),
+        Do(Kind.FINISH, who, name, MarkKind.WINDOW, ttl=ttl, wait=rng.randrange(9)),
+        Do(rng.choice([Kind.FORCE, Kind.UNMARK, Kind.CANCEL]), who, name),
+        Pass(1000),
+    ]
+    later = Pass(rng.choice([0, 100, 500, 2500]))
+    return [Do(Kind.ACQUIRE, who, name), *marks[rng.randrange(2) : rng.randrange(1, 3)], rng.choice(endings), later]
+
+
+def jobs_trace(rng: Random, length: int) -> list[Step]:
+    """Return a trace with moves or claims, into which runs of jobs are mixed."""
+    steps = rng.choice([moving_trace, coordinating_trace])(rng, length // 2)
+    names = [step.name for step in steps if isinstance(step, Do)] or [0]
+    for position in sorted(rng.choices(range(len(steps) // 3, len(steps) + 1), k=8), reverse=True):
+        steps[position:position] = _job_run(rng, rng.choice(names))
+    return steps
+
+
 FRAGMENTS = (
     _early_cancel, _reentry, _robbed_session, _ended_while_it_waits, _back_from_deletion, _delegated, _delegated,
     _kept_by_another, _sealed, _late_copies,

@@ -37,6 +37,7 @@ from holdfast_shard.machine.table import work
 from holdfast_shard.machine.table.callers import Callers, note_sender, relayed_caller, set_process
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
+    WINDOW,
     Answer,
     Client,
     Tenant,
@@ -244,6 +245,8 @@ class Dispatcher:
             sdk_held = delegated_tokens > 0 or (token == SDK_HELD and level >= REVOKING_LEVEL)
             return self._acquire.acquire(client, seq, slot, name, lease, ttl, wait, options, sdk_held, delegated_tokens)
         if kind == _RELEASE:
+            if ttl:
+                self._marks.runs.note_report(client.tenant, slot, name, token, outcome=ttl)
             on_behalf = lease if self._lock_table.level >= HARDENED_LEVEL else 0
             return self._release.release(client, slot, name, token, on_behalf)
         if kind == _KEEPALIVE:
@@ -285,7 +288,10 @@ class Dispatcher:
         if kind == _CLAIM:
             return self.claims.claim(client, seq, name, lease, ttl, wait, options, flags=token)
         if kind == _MARK:
-            return self._marks.mark(client, slot, name, mark_kind=lease, value=token, ttl=ttl)
+            answer = self._marks.mark(client, slot, name, mark_kind=lease, value=token, ttl=ttl)
+            if lease == WINDOW:
+                self._marks.runs.note_mark(client.tenant, slot, name, token, ttl, options.limit, status=answer[0])
+            return answer
         if kind == _WITHDRAW:
             return self._marks.withdraw(client, slot, name, token)
         if kind == _UNMARK:

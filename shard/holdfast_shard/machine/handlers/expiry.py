@@ -54,7 +54,7 @@ class Expiry:
         for lock in delayed_locks:
             self._end_lock_delay(lock)
         for mark in marks:
-            lock_table.remove_mark(mark)
+            lock_table.expire_mark(mark)
         # Remove a deleted tenant only after its clients and locks.
         for tenant in deleted_tenants:
             if tenant.client_count:
@@ -84,7 +84,7 @@ class Expiry:
             self._end_lock_delay(lock)
         for _, mark in sorted((lock.marks or {}).items()):
             if 0 < mark.expires_at <= lock_table.clock:
-                lock_table.remove_mark(mark)
+                lock_table.expire_mark(mark)
 
     def _end_lock_delay(self, lock: Lock) -> None:
         lock_table = self._lock_table

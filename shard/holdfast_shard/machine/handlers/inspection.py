@@ -7,6 +7,7 @@ from heapq import nsmallest
 from itertools import islice
 from typing import Any
 
+from holdfast.protocol._recipes import ONLY_TROUBLED
 from holdfast.protocol.batches import ranking_of
 from holdfast.protocol.frames import (
     PROCESS_SEPARATOR,
@@ -44,6 +45,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.session_notes import PART_VIEW_FLAG, PartView
 from holdfast_shard.machine.base import ReadBudget
+from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.account import NO_WAIT
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
@@ -62,6 +64,7 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .ranking import ranked_page
+from .recipe_reads import job_page, queue_page
 from .redis_keys import visible_deadline
 from .responses import RETRY
 
@@ -121,6 +124,15 @@ class Inspection:
                 return _with_cost(
                     (int(Status.OK), 0, 0, self._list_contended(tenant, name, options, budget)), rows_before, budget
                 )
+            case Kind.JOBS:
+                jobs = job_page(
+                    self._lock_table, tenant, name, options.cursor, _page_size(options), token == ONLY_TROUBLED,
+                    self._lock_view, budget,
+                )  # fmt: skip
+                return _with_cost((int(Status.OK), 0, 0, jobs), rows_before, budget)
+            case Kind.QUEUES:
+                queues = queue_page(self._lock_table, tenant, name, options.cursor, _page_size(options), budget)
+                return _with_cost((int(Status.OK), 0, 0, queues), rows_before, budget)
             case Kind.SESSIONS:
                 return _with_cost(self._list_sessions(tenant, options, budget), rows_before, budget)
             case Kind.HOLDS if options.session:
@@ -183,7 +195,7 @@ class Inspection:
         marks = tuple(
             MarkView(kind, mark.value, mark.expires_at and mark.expires_at - clock)
             for kind, mark in sorted((lock.marks or {}).items())
-            if not 0 < mark.expires_at <= clock
+            if kind != LAPSED and not 0 < mark.expires_at <= clock
         )
         budget.bytes_left -= ROW_BYTES + len(lock.name)
         budget.bytes_left -= sum(map(_estimate_size, holders))

@@ -13,6 +13,7 @@ from holdfast_shard.machine.table.rows import (
     CACHE,
     OFFER,
     RESOURCE_HELD,
+    WINDOW,
     Answer,
     Client,
     DelegatedHold,
@@ -22,17 +23,18 @@ from holdfast_shard.machine.table.rows import (
     Tenant,
 )
 
+from .job_runs import JobRuns
 from .release import Release
 from .responses import BUSY, CHANGED, DONE, NOT_HELD, OK, RETRY, invalid, name_error, refused
 
 GATE: Final = int(MarkKind.GATE)
-WINDOW: Final = int(MarkKind.WINDOW)
 
 
 class Marks:
     def __init__(self, lock_table: LockTable, release: Release) -> None:
         self._lock_table = lock_table
         self._release = release
+        self.runs = JobRuns(lock_table)
 
     def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
         """Create a mark or raise its value. Respond with ``BUSY`` and the current value if ``value`` is too low."""
@@ -122,6 +124,7 @@ class Marks:
             self.withdraw(client, slot, name, token)
         else:
             self._record_window(hold.lock, window, lock_table.clock + ttl if ttl else 0)
+            self.runs.note_success(hold, ttl)
         return self._release.release(client, slot, name, token, on_behalf=0)
 
     def _record_window(self, lock: Lock, window: int, until: int) -> None:

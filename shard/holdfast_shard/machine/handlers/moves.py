@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import DECODE_ERRORS, Status, encode
-from holdfast.protocol.levels import STAMP_MAX, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
     ExportSlots,
     ImportSlots,
     MovedCounter,
+    MovedJob,
     MovedKey,
     MovedMark,
     MovedRequest,
@@ -32,9 +33,10 @@ from holdfast_shard.machine.move_records import (
     PauseSlots,
     decode_move_step,
 )
+from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
-from holdfast_shard.machine.table.rows import CACHE, OFFER, Lock, Mark
+from holdfast_shard.machine.table.rows import CACHE, OFFER, WINDOW, Lock, Mark
 from holdfast_shard.machine.table.work import END_CLAIMS, GRANT_TO_CLAIM
 
 from .backlog import Backlog
@@ -270,14 +272,9 @@ class Moves:
         """Return the slot's live marks, each with its position among the tenant's offers or 0."""
         clock = self._lock_table.clock
         return [
-            (
-                mark.arrival,
-                MovedMark(
-                    lock.tenant.number, slot, lock.name, kind, mark.value, mark.expires_at and mark.expires_at - clock
-                ),
-            )
+            (mark.arrival, _moved_mark(mark, clock))
             for lock in self._locks_in(slot)
-            for kind, mark in sorted((lock.marks or {}).items())
+            for _, mark in sorted((lock.marks or {}).items())
             if not 0 < mark.expires_at <= clock and not lock.tenant.is_deleted
         ]
 
@@ -362,7 +359,7 @@ class Moves:
             and not any(name_error(row.name) for row in marks)
             and not any(name_error(row.name) for row in keys)
             and len({(row.tenant, row.name) for row in keys}) == len(keys)
-            and len({(row.tenant, row.name, row.kind) for row in marks}) == len(marks)
+            and len({(row.tenant, row.name, WINDOW if row.kind == LAPSED else row.kind) for row in marks}) == len(marks)
         )
 
     def _raise_floors(self, step: ImportSlots) -> None:
@@ -387,9 +384,13 @@ class Moves:
             )
         elif isinstance(row, MovedKey):
             self._keys.import_key(tenant, row)
-        else:
+        elif row.kind != LAPSED or lock_table.level >= DISTRIBUTED_LEVEL:
             lock = lock_table.ensure_lock(tenant, row.slot, row.name)
-            lock_table.add_mark(Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms))
+            mark = Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms)
+            # During an upgrade, the source may have reached level 6 first.
+            if isinstance(row, MovedJob) and lock_table.level >= DISTRIBUTED_LEVEL:
+                mark.job = row.job
+            lock_table.add_mark(mark)
             tenant.rows_processed += 1
 
     def _serve_offers(self, rows: Iterable[MovedRow]) -> None:
@@ -418,6 +419,13 @@ class Moves:
         return Status.OK
 
 
+def _moved_mark(mark: Mark, clock: int) -> MovedMark:
+    lock, remaining_ms = mark.lock, mark.expires_at and mark.expires_at - clock
+    fields = (lock.tenant.number, lock.slot, lock.name, mark.kind, mark.value, remaining_ms)
+    return MovedMark(*fields) if mark.job is None and mark.kind != LAPSED else MovedJob(*fields, mark.job)
+
+
 def _held_by_tenant(rows: Iterable[MovedRow]) -> dict[int, int]:
     """Return the quota of held locks that the rows use."""
-    return dict(sorted(Counter(row.tenant for row in rows if isinstance(row, MovedMark | MovedKey)).items()))
+    counted = (row for row in rows if isinstance(row, MovedKey) or (isinstance(row, MovedMark) and row.kind != LAPSED))
+    return dict(sorted(Counter(row.tenant for row in counted).items()))

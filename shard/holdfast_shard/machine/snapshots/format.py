@@ -15,7 +15,7 @@ import msgspec
 from holdfast.protocol.frames import QuotaShare, Totals, decoder
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.usage import Failures
-from holdfast_shard.machine.records import NEVER_RESTORED, LogPosition, NewerRelease, Restored
+from holdfast_shard.machine.records import LAPSED, NEVER_RESTORED, Job, LogPosition, NewerRelease, Restored
 from holdfast_shard.machine.table.rows import (
     Answer,
 )
@@ -219,6 +219,12 @@ class MarkRow(Row):
     value: int
     until: int
     order: int
+    # From level 6 on:
+    job: Job | None = None
+
+    @property
+    def is_lapsed(self) -> bool:
+        return self.kind == LAPSED
 
 
 class LockRow(Row):

@@ -316,7 +316,7 @@ class _SnapshotReader:
         )
         for saved in row.marks:
             mark = Mark(lock, saved.kind, saved.value, saved.until)
-            mark.arrival = saved.order
+            mark.arrival, mark.job = saved.order, saved.job
             lock_table.add_mark(mark)
             if mark.arrival:
                 self._arrival_runs[mark.arrival // ORDERS_PER_RUN].append(mark)

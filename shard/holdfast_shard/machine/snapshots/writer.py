@@ -349,10 +349,11 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
         () if lock.held is None else [_hold_row(hold, level) for hold in lock.holders],
         () if lock.queue is None else [_waiter_row(waiter, level) for waiter in lock.queue.values()],
     )
-    marks = []
+    marks: list[_Fields] = []
     if lock.marks is not None:
         for mark in lock.marks.values():
-            marks.append((mark.kind, mark.value, mark.expires_at, mark.arrival))
+            fields = (mark.kind, mark.value, mark.expires_at, mark.arrival)
+            marks.append(fields if mark.job is None else (*fields, mark.job))
         marks.sort()
     if lock.in_lock_delay and level >= HARDENED_LEVEL:
         return (*row, marks, True)

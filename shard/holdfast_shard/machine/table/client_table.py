@@ -216,6 +216,7 @@ class ClientTable:
         come only from a slot move or an earlier level."""
         return (
             bool(tenant.held or tenant.redis_key_client().leases or tenant.request_ids.records())
+            or (tenant.has_recipes and bool(tenant.recipes.lapsed))
             or tenant.last_token > self.stamp << TOKENS_PER_SECOND_BITS
             or tenant.last_client > self.stamp << CLIENTS_PER_SECOND_BITS
         )

@@ -32,6 +32,9 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
             tenant.awaited_locks,
         ):
             index.clear()
+        if tenant.has_recipes:
+            tenant.recipes.jobs.rows.clear()
+            tenant.recipes.taken.clear()
         yield
     _clear_indexes(lock_table)
     while lock_table.locks_by_slot:

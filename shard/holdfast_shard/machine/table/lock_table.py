@@ -15,6 +15,9 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
+from holdfast.protocol._recipes import RunOutcome
 from holdfast.protocol.frames import PROCESS_SEPARATOR, SDK_HELD, EventKind, QuotaShare
 from holdfast.protocol.levels import (
     COORDINATING_LEVEL,
@@ -26,7 +29,7 @@ from holdfast.protocol.levels import (
 )
 from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
 from holdfast_shard.machine.move_records import MoveState
-from holdfast_shard.machine.records import NEVER_RESTORED, Restored
+from holdfast_shard.machine.records import NEVER_RESTORED, Job, Restored
 
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
@@ -85,7 +88,10 @@ class LockTable(LeaseTable):
     def wall_ms(self) -> int:
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
         downtime."""
-        return self.stamp * 1000 + self.clock - self.stamped_at
+        return self.wall_ms_at(self.clock)
+
+    def wall_ms_at(self, clock: int) -> int:
+        return self.stamp * 1000 + clock - self.stamped_at
 
     def closed_ms(self) -> int:
         """Return the time for which the group is still closed after a restore, or 0 if it is open."""
@@ -348,6 +354,9 @@ class LockTable(LeaseTable):
             reason, text = hold.revocation.reason, hold.revocation.text
         elif isinstance(lease, Session) and (lease.revoke_reason or lease.end_reason):
             reason, text = lease.revoke_reason or reason, lease.text
+        if hold.lock.marks is not None:
+            lost_or_skipped = RunOutcome.SKIPPED if reason == CANCELLED else RunOutcome.LOST
+            self.end_run(hold, int(RunOutcome.UNKNOWN if reason == RELEASED else lost_or_skipped))
         waited_ms = hold.granted_at - hold.requested_at if hold.grant_kind else 0
         metadata = hold.metadata or lease.metadata
         if metadata and self.level < HARDENED_LEVEL:
@@ -358,6 +367,18 @@ class LockTable(LeaseTable):
             self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold), metadata,
         )  # fmt: skip
         self.retention.history_bytes += account.record_ended_hold(ended)
+
+    def end_run(self, hold: Hold, outcome: int) -> None:
+        """Record the end of the job's run, if the hold is one. ``UNKNOWN`` stands for the outcome that is implied."""
+        mark = hold.lock.job_mark
+        job = None if mark is None else mark.job
+        if mark is None or job is None or job.token != hold.token:
+            return
+        outcome = outcome or job.implied_outcome
+        if outcome == RunOutcome.SKIPPED:
+            self.set_job(mark, replace(job, token=0, implied_outcome=0))
+        else:
+            self.set_job(mark, Job(job.period_ms, self.wall_ms_at(hold.granted_at), self.wall_ms(), outcome))
 
     def _leave_tree(self, lock: Lock, arrival: int, mode: int) -> None:
         """Remove a tree lock request from the index, and schedule checks of the waiters it may have blocked."""

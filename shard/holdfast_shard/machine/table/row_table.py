@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from typing import Final, Protocol
 
-from holdfast.protocol.levels import HARDENED_LEVEL
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import SLOTS
+from holdfast_shard.machine.records import LAPSED, Job
 
 from .client_table import ClientTable
 from .rows import (
     CACHE,
     CLAIM_POOL_SLOT,
     OFFER,
+    WINDOW,
     Hold,
     Lock,
     Mark,
@@ -34,6 +37,10 @@ _EMPTY_TABLE: Final[Table] = {}
 NAMES_PER_STEP: Final = 16
 """The number of lock names that can be removed from a pool of waiting claims for the same work as freeing one
 waiter."""
+LAPSED_MS: Final = 30 * 86_400_000
+"""The time for which a job stays listed after its window mark has expired."""
+LAPSED_MAX: Final = 256
+"""The most such jobs that a group keeps for one tenant. Only a new level may change either limit."""
 
 
 class Observer(Protocol):
@@ -130,13 +137,48 @@ class RowTable(ClientTable):
     # Marks.
 
     def add_mark(self, mark: Mark) -> None:
-        lock = mark.lock
+        """Add a mark to its lock. A window takes over the job of a lapsed mark."""
+        lock, tenant = mark.lock, mark.lock.tenant
         if lock.marks is None:
             lock.marks = {}
         lock.marks[mark.kind] = mark
-        lock.tenant.held += 1
-        lock.tenant.timers.add(mark, mark.expires_at or NEVER)
+        tenant.timers.add(mark, mark.expires_at or NEVER)
+        if mark.kind == LAPSED:
+            tenant.recipes.jobs.add(lock.name, mark)
+            insort(tenant.recipes.lapsed, (mark.expires_at, lock.name))
+            return
+        if mark.kind == OFFER:
+            tenant.recipes.add_offer(mark)
+        elif mark.kind == WINDOW:
+            lapsed = lock.mark(LAPSED)
+            if lapsed is not None:
+                mark.job = lapsed.job
+                self.remove_mark(lapsed)
+            tenant.recipes.jobs.add(lock.name, mark)
+        tenant.held += 1
         self.notify_changed(lock)
+
+    def set_job(self, mark: Mark, job: Job) -> None:
+        self.before_lock_change(mark.lock)
+        mark.job = job
+
+    def expire_mark(self, mark: Mark) -> None:
+        """Remove a mark whose time has passed. From level 6 on, a window leaves a lapsed mark behind."""
+        lock, tenant = mark.lock, mark.lock.tenant
+        if lock.mark(mark.kind) is not mark:
+            return  # A newer lapsed mark has displaced it.
+        if mark.kind != WINDOW or self.level < DISTRIBUTED_LEVEL or tenant.is_deleted:
+            self.remove_mark(mark)
+            return
+        self._detach_mark(mark)
+        lapsed = Mark(lock, LAPSED, 0, mark.expires_at + LAPSED_MS)
+        lapsed.job = mark.job
+        self.add_mark(lapsed)
+        if lapsed.expires_at <= self.clock:
+            self.remove_mark(lapsed)
+        index = tenant.recipes
+        while len(index.lapsed) > LAPSED_MAX:
+            self.remove_mark(index.jobs.rows[index.lapsed[0][1]])
 
     def raise_mark(self, mark: Mark, value: int, until: int) -> None:
         """Update a mark's value and expiry. The expiry never moves earlier, because a previous caller relies on it."""
@@ -149,6 +191,10 @@ class RowTable(ClientTable):
             mark.lock.tenant.timers.postpone(mark, until or NEVER)
 
     def remove_mark(self, mark: Mark) -> None:
+        self._detach_mark(mark)
+        self.drop_if_free(mark.lock)
+
+    def _detach_mark(self, mark: Mark) -> None:
         lock = mark.lock
         assert lock.marks is not None
         self.before_lock_change(lock)
@@ -157,6 +203,14 @@ class RowTable(ClientTable):
         del lock.marks[mark.kind]
         lock.marks = lock.marks or None
         lock.tenant.rows_processed += 1
+        if mark.kind == OFFER:
+            lock.tenant.recipes.remove_offer(mark)
+        elif mark.kind in (WINDOW, LAPSED):
+            lock.tenant.recipes.jobs.remove(lock.name)
+        if mark.kind == LAPSED:
+            lapsed = lock.tenant.recipes.lapsed
+            del lapsed[bisect_left(lapsed, (mark.expires_at, lock.name))]
+            return
         lock.tenant.held -= 1
         # A hold that shared the offer's quota now needs its own. Such a hold comes from a claim, so it is the only
         # holder.
@@ -168,7 +222,6 @@ class RowTable(ClientTable):
                     if isinstance(hold.lease, Session):
                         hold.lease.uncounted_holds -= 1
         self.notify_changed(lock)
-        self.drop_if_free(lock)
 
     def index_offer(self, offer: Mark, arrival: int) -> None:
         """Make an offer available to claims. It is queued behind the offers that became available earlier."""
@@ -176,6 +229,7 @@ class RowTable(ClientTable):
         offer.arrival = arrival
         offer.lock.tenant.offers[arrival] = offer
         offer.lock.tenant.offer_index.add((offer.lock.name, arrival))
+        offer.lock.tenant.recipes.note_available(offer)
 
     def _unindex_offer(self, offer: Mark | None) -> None:
         if offer is None or not offer.arrival:
@@ -183,4 +237,5 @@ class RowTable(ClientTable):
         self.before_lock_change(offer.lock)
         del offer.lock.tenant.offers[offer.arrival]
         offer.lock.tenant.offer_index.remove((offer.lock.name, offer.arrival))
+        offer.lock.tenant.recipes.note_taken(offer)
         offer.arrival = 0

@@ -10,9 +10,11 @@ from typing import Any, Final
 from holdfast.protocol.frames import DELETED_VERSION, MarkKind, Mode, QuotaShare
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
+from holdfast_shard.machine.records import LAPSED, Job
 
 from .account import Account
 from .name_index import NameIndex
+from .recipe_index import RecipeIndex
 from .request_ids import RequestIds, RequestIndex
 from .timers import NEVER, Key, Timed, Timers
 from .tree import Tree
@@ -31,6 +33,7 @@ KIND_MARK: Final = 6
 
 CLAIM_POOL_SLOT: Final = SLOTS
 """An extra slot for the rows at which claims wait (pools). No lock name hashes to this slot."""
+WINDOW: Final = int(MarkKind.WINDOW)
 OFFER: Final = int(MarkKind.OFFER)
 
 EXCLUSIVE: Final = int(Mode.EXCLUSIVE)
@@ -78,38 +81,11 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "_redis_key_client",
-        "_tree",
-        "awaited_locks",
-        "claim_pools",
-        "claim_pools_by_name",
-        "client_count",
-        "delegated_holds",
-        "held",
-        "held_max",
-        "last_active",
-        "last_arrival",
-        "last_client",
-        "last_token",
-        "metadata_max",
-        "needs_slow_path",
-        "number",
-        "offer_index",
-        "offers",
-        "refusal_counts",
-        "registration_floor_ms",
-        "request_ids",
-        "rows_processed",
-        "scan_steps",
-        "sessions",
-        "sessions_max",
-        "stats",
-        "timers",
-        "ttl_max",
-        "version",
-        "waiters",
-        "waiters_max",
-        "waiters_per_lock",
+        "_recipes", "_redis_key_client", "_tree", "awaited_locks", "claim_pools", "claim_pools_by_name", "client_count",
+        "delegated_holds", "held", "held_max", "last_active", "last_arrival", "last_client", "last_token",
+        "metadata_max", "needs_slow_path", "number", "offer_index", "offers", "refusal_counts", "registration_floor_ms",
+        "request_ids", "rows_processed", "scan_steps", "sessions", "sessions_max", "stats", "timers", "ttl_max",
+        "version", "waiters", "waiters_max", "waiters_per_lock",
     )  # fmt: skip
 
     def __init__(
@@ -158,6 +134,7 @@ class Tenant(Timed):
         """The counter that numbers tree locks, waiting claims, free offers and the leases of keys in arrival order."""
         # The remaining fields are indexes derived from the rows.
         self._tree: Tree | None = None
+        self._recipes: RecipeIndex | None = None
         self.offers: dict[int, Mark] = {}
         """The offers whose locks are currently free, by arrival number."""
         self.offer_index = NameIndex()
@@ -177,6 +154,17 @@ class Tenant(Timed):
         if self._tree is None:
             self._tree = Tree()
         return self._tree
+
+    @property
+    def has_recipes(self) -> bool:
+        return self._recipes is not None
+
+    @property
+    def recipes(self) -> RecipeIndex:
+        """The index of the tenant's jobs and queues, which is built at its first use."""
+        if self._recipes is None:
+            self._recipes = RecipeIndex()
+        return self._recipes
 
     def redis_key_client(self) -> Client:
         """Return the client that has the leases of the tenant's keys. It is not registered and has no other state."""
@@ -542,6 +530,11 @@ class Lock(Timed):
         return None if self.marks is None else self.marks.get(kind)
 
     @property
+    def job_mark(self) -> Mark | None:
+        """The window or lapsed mark. A name never has both."""
+        return self.mark(WINDOW) or self.mark(LAPSED)
+
+    @property
     def holders(self) -> list[Hold]:
         """The holds in token order. They all have the same mode, and an exclusive hold is the only one. Only
         :meth:`add` and :meth:`remove` change them."""
@@ -625,7 +618,7 @@ class Mark(Timed):
     """A gate, window or offer (see ``MarkKind``). An offer's value is the latest fencing token issued before the offer
     was made."""
 
-    __slots__ = ("arrival", "expires_at", "kind", "lock", "value")
+    __slots__ = ("arrival", "expires_at", "job", "kind", "lock", "value")
 
     def __init__(self, lock: Lock, kind: int, value: int, until: int) -> None:
         self.lock = lock
@@ -636,6 +629,7 @@ class Mark(Timed):
         tenant can be found in order through its timers."""
         self.arrival = 0
         """The arrival number of an offer while it is in ``Tenant.offer_index``, otherwise 0."""
+        self.job: Job | None = None
         self.timer_bucket = None
 
     def timer_key(self) -> Key:

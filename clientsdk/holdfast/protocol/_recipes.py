@@ -1,0 +1,69 @@
+"""The outcomes of jobs, and the results of JOBS and QUEUES (``docs/internals/locks.md``, Jobs and queues)."""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from msgspec import Struct
+
+from .frames import LockView
+
+
+class RunOutcome(enum.IntEnum):
+    """The way in which a run of a job ended. A RELEASE can report it in its ``ttl`` column."""
+
+    UNKNOWN = 0
+    """No run has ended since the group reached level 6. In a RELEASE, it means that there is no report."""
+    SUCCEEDED = 1
+    FAILED = 2
+    ENDED = 3
+    """The holder released the lock without saying whether the run had succeeded."""
+    LOST = 4
+    """The lease expired, as it does after a crash, or the lock was broken or stolen."""
+    SKIPPED = 5
+    """The holder found that the job was not due. The job keeps the outcome of its previous run."""
+
+
+ONLY_TROUBLED: Final = 1
+"""A flag in the token column of a JOBS: list only the jobs that are overdue, or whose last run failed or was lost."""
+
+
+class JobView(Struct, array_like=True, gc=False):
+    lock: LockView
+    outcome: int
+    is_running: bool
+    is_overdue: bool
+    period_ms: int
+    """The longest expected time between the starts of two runs, or 0 if it is unknown."""
+    started_ago_ms: int | None
+    """The time since the current or last run started, or None if the group has not seen one."""
+    ended_ago_ms: int | None
+    """The time since the last run with an outcome ended."""
+
+
+class JobPage(Struct, array_like=True, gc=False):
+    """The result of JOBS. The counts cover all jobs that the read has scanned, even if they are not listed."""
+
+    jobs: list[JobView]
+    outcomes: list[int]
+    """The number of jobs for each :class:`RunOutcome` up to ``LOST``."""
+    running: int = 0
+    overdue: int = 0
+    cursor: str = ""
+    """The last name that was scanned, or empty if no job follows."""
+
+
+class QueueView(Struct, array_like=True, gc=False):
+    name: str
+    available: int
+    claimed: int
+    longest_ms: int
+
+
+class QueuePage(Struct, array_like=True, gc=False):
+    """The result of QUEUES. The counts cover all of the tenant's offers in the group, whatever the prefix."""
+
+    queues: list[QueueView]
+    available: int
+    claimed: int

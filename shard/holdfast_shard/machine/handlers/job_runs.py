@@ -1,0 +1,86 @@
+"""Follows the runs of jobs, from level 6 on (``docs/internals/locks.md``, Jobs and queues).
+
+Nothing that this module records affects the response to any write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol._recipes import RunOutcome
+from holdfast.protocol.frames import Status
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast.protocol.limits import MARK_TTL_MS_MAX
+from holdfast_shard.machine.records import Job
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import EXCLUSIVE, Hold, Lock, Mark, Tenant
+
+TTL_BEYOND_PERIOD_MS: Final = 300_000
+"""The least time by which SDKs up to 0.5.0, which do not state a period, make a window mark outlast it."""
+RACE_MS: Final = 2000
+"""The time after the end of a run in which another host may still ask for the lock without having seen that run."""
+
+_REPORTS: Final = (RunOutcome.SUCCEEDED, RunOutcome.FAILED, RunOutcome.ENDED, RunOutcome.SKIPPED)
+
+
+class JobRuns:
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+
+    def note_mark(self, tenant: Tenant, slot: int, name: str, value: int, ttl: int, period: int, status: int) -> None:
+        """Treat the name's holder as a run, after a MARK of a window got the response ``status``.
+
+        A client that states a ``period`` also reports every outcome except a failure.
+        """
+        lock_table = self._lock_table
+        # A run with retries starts with a mark of 0, which is usually too low.
+        if lock_table.level < DISTRIBUTED_LEVEL or not (status == Status.OK or (status == Status.BUSY and not value)):
+            return
+        lock = lock_table.find(tenant, slot, name)
+        mark = None if lock is None else lock.job_mark
+        if mark is None:
+            return
+        reports = 0 < period <= MARK_TTL_MS_MAX
+        job = replace(self._job_of(mark, ttl), period_ms=period if reports else _period_of(ttl))
+        hold = self._runner_of(mark.lock)
+        if hold is not None:
+            implied = RunOutcome.FAILED if reports else self._implied_outcome(job, hold, value)
+            job = replace(job, token=hold.token, implied_outcome=int(implied))
+        lock_table.set_job(mark, job)
+
+    def _implied_outcome(self, job: Job, hold: Hold, value: int) -> RunOutcome:
+        """Return what a release means if its client reports no outcomes."""
+        if value:
+            return RunOutcome.ENDED
+        requested_ms = self._lock_table.wall_ms_at(hold.requested_at)
+        has_lost_race = job.outcome and requested_ms <= job.ended_ms + min(RACE_MS, job.period_ms // 2)
+        return RunOutcome.SKIPPED if has_lost_race else RunOutcome.FAILED
+
+    def note_report(self, tenant: Tenant, slot: int, name: str, token: int, outcome: int) -> None:
+        """End a run with the outcome that its RELEASE reports."""
+        lock = self._lock_table.find(tenant, slot, name) if outcome in _REPORTS else None
+        hold = None if lock is None else self._runner_of(lock)
+        if hold is not None and hold.token == token:
+            self._lock_table.end_run(hold, outcome)
+
+    def note_success(self, hold: Hold, ttl: int) -> None:
+        """End a run whose FINISH has recorded its window."""
+        mark = hold.lock.job_mark
+        if mark is not None and self._lock_table.level >= DISTRIBUTED_LEVEL:
+            self._lock_table.set_job(mark, replace(self._job_of(mark, ttl), token=hold.token))
+            self._lock_table.end_run(hold, int(RunOutcome.SUCCEEDED))
+
+    def _job_of(self, mark: Mark, ttl: int) -> Job:
+        return mark.job or Job(_period_of(ttl), self._lock_table.wall_ms())
+
+    def _runner_of(self, lock: Lock) -> Hold | None:
+        hold = None if lock.held is None else lock.holders[0]
+        if hold is None or hold.mode != EXCLUSIVE or hold.key_type or self._lock_table.has_ended(hold):
+            return None
+        return hold
+
+
+def _period_of(ttl: int) -> int:
+    return ttl - TTL_BEYOND_PERIOD_MS if ttl > TTL_BEYOND_PERIOD_MS else ttl
