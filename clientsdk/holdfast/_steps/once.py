@@ -16,7 +16,8 @@ from holdfast.errors import (
     LockTimeout,
     NotDue,
 )
-from holdfast.protocol.frames import Kind, LockView, MarkKind, Status
+from holdfast.protocol._recipes import RunOutcome
+from holdfast.protocol.frames import Kind, LockView, MarkKind, Options, Status
 
 from .base import Recipe, WaitLimit
 from .parallel import request_each
@@ -75,8 +76,16 @@ class JobStart(Recipe):
 
     async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
         last_ms = await self._mark(window_ms, limit.left_ms)
-        if last_ms is not None:
-            self._check_due(last_ms)
+        try:
+            if last_ms is not None:
+                self._check_due(last_ms)
+        except (NotDue, Conflict):
+            self._report(RunOutcome.SKIPPED)
+            raise
+
+    def _report(self, outcome: RunOutcome) -> None:
+        """Choose the outcome that the lock's release reports. The group takes a release without one for a failure."""
+        self._hold.outcome = int(outcome)
 
     def _check_due(self, last_ms: int) -> None:
         """Raise an error unless the job is due, given the mark ``last_ms`` of its last run."""
@@ -99,10 +108,10 @@ class JobStart(Recipe):
         """Increase the mark to ``window_ms``.
 
         Return None on success, and otherwise the mark's current value. In a MARK, ``token`` carries the value and
-        ``lease`` the kind of mark.
+        ``lease`` the kind of mark. The option ``limit`` tells the group when to expect the next run.
         """
         [(status, last_ms, _)] = await request_each(
             self._step_transport, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
-            ttl_ms=self._window_record.ttl_ms, wait_ms=wait_ms,
+            ttl_ms=self._window_record.ttl_ms, options=Options(limit=self._windows.period_ms), wait_ms=wait_ms,
         )  # fmt: skip
         return None if status == Status.OK else last_ms

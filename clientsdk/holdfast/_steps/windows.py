@@ -45,6 +45,11 @@ class Windows:
         window."""
         return self.tolerance_ms + self.every_ms + (0 if self.zone is None else CLOCK_CHANGE_MS_MAX)
 
+    @property
+    def period_ms(self) -> int:
+        """The longest time between the starts of two punctual runs. A change of the clocks delays only rare jobs."""
+        return self.longest_ms if self.every_ms > CLOCK_CHANGE_MS_MAX else self.tolerance_ms + self.every_ms
+
     def start_for_call(self, now_ms: int) -> int:
         """Return the start of the window that a call at ``now_ms`` counts toward."""
         return self.start_at(now_ms + self.tolerance_ms)

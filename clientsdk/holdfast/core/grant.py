@@ -80,6 +80,7 @@ class Grant(AbstractHold):
         "lease",
         "name",
         "options",
+        "outcome",
         "reason",
         "reason_text",
         "renews",
@@ -106,6 +107,8 @@ class Grant(AbstractHold):
         self.lease: LockLease | None = None
         self.reason: Reason = NO_REASON
         self.reason_text = ""
+        self.outcome = 0
+        """The ``RunOutcome`` that the release reports, if the lock is that of a job."""
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
@@ -309,7 +312,7 @@ class Grant(AbstractHold):
         return False
 
     def _send_release(self) -> None:
-        batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token)
+        batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token, self.outcome)
         if self.trace is not None:
             batch.trace_last(self.trace)
 

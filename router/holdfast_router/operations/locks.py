@@ -20,6 +20,7 @@ from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
+from holdfast.protocol._recipes import RunOutcome
 from holdfast.protocol.frames import (
     PROCESS_SEPARATOR,
     RELEASED_BY_HOLDER,
@@ -191,8 +192,9 @@ class LockOperations:
         await holding.renew()
         return holding
 
-    async def release(self, caller: Caller, request: Release) -> Done:
-        """Release a lock. Raises ``NotHeld`` if it is no longer held under this grant."""
+    async def release(self, caller: Caller, request: Release, outcome: RunOutcome = RunOutcome.UNKNOWN) -> Done:
+        """Release a lock, and report ``outcome`` if it is that of a job. Raises ``NotHeld`` if it is no longer held
+        under this grant."""
         name, token = self.resolve_grant(caller, request)
         if request.secret:
             self._secrets.check(request.secret, caller.tenant, name, token)
@@ -204,7 +206,7 @@ class LockOperations:
         # time that was added only by ``/v1/renew`` on this router, which is how a caller continues after a ``left``
         # event.
         release_mode = RELEASED_BY_HOLDER if request.secret else RELEASED_ON_BEHALF if is_streamed else 0
-        answer = await ask(core, Kind.RELEASE, name, token, lease=release_mode)
+        answer = await ask(core, Kind.RELEASE, name, token, ttl_ms=int(outcome), lease=release_mode)
         if answer.status != Status.OK:
             raise _answer_error(answer, name, token)
 

@@ -26,6 +26,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.finish import Finish, Record, WorkGrant
 from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, LockLost, NotHeld, Unavailable, after_a_change
+from holdfast.protocol._recipes import RunOutcome
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
 from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.names import check_name
@@ -211,7 +212,7 @@ class RecipeOperations:
         release = Release(name=receipt.name, token=receipt.token, secret=receipt.secret)
         if receipt.kind is None:
             try:
-                return await self._locks.release(caller, release)
+                return await self._locks.release(caller, release, RunOutcome.SUCCEEDED)
             except NotHeld:
                 raise LockLost(receipt.name, receipt.token, Reason.EXPIRED, "its window stays used") from None
         work = WorkGrant(receipt.name, receipt.token, transport.core.clock() + TIMEOUT_MS, request=caller.request)

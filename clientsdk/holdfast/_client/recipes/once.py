@@ -17,6 +17,7 @@ from holdfast.errors import (
     Throttled,
     Unavailable,
 )
+from holdfast.protocol._recipes import RunOutcome
 from holdfast.protocol.frames import Options
 
 from .base import BaseRecipe, RecipeLock
@@ -76,6 +77,8 @@ class BaseOnce(JobStart, BaseRecipe):
         """Start a run if the job is due. With ``retry``, the window is marked as used only when the run succeeds."""
         self._succeeded, self._must_record = False, self._retry
         await super()._run_steps(limit)
+        if not self._retry:
+            self._report(RunOutcome.ENDED)  # Such a job may be released without done(), whatever its result.
 
     async def _record_success(self) -> None:
         """Mark the run's time window as used, retrying for up to one TTL. Release the lock if that fails."""
@@ -94,6 +97,7 @@ class BaseOnce(JobStart, BaseRecipe):
             self.in_block = False
             self.cancel_or_release()
             raise
+        self._report(RunOutcome.SUCCEEDED)
 
     async def _done(self) -> None:
         """Release the lock after a successful run, and mark its time window as used if that is still necessary."""
@@ -101,6 +105,7 @@ class BaseOnce(JobStart, BaseRecipe):
             await self._finish(self._window_record, waits_for_lease=True)
             self._must_record = False
         else:
+            self._report(RunOutcome.SUCCEEDED)
             await self.release_or_raise()
 
     async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
@@ -116,6 +121,7 @@ class BaseOnce(JobStart, BaseRecipe):
     def _on_block_end(self, error: type[BaseException] | None) -> None:
         # SystemExit(0) does not count as a success, because many SIGTERM handlers raise it in the middle of a job.
         self._succeeded = error is None
+        self._report(RunOutcome.SUCCEEDED if self._succeeded else RunOutcome.FAILED)
 
 
 class Once(BaseOnce, RecipeLock):

@@ -26,6 +26,7 @@ from holdfast.cli.job.lease_watch import LeaseWatch, margin_s, renew_early
 from holdfast.cli.output import note, printable
 from holdfast.cluster import Guardian
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
+from holdfast.protocol._recipes import RunOutcome
 
 T = TypeVar("T")
 RELEASE_TIMEOUT_S = 1.0
@@ -159,6 +160,8 @@ async def run_under_lock(
             raise CommandError(Exit.TIMED_OUT, str(error)) from None
         finally:
             explain_task.cancel()
+        if isinstance(held, Once):
+            held._report(RunOutcome.FAILED)
         try:
             if signals:
                 raise _signal_error(signals)
@@ -166,8 +169,10 @@ async def run_under_lock(
             code = await _run(held, command, ttl_s, kill_after_s)
             # From here on Ctrl-C must not interrupt the cleanup, but it still has to stop a calling script.
             handle(asyncio.get_running_loop(), [signal.SIGINT], signals.append)
-            if code == 0 and isinstance(held, Once) and held.retry:
-                await held.done()  # raises unless the service has recorded the success
+            if code == 0 and isinstance(held, Once):
+                held._report(RunOutcome.SUCCEEDED)
+                if held.retry:
+                    await held.done()  # raises unless the service has recorded the success
         except LockLost as error:
             raise CommandError(Exit.LOST, str(error)) from None
         finally:
