@@ -223,12 +223,12 @@ class Router:
         )
         self._console = Console(
             formation.secret, self.operations, self.directory, self._status, limiter=self.limiter, tracer=self.tracer,
-            peers=self.peers, callers=self._listener.callers,
+            peers=self.peers, callers=self._listener.callers, recipes=self._auditor.recipes,
         )  # fmt: skip
         self._console.activity.start()
         self._tenant_metrics = TenantMetrics(
             self.directory, self._auditor.usage, self.peers, self._node_connections, requests=self.tracer.durations,
-            charge=self._auditor.admin_limiter.check, deadlocks=self.deadlocks,
+            charge=self._auditor.admin_limiter.check, deadlocks=self.deadlocks, recipes=self._auditor.recipes,
         )  # fmt: skip
         self.limiter.start()
         if otlp is not None:

@@ -212,6 +212,8 @@ class GroupStats(NamedTuple):
     used: Amounts
     failures: dict[str, int]
     """The running totals of timeouts, and of refusals by quota."""
+    held_quota: int = 0
+    """The use of the quota ``held``, which unlike the locks in ``used`` includes marks."""
 
 
 def _sum_group_stats(tenant: int, groups: list[dict[str, Any]]) -> GroupStats:
@@ -219,7 +221,9 @@ def _sum_group_stats(tenant: int, groups: list[dict[str, Any]]) -> GroupStats:
     failures: Counter[str] = Counter()
     for group in groups:
         failures.update(group.get("failures", {}).get(tenant, {}))
-    return GroupStats((held, waiters, sessions), failures)
+    # Nodes of earlier releases do not report holds apart from marks.
+    holds = sum(each["holds"][tenant] if "holds" in each else each["usage"][tenant][0] for each in groups)
+    return GroupStats((holds, waiters, sessions), failures, held)
 
 
 _NODE_FIELDS: Final = ("node", "up")

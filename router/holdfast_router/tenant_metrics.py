@@ -27,6 +27,8 @@ from holdfast.protocol.usage import ROUTER_FAILURE_CAUSES, GroupUsage, ReportedU
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
 
+from ._recipe_metrics import read_recipe_gauges
+from .admin._recipes import RecipeReader
 from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, key_visibility_filter, router_refusals
 from .admission._pool_slots import PoolSlots
 from .admission.limiter import ADMITTED, OUTCOMES
@@ -99,6 +101,7 @@ class TenantMetrics:
         requests: This router's request durations, by tenant.
         charge: Counts an administrative request of a tenant, or raises ``Throttled``.
         deadlocks: This router's deadlock detector.
+        recipes: Reads the jobs and queues.
     """
 
     def __init__(
@@ -111,7 +114,9 @@ class TenantMetrics:
         requests: Mapping[int, Durations],
         charge: Callable[[int], None],
         deadlocks: Deadlocks,
+        recipes: RecipeReader,
     ) -> None:
+        self._recipes = recipes
         self._directory = directory
         self._usage = usage
         self._peers = peers
@@ -152,14 +157,15 @@ class TenantMetrics:
     async def _build_page(self, tenant: Tenant, principal: Principal, zero_period_s: float) -> bytes:
         """Collect a tenant's metrics from its groups and nodes and from all routers, in Prometheus text format."""
         tenant_number, nodes = tenant.number, self._nodes.hosts_of(self._directory.groups_of(tenant.number))
-        (router_usage, groups, all_reported), routers, statuses = await asyncio.gather(
+        (router_usage, groups, all_reported), routers, statuses, recipes = await asyncio.gather(
             self._usage.read_available(tenant_number),
             self._peers.gather(_METRICS_QUERY, tenant_number),
             asyncio.gather(*(self._nodes.status(node, NODE_TIMEOUT_S, [tenant_number]) for node in nodes)),
+            read_recipe_gauges(self._recipes, tenant_number),
         )
         page = _Page(tenant.id)
         missing = {
-            "groups": groups is None,
+            "groups": groups is None or recipes is None,
             "meta": router_usage is None,
             "nodes": None in statuses,
             "routers": bool(routers.missing or self._peers.count_unlisted(self._directory.routers)) or not all_reported,
@@ -175,6 +181,8 @@ class TenantMetrics:
             _add_routers(page, router_usage, key_visibility_filter(tenant, principal))
         if groups is not None:
             _add_groups(page, groups)
+        for gauge in recipes or ():
+            page.add_series(*gauge)
         by_router = [
             ({"router": router.identity}, each if each.uptime_s >= zero_period_s else each.without_counts())
             for router, each in routers.responses.items()

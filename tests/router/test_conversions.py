@@ -89,7 +89,7 @@ async def test_listing_converts_one_lock_at_a_time(node: Node, router: Router, c
 
 
 async def test_admin_listing_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
-    stages = [calls_per_iteration(admin_locks, "_lock_detail"), calls_per_iteration(admin_translation, "lock_of")]
+    stages = [calls_per_iteration(admin_locks, "lock_detail"), calls_per_iteration(admin_translation, "lock_of")]
     request = admin_pb2.ListTenantLocksRequest(prefix="doc/")
     response = await AdminService(router.operations).list_locks(node.caller(router), request)
     assert sorted((lock.name, len(lock.holders)) for lock in response.locks) == [(name, HOLDERS) for name in NAMES]

@@ -34,6 +34,7 @@ from ..meta.reporter import KeyReporter
 from ..meta.shape import Shape
 from ..meta.snapshots import Snapshots
 from ..peers import Peers
+from ._recipes import RecipeReader
 from .backups import BackupAdmin
 from .cluster import ClusterAdmin
 from .locks import LockAdmin, PriorStateReader, State, merge_states
@@ -117,6 +118,7 @@ class Auditor:
         )
         self._reporter = KeyReporter(self._internal, directory, random_bytes(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, directory.groups_of, roles, handovers, peers)
+        self.recipes = RecipeReader(self._internal, directory.groups_of, roles)
         self.administration = Administration(
             directory=directory,
             metadata=self._metadata,

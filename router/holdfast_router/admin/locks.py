@@ -135,7 +135,7 @@ class LockAdmin:
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
             page = await read_page(group, options)
             return await self._conversions.convert_all(
-                tenant.number, lambda view: _lock_detail(view, tenant), page.locks
+                tenant.number, lambda view: lock_detail(view, tenant), page.locks
             ), page.cursor
 
         if request.order:
@@ -148,7 +148,7 @@ class LockAdmin:
                 _check_limit(request.limit),
                 by_age=request.order == "age",
             )
-            return LockList([_lock_detail(view, tenant) for view in views], cursor, incomplete)
+            return LockList([lock_detail(view, tenant) for view in views], cursor, incomplete)
         return LockList(*await self._fill_page(tenant, request, read, lambda lock: max(len(lock.holders), 1)))
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
@@ -157,7 +157,7 @@ class LockAdmin:
         answers = await read_lock(
             self._internal, self._locate, tenant.number, request.name, Kind.GET, wait_s=GROUP_TIMEOUT_S
         )
-        return _lock_detail(detail_of(answers, LockView), tenant)
+        return lock_detail(detail_of(answers, LockView), tenant)
 
     async def history(self, tenant: Tenant, request: ShowHistory, *, charged: bool, has_moves: bool) -> LockHistory:
         """Return a lock with its waiters and past holds.
@@ -193,7 +193,7 @@ class LockAdmin:
         return LockHistory(
             tenant.id,
             int(time.time() * 1000),
-            _lock_detail(detail_of(lock, LockView), tenant),
+            lock_detail(detail_of(lock, LockView), tenant),
             [_waiter_detail(view, tenant) for view in detail_of(waiters, list[WaiterView])],
             [_past_hold_detail(hold, tenant) for hold in islice(past_holds, request.limit)],
         )
@@ -506,7 +506,7 @@ def _parse_session_id(text: str) -> bytes:
     return session_id
 
 
-def _lock_detail(view: LockView, tenant: Tenant) -> LockDetail:
+def lock_detail(view: LockView, tenant: Tenant) -> LockDetail:
     """Convert a group's view of a lock for the admin API. ``closed_ms`` is the remaining lock delay."""
     holders = [_holder_detail(holder, tenant) for holder in view.holders]
     marks = [MarkDetail(MarkKind(mark.kind).name.lower(), mark.value, mark.remaining_ms) for mark in view.marks]
@@ -551,7 +551,7 @@ def _contended_lock(sample: Contention, tenant: Tenant) -> ContendedLock:
     ``busy`` counts the acquires that failed without waiting.
     """
     view = replace(sample.lock, holders=sample.lock.holders[:HOLDERS_MAX])
-    return ContendedLock(_lock_detail(view, tenant), sample.waits, sample.waited_ms, sample.busy)
+    return ContendedLock(lock_detail(view, tenant), sample.waits, sample.waited_ms, sample.busy)
 
 
 def _parse_caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:

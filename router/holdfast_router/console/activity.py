@@ -75,7 +75,7 @@ class Activity:
         self._viewed_until: dict[int, int] = {}
         """The tenants that are being viewed in the console, each with the sample number at which it stops counting as
         viewed. The earliest comes first."""
-        self._quota_usage: dict[int, Amounts] = {}
+        self._quota_usage: dict[int, GroupStats] = {}
         """The quota usage of the tenants that have samples or are being viewed."""
         self._failure_totals: dict[int, Counts] = {}
         """The groups' totals of timeouts and refusals at the last query, for the same tenants."""
@@ -122,7 +122,13 @@ class Activity:
 
     def used(self, tenant: int) -> Amounts | None:
         """Return the tenant's last known numbers of holds, waiters and sessions, or None if they are unknown."""
-        return self._quota_usage.get(tenant)
+        stats = self._quota_usage.get(tenant)
+        return None if stats is None else stats.used
+
+    def held_quota(self, tenant: int) -> int | None:
+        """Return the tenant's last known use of the quota ``held``, or None if it is unknown."""
+        stats = self._quota_usage.get(tenant)
+        return None if stats is None else stats.held_quota
 
     def _on_timer(self) -> None:
         self._timer = self._loop.call_later(SAMPLE_EVERY_S, self._on_timer)
@@ -161,7 +167,7 @@ class Activity:
         changes: dict[int, Counts] = {}
         for tenant in self._histories.keys() | self._viewed_until.keys():
             history = self._histories.get(tenant)
-            if history is None or history.used != self._quota_usage.get(tenant) or tenant in self._new_failures:
+            if history is None or history.used != self.used(tenant) or tenant in self._new_failures:
                 changes[tenant] = {}
             if counts := self._take_counts(tenant):
                 changes[tenant] = counts
@@ -210,14 +216,14 @@ class Activity:
                 del self._histories[idlest]
                 if idlest not in self._viewed_until:
                     self._forget_usage(idlest)
-        history.add(self.sample_number, counts, self._new_failures.get(tenant, {}), self._quota_usage.get(tenant))
+        history.add(self.sample_number, counts, self._new_failures.get(tenant, {}), self.used(tenant))
         self._histories[tenant] = history
 
     async def _refresh_usage(self, tenants: list[int]) -> None:
         stats = await self._fetch_usage(tenants)
         for tenant in tenants:
             if tenant in stats:
-                self._quota_usage[tenant] = stats[tenant].used
+                self._quota_usage[tenant] = stats[tenant]
                 self._record_failures(tenant, Counter(stats[tenant].failures))
             else:
                 self._quota_usage.pop(tenant, None)

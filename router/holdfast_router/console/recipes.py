@@ -1,14 +1,19 @@
-"""Recognizes jobs, queues and elections in the list of locks. The groups store them as locks and marks."""
+"""The responses of ``/console/recipes``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final, Literal
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
+from holdfast.protocol._recipes import JobView
 from holdfast.protocol.admin.requests import LockDetail
+from holdfast.protocol.tenants import Tenant
+
+from ..admin._recipes import OUTCOME_NAMES, Jobs, Queues
+from ..admin.locks import lock_detail
 
 Recipe = Literal["jobs", "queues", "elections"]
 
@@ -23,26 +28,34 @@ class Queue(Struct):
     """The time for which the oldest claim has been held."""
 
 
-def _has_mark(lock: LockDetail, kind: str) -> bool:
-    return any(mark.kind == kind for mark in lock.marks)
+def jobs_response(page: Jobs, tenant: Tenant) -> dict[str, object]:
+    return {
+        "found": [_job_row(job, tenant) for job in page.jobs],
+        "looked_at": sum(page.outcomes.values()),
+        "cursor": page.cursor,
+        "counts": {**page.outcomes, "running": page.running, "overdue": page.overdue},
+        "has_outcomes": page.has_outcomes,
+        **asdict(page.gaps),
+    }
 
 
-def _find_jobs(locks: Iterable[LockDetail]) -> list[LockDetail]:
-    return [replace(lock, holders=lock.holders[:1]) for lock in locks if _has_mark(lock, "window")]
+def _job_row(job: JobView, tenant: Tenant) -> dict[str, object]:
+    return {
+        **asdict(lock_detail(job.lock, tenant)),
+        "outcome": OUTCOME_NAMES[job.outcome],
+        "running": job.is_running,
+        "overdue": job.is_overdue,
+        "period_ms": job.period_ms,
+        "started_ago_ms": job.started_ago_ms,
+        "ended_ago_ms": job.ended_ago_ms,
+    }
 
 
-def _find_queues(locks: Iterable[LockDetail]) -> list[Queue]:
-    queues: dict[str, Queue] = {}
-    for lock in locks:
-        if _has_mark(lock, "offer"):
-            prefix = lock.name[: max(lock.name.rfind("/"), lock.name.rfind(":")) + 1]
-            queue = queues.setdefault(prefix, Queue(prefix))
-            if lock.holders:
-                queue.claimed += 1
-                queue.longest_ms = max(queue.longest_ms, lock.holders[0].held_ms)
-            else:
-                queue.available += 1
-    return list(queues.values())
+def queues_response(page: Queues) -> dict[str, object]:
+    """Describe the queues of a page. The tenant's totals are left out, because the key may have a prefix."""
+    found = [Queue(**asdict(queue)) for queue in page.queues]
+    looked_at = sum(queue.available + queue.claimed for queue in found)
+    return {"found": found, "looked_at": looked_at, "cursor": page.cursor, **asdict(page.gaps)}
 
 
 def _find_elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
@@ -53,13 +66,10 @@ def _find_elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
         if (leader := next(iter(lock.holders), None)) is not None
         and leader.mode == "exclusive"
         and not (leader.tree or leader.delegated or leader.session or leader.redis_type)
-        and not (_has_mark(lock, "window") or _has_mark(lock, "offer"))
+        and all(mark.kind == "gate" for mark in lock.marks)
         and (leader.metadata or leader.metadata_base64 or lock.waiters)
     ]
 
 
-FINDERS: Final[dict[Recipe, Callable[[Iterable[LockDetail]], list[LockDetail] | list[Queue]]]] = {
-    "jobs": _find_jobs,
-    "queues": _find_queues,
-    "elections": _find_elections,
-}
+FINDERS: Final = {"elections": _find_elections}
+"""The recipes that groups cannot tell from other locks. No page shows this guess, but the route is released."""

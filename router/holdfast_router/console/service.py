@@ -21,11 +21,13 @@ from starlette.types import ASGIApp
 from holdfast.protocol.admin import requests as admin
 from holdfast.protocol.admin.cluster import ListPools, PoolList, ShowCluster
 from holdfast.protocol.admin.requests import TenantInfo, tenant_info
-from holdfast.protocol.errors import Forbidden, Throttled
+from holdfast.protocol.errors import Forbidden, InvalidArgument, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.redact import redacted_repr
-from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, Principal
+from holdfast.protocol.security.permissions import check_permission
+from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyRole, Principal
 
+from ..admin._recipes import RecipeReader
 from ..admission.limiter import RateLimiter
 from ..http.request import Request, read_body, read_query
 from ..http.responses import HEADERS, HttpResponse, json_of
@@ -42,16 +44,17 @@ from .charts import Chart, ClusterActivity
 from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
 from .history import RangeName
-from .recipes import FINDERS, Recipe
+from .recipes import FINDERS, Recipe, jobs_response, queues_response
 from .routers import Coverage, Routers
 from .sign_in import PATH, SignIn
 from .traces import ClusterTraces, TraceQuery
 
 SCAN_PAGES_MAX: Final = 10
-"""The number of lock list pages that one request scans for waiters or recipes."""
+"""The number of lock list pages that one request scans for waiters or elections."""
 SCAN_S: Final = 8.0
 """The time after which such a scan starts no further page. The browser waits 20 s."""
 MOST_AWAITED_LOCKS_MAX: Final = 50
+RECIPES_PER_PAGE: Final = 200
 NEW_TENANT_S: Final = 60
 """The age up to which a tenant's charts include the failures from before this router first queried the groups."""
 SIGN_IN_BYTES_MAX: Final = 1024
@@ -93,6 +96,8 @@ class _PrefixQuery(_TenantQuery, frozen=True, kw_only=True):
 class _RecipeQuery(_PrefixQuery, frozen=True, kw_only=True):
     kind: Recipe
     cursor: Annotated[str, Meta(max_length=4096)] = ""
+    troubled: bool = False
+    """Whether to list only the jobs that are overdue, or whose last run failed or was lost."""
 
 
 class _PageQuery(BaseRequest, frozen=True, kw_only=True):
@@ -115,12 +120,15 @@ class TenantActivity(Struct, frozen=True):
     """The current operations per second through all routers, by outcome."""
     chart: Chart | None = None
     coverage: Coverage | None = None
+    held_quota: int | None = None
+    """The use of the quota ``held``, which unlike the locks in ``used`` includes marks."""
 
 
 class TenantUse(Struct, frozen=True):
     tenant: TenantInfo
     used: Amounts | None
     recent: dict[str, float]
+    held_quota: int | None = None
 
 
 class TenantsActivity(Struct, frozen=True):
@@ -143,7 +151,9 @@ class Console:
         tracer: Tracer,
         peers: Peers,
         callers: Callable[[], Iterable[ClientConnection]],
+        recipes: RecipeReader,
     ) -> None:
+        self._recipes = recipes
         self._sign_in = SignIn(secret, directory.authenticate, directory.principal)
         self._operations = operations
         self._directory = directory
@@ -214,8 +224,8 @@ class Console:
         if caller.principal.prefix:
             return json_of(TenantActivity(info))
         stats = await self._all_activity.stats([tenant.number], query.range, operator=caller.tenant == OPERATOR)
-        used = self.activity.used(tenant.number)
-        return json_of(TenantActivity(info, used, stats.recent[0], stats.chart, stats.coverage))
+        used, held_quota = self.activity.used(tenant.number), self.activity.held_quota(tenant.number)
+        return json_of(TenantActivity(info, used, stats.recent[0], stats.chart, stats.coverage, held_quota))
 
     async def _get_awaited(self, request: Request) -> ASGIApp:
         """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for
@@ -228,10 +238,25 @@ class Console:
         return json_of({"locks": top_locks, "looked_at": len(locks), "whole": not cursor})
 
     async def _get_recipes(self, request: Request) -> ASGIApp:
-        """Return the jobs, queues or elections found in the next pages of the lock list."""
+        """Return a page of jobs or queues, or the locks in the next pages of the lock list that may be elections."""
         caller, query = self.caller(request), read_query(request, _RecipeQuery)
-        locks, cursor = await self._scan(caller, query, query.cursor)
-        return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})
+        if query.kind in FINDERS:
+            locks, cursor = await self._scan(caller, query, query.cursor)
+            return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})
+        self._charge_caller(request)
+        self._directory.check_fresh()
+        tenant = self._directory.visible_tenant(caller.tenant, query.tenant)
+        if tenant.number == OPERATOR:
+            raise InvalidArgument("the operator has no jobs or queues: specify a tenant")
+        check_permission(caller.principal, KeyRole.READ, query.prefix)
+        prefix, after, charged = query.prefix, query.cursor, caller.tenant != OPERATOR
+        if query.kind == "queues":
+            queues = self._recipes.queues(tenant.number, RECIPES_PER_PAGE, prefix=prefix, after=after, charged=charged)
+            return json_of(queues_response(await queues))
+        jobs = await self._recipes.jobs(
+            tenant.number, RECIPES_PER_PAGE, prefix=prefix, after=after, only_troubled=query.troubled, charged=charged
+        )
+        return json_of(jobs_response(jobs, tenant))
 
     async def _scan(self, caller: Caller, query: _PrefixQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
         """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
@@ -291,7 +316,7 @@ class Console:
         assert isinstance(page, admin.TenantPage)
         stats = await self._all_activity.stats([tenant.number for tenant in page.tenants], None, operator=True)
         rows = [
-            TenantUse(tenant, self.activity.used(tenant.number), recent)
+            TenantUse(tenant, self.activity.used(tenant.number), recent, self.activity.held_quota(tenant.number))
             for tenant, recent in zip(page.tenants, stats.recent, strict=True)
         ]
         return json_of(TenantsActivity(rows, page.cursor, stats.coverage))

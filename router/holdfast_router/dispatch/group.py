@@ -16,7 +16,7 @@ from typing import Final
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import DECODE_ERRORS, DROPPED_BATCH_ANSWERS, Status, decode_raw_list, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
-from holdfast.protocol.operations import SCANNING_KINDS
+from holdfast.protocol.operations import CHARGED_BY_ROWS
 
 from .decoders import decode_tokens
 from .queues import SendQueue
@@ -399,7 +399,7 @@ def rows_scanned(kinds: bytes, answers: bytes) -> int:
     """Return the number of rows and slots that the reads of a batch scanned, or 0 if the node did not report it."""
     decoded = decode_tokens(answers)
     # The token column of a scanning read carries its row count. AGAIN marks a read that the group postponed.
-    rows = sum(token for kind, token in zip(kinds, decoded.tokens, strict=False) if kind in SCANNING_KINDS)
+    rows = sum(token for kind, token in zip(kinds, decoded.tokens, strict=False) if kind in CHARGED_BY_ROWS)
     return rows + decoded.statuses.count(Status.AGAIN) * POSTPONED_READ_ROWS
 
 

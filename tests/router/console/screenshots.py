@@ -32,7 +32,7 @@ from .browser import DESKTOP, PHONE, Browser, browsing
 from .conftest import another_router
 
 DOCS: Final = Path(__file__).parents[3] / "docs" / "images"
-DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
+DOCUMENTED: Final = ("overview", "jobs", "lock", "trace", "cluster", "trace-phone")
 HOT: Final = "stock/sku-4711"
 CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/daily", 2, 4.0))
 """The contended locks, as (name, number of workers, hold time in seconds)."""
@@ -50,6 +50,16 @@ async def work(
             async with client.lock(name.format(random.randrange(10**5)), wait=wait, metadata=worker):
                 await asyncio.sleep(hold_s * random.uniform(0.5, 1.5))
         await asyncio.sleep(pause_s * random.random() * (1.2 + math.sin(time.monotonic() / 20)))
+
+
+async def run_troubled_jobs(client: holdfast.Client) -> None:
+    """Run a job that then stops, one that fails, and one that loses its lock."""
+    await (await client.once("jobs/heartbeat", every=5).acquire()).done()
+    with suppress(ConnectionError):
+        async with client.once("jobs/export", every=3600, retry=True):
+            raise ConnectionError
+    await client.once("jobs/reindex", every=86400).acquire()
+    await client.force_release("jobs/reindex", now=True)
 
 
 async def run(cluster: LocalCluster, seconds: float, everything: Path | None) -> None:
@@ -74,6 +84,7 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
         await enter(clients[1].once("jobs/rollup", every=3600))
         async with clients[0].once("jobs/billing", every=86400):
             await enter(clients[0].election("scheduler").campaign("10.0.0.7:8080", handle_sigterm=False))
+        await run_troubled_jobs(await enter(holdfast.connect(cluster.url, shop.api_key)))
         workers = [work(clients[number % 2], "orders/{}", f"web-{number}", 0.3, 0.8) for number in range(40)]
         workers += [work(clients[1], "partitions/0", "impatient", 0, 1, wait=0.5)]
         workers += [work(throttled, "pages/{}", f"crawler-{number}", 0.1, 0.2) for number in range(8)]
@@ -121,7 +132,7 @@ def visit(
         httpx.post(f"{cluster.http_url}/v1/admin", json=broken, headers=headers).raise_for_status()
         for page in (
             *("overview", f"lock?name={HOT}", "locks", "contention", "sessions", "traces", f"trace?id={trace_id}"),
-            *("quotas", "usage", "keys", "audit", "jobs", "queues", "elections", "connections"),
+            *("quotas", "usage", "keys", "audit", "jobs", "queues", "connections"),
         ):
             take(page)
         take("overview?range=1h", "-hour")

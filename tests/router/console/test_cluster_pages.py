@@ -195,7 +195,7 @@ def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: B
     assert browser.texts("main button") == []
 
 
-async def test_jobs_queues_and_elections_are_listed_and_sorted(served: Served, browser: Browser) -> None:
+async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Browser) -> None:
     def look() -> None:
         browser.sign_in(key)
         browser.open("jobs")
@@ -207,9 +207,7 @@ async def test_jobs_queues_and_elections_are_listed_and_sorted(served: Served, b
         check_accessible(browser)
 
         browser.open("elections")
-        rows = browser.rows("Elections")
-        assert [(row["Election"], row["Leader's value"]) for row in rows] == [("scheduler", "10.0.0.1:80")]
-        check_accessible(browser)
+        assert "scheduler" in column(browser, "Locks", "Name")
 
         browser.open("queues")
         rows = [(row["Queue"], row["Available"], row["Claimed"]) for row in browser.rows("Queues")]
@@ -230,6 +228,35 @@ async def test_jobs_queues_and_elections_are_listed_and_sorted(served: Served, b
             client.election("scheduler").campaign("10.0.0.1:80", handle_sigterm=False),
         ):
             await asyncio.to_thread(look)
+
+
+def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, browser: Browser) -> None:
+    key = served.admin("tenant.create", id="troubled", quotas={"held": 10})["api_key"]
+    browser.sign_in(key)
+    browser.one(".all-well", "Nothing is wrong now")
+    assert browser.texts("header nav a") == ["Overview", "Locks", "Work", "Clients", "Account"]
+    with holdfast.sync.connect(served.cluster.url, key) as client:
+        with suppress(KeyError), client.once("<b>fails</b>", every=3600, retry=True):
+            raise KeyError
+        client.once("stops", every=1).acquire().done()
+        client.offer(*(f"mail/{number}" for number in range(6)))
+    browser.press("Work", within="header")
+    browser.one("tbody td", "overdue by")
+    browser.press("Overview", within="header")
+    browser.one(".findings", "8 of 10")
+    assert browser.texts(".findings li")[:2] == ["1 job is overdue stops", "1 job has failed <b>fails</b>"]
+    assert browser.texts(".summary strong")[3] == "0"
+    check_accessible(browser)
+    browser.press("1 job has failed")
+    browser.one("nav.pages [aria-current]", "Jobs")
+    assert [(row["Last outcome"][:6], len(row["Last window"]) == 1) for row in browser.rows("Jobs")] == [
+        ("failed", True),
+        ("succee", False),
+    ]
+    check_accessible(browser)
+    browser.press("Forget")
+    browser.press("Remove marks", within="dialog")
+    browser.until(lambda: column(browser, "Jobs", "Job") == ["<b>fails</b>"])
 
 
 def test_traces_are_searched_by_duration_and_time(served: Served, browser: Browser) -> None:

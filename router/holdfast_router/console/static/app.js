@@ -14,13 +14,13 @@ import { locks } from "./locks.js";
 import { partial, summed } from "./outcomes.js";
 import { overview } from "./overview.js";
 import { quotas } from "./quotas.js";
-import { elections, jobs, queues } from "./recipes.js";
+import { jobs, queues } from "./recipes.js";
 import { sessions } from "./sessions.js";
 import { tenants } from "./tenants.js";
 import { trace, traces } from "./traces.js";
 import { usage } from "./usage.js";
 
-/** The pages, in navigation order. Each page has these properties:
+/** The pages. Each page has these properties:
  *   id, title  the page's name in the URL, and its heading
  *   every      the refresh interval in milliseconds
  *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open. If the data has
@@ -31,9 +31,21 @@ import { usage } from "./usage.js";
  *   about      "tenant" (the default), "cluster", which only the operator sees, or "both"
  *   hidden     whether the page is omitted from the navigation */
 const PAGES = [
-  cluster, tenants, overview, locks, lock, contention, deadlocks, jobs, queues, elections, sessions, connections, traces, trace, quotas,
-  usage, keys, audit,
+  cluster, tenants, overview, locks, lock, contention, deadlocks, jobs, queues, sessions, connections, traces, trace, quotas, usage,
+  keys, audit,
 ];
+
+/** The sections of a tenant's navigation, with their pages. */
+const SECTIONS = [
+  ["Overview", [overview]],
+  ["Locks", [locks, contention, deadlocks]],
+  ["Work", [jobs, queues]],
+  ["Clients", [sessions, connections, traces]],
+  ["Account", [quotas, usage, keys, audit]],
+];
+
+/** The pages that old links lead to. An election is stored as an ordinary lock. */
+const RETIRED = new Map([["elections", "locks"]]);
 
 const TICK_MS = 2000;
 const SLOWEST_MS = 60_000;
@@ -54,7 +66,7 @@ function link(id, params = {}) {
 
 function address() {
   const [id, search] = location.hash.replace(/^#\/?/, "").split(/\?(.*)/s);
-  return { id, params: Object.fromEntries(new URLSearchParams(search)) };
+  return { id: RETIRED.get(id) ?? id, params: Object.fromEntries(new URLSearchParams(search)) };
 }
 
 const isAllowed = (page) => (page.about !== "cluster" || me.operator) && (page.allowed?.(me) ?? true);
@@ -143,6 +155,7 @@ function draw(page, scope, loaded, problem) {
     h(
       "main",
       { id: "main" },
+      sectionPages(page, scope),
       h("h1", { tabindex: -1, "data-key": `title-${location.hash}` }, headingOf(page, scope)),
       problem && h("p", { class: "problem", role: "alert" }, problem.message),
       loaded !== undefined && h("div", { "data-key": `page-${location.hash}`, class: problem ? "old" : null }, page.view(scope, loaded)),
@@ -155,18 +168,25 @@ function skip(event) {
   document.querySelector("h1").focus();
 }
 
+const isAt = (page, one) => one === page || one === page.within;
+
+const tab = (title, href, current) => h("li", {}, h("a", { href, "aria-current": current }, title));
+
+/** Return the links to the pages of the current section, if it has several. */
+function sectionPages(page, scope) {
+  const [title, all] = (scope.tenant !== "" && SECTIONS.find(([, pages]) => pages.some((one) => isAt(page, one)))) || ["", []];
+  const tabs = all.filter(isAllowed).map((one) => tab(one.title, scope.to(one.id), isAt(page, one) && "page"));
+  return tabs.length > 1 && h("nav", { class: "pages", "aria-label": title, "data-key": "pages" }, h("ul", {}, tabs));
+}
+
 function header(page, scope) {
   const isAboutTenant = scope.tenant !== "" && page.about !== "cluster";
-  const list = (pages, address, isCurrent) => {
-    const item = (one) => {
-      const current = isCurrent && (one === page || one === page.within) ? "page" : null;
-      return h("li", {}, h("a", { href: address(one.id), "aria-current": current }, one.title));
-    };
-    return pages.length > 0 && h("ul", {}, pages.map(item));
+  const cluster = PAGES.filter((one) => isAllowed(one) && !one.hidden && (one.about ?? "tenant") !== "tenant");
+  const clusterTab = (one) => tab(one.title, link(one.id), !isAboutTenant && isAt(page, one) && "page");
+  const sectionTab = ([title, pages]) => {
+    const first = pages.find(isAllowed);
+    return first && tab(title, scope.to(first.id), pages.some((one) => isAt(page, one)) && (pages.length > 1 ? "true" : "page"));
   };
-  const shown = PAGES.filter((one) => isAllowed(one) && !one.hidden);
-  const cluster = me.operator ? shown.filter((one) => (one.about ?? "tenant") !== "tenant") : [];
-  const tenant = isAboutTenant ? shown.filter((one) => one.about !== "cluster") : [];
   return h(
     "header",
     {},
@@ -174,8 +194,8 @@ function header(page, scope) {
     h(
       "nav",
       { "aria-label": "Pages" },
-      list(cluster, (id) => link(id), !isAboutTenant),
-      isAboutTenant && h("div", {}, h("span", { class: "tenant" }, scope.tenant), list(tenant, (id) => scope.to(id), true)),
+      me.operator && h("ul", {}, cluster.map(clusterTab)),
+      isAboutTenant && h("div", {}, h("span", { class: "tenant" }, scope.tenant), h("ul", {}, SECTIONS.map(sectionTab))),
     ),
     h("div", { class: "tools" }, themes(), h("button", { type: "button", onclick: signOut }, "Sign out")),
   );
@@ -183,22 +203,24 @@ function header(page, scope) {
 
 /** Return the summary of the tenant's current activity, which appears at the top of each of its pages. */
 function summary(scope) {
-  const { used, tenant, recent, coverage } = scope.activity;
+  const { used, held_quota, tenant, recent, coverage } = scope.activity;
   const { admitted, refused, timeouts } = summed(recent);
-  const figure = (name, value, limit, kind) =>
+  // Marks are not locks, but they use the same quota.
+  const share = (value, counted, limit) => `${counted > value ? ` + ${about(counted - value)} marks,` : ""} of ${about(limit)}`;
+  const figure = (name, value, limit, kind, counted = value) =>
     h(
       "div",
       { class: kind },
       h("dt", {}, name),
-      h("dd", {}, h("strong", {}, value === null ? "–" : number(value)), limit && h("small", {}, ` of ${about(limit)}`)),
-      limit && value !== null && h("dd", {}, bar(value, limit)),
+      h("dd", {}, h("strong", {}, value === null ? "–" : number(value)), limit && h("small", {}, share(value, counted, limit))),
+      limit && value !== null && h("dd", {}, bar(counted, limit)),
     );
   const [held, waiting, sessions] = used ?? [null, null, null];
   const figures = [
     figure("Operations/s", admitted, tenant.quotas.rate),
     figure("Refused/s", refused, null, refused ? "bad" : null),
     figure("Timeouts/s", timeouts, null, timeouts ? "bad" : null),
-    figure("Locks held", held, tenant.quotas.held),
+    figure("Locks held", held, tenant.quotas.held, null, held_quota),
     figure("Waiting", waiting, tenant.quotas.waiters),
     figure("Sessions", sessions, tenant.quotas.sessions),
   ];

@@ -1,7 +1,7 @@
 // The operator's Cluster page, which shows the replicas of each group and their health.
 
 import { ask } from "./api.js";
-import { elapsed, h, hint, number, panel, table } from "./dom.js";
+import { counted, elapsed, h, hint, number, panel, sentence, table } from "./dom.js";
 
 const META = 0;
 /** The value that identifies the router where a node number is expected. */
@@ -9,8 +9,6 @@ const ROUTER = 0;
 const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lagging" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
-const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
-const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
 /** Return each group with its voters' replicas by node. A replica is null if its node does not respond. */

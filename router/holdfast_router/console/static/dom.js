@@ -109,6 +109,11 @@ const clock = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyl
 
 export const number = (value) => (value < 10 ? tenths : whole).format(value);
 
+/** Return a count with its noun, as in "2 jobs". */
+export const counted = (count, one, several = `${one}s`) => `${number(count)} ${count === 1 ? one : several}`;
+
+export const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+
 /** Format a number compactly, for example as 100K. */
 export const about = (value) => compact.format(value);
 

@@ -78,7 +78,7 @@ function marks(lock) {
     key: one.kind,
     cells: [
       one.kind,
-      one.kind === "window" && one.value <= DATE_MS_MAX ? absolute(one.value) : String(one.value),
+      one.kind === "window" && one.value > 0 && one.value <= DATE_MS_MAX ? absolute(one.value) : String(one.value),
       one.remaining_ms ? duration(one.remaining_ms) : "no limit",
       MARKS[one.kind],
     ],
@@ -155,7 +155,7 @@ export const lock = {
   },
 };
 
-async function unmark(scope, lock) {
+export async function unmark(scope, lock) {
   const given = await askFor({
     title: "Remove the marks of this name?",
     text: [

@@ -5,9 +5,11 @@ import { contendedTable, loadContended } from "./contention.js";
 import { duration, h, panel } from "./dom.js";
 import { expiryWarning } from "./keys.js";
 import { reasonOf, refusals, summed } from "./outcomes.js";
+import { loadProblems, problems } from "./problems.js";
 import { loadUsage, timesPanel } from "./usage.js";
 
 const CONTENDED_SHOWN = 5;
+const CONTENDED_CHECKED = 50;
 const RANGES = { "5m": "5 minutes", "1h": "hour", "24h": "24 hours" };
 const REFUSAL_KINDS = ["bad", "warn", "other"];
 
@@ -66,10 +68,12 @@ export const overview = {
   title: "Overview",
   every: 10_000,
   range: rangeOf,
-  load: (scope) => Promise.all([loadContended(scope, CONTENDED_SHOWN), loadUsage(scope)]),
-  view(scope, [contended, usage]) {
-    const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
+  load: (scope) => Promise.all([loadContended(scope, CONTENDED_CHECKED), loadUsage(scope), loadProblems(scope)]),
+  view(scope, [contended, usage, found]) {
+    const first = { ...contended, locks: contended.locks?.slice(0, CONTENDED_SHOWN) };
+    const top = panel("Most contended locks", contendedTable(scope, first, { brief: true }));
     return [
+      problems(scope, found, contended),
       expiryWarning(scope, scope.activity.tenant),
       // The charts cover all lock names, so keys that are limited to a prefix do not get them.
       scope.activity.chart && [rangeChoice(scope, "overview"), charts(scope)],

@@ -20,12 +20,12 @@ export const quotas = {
   range: rangeOf,
   load: loadUsage,
   view(scope, usage) {
-    const { tenant, used, recent, chart } = scope.activity;
-    const [held, waiters, sessions] = used ?? [];
+    const { tenant, used, held_quota: held, recent, chart } = scope.activity;
+    const [, waiters, sessions] = used ?? [];
     const amounts = { rate: chart ? summed(recent).admitted : undefined, held, waiters, sessions };
     const rows = Object.entries(QUOTAS).map(([name, label]) => {
       const [amount, limit] = [amounts[name], tenant.quotas[name]];
-      const isKnown = amount !== undefined;
+      const isKnown = amount !== undefined && amount !== null;
       return { key: name, cells: [`${label} (${name})`, isKnown ? number(amount) : "", number(limit), isKnown ? bar(amount, limit) : ""] };
     });
     const mayEdit = scope.me.operator && scope.me.role === "admin";
@@ -39,7 +39,7 @@ export const quotas = {
         mayEdit && h("button", { type: "button", onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
       ),
       table("Quotas", [["Quota"], ["Used now", "figure"], ["Limit", "figure"], ["Utilization", "part"]], rows, ""),
-      hint("A session counts once, however many groups it uses."),
+      hint("Marks, such as offers and the windows of jobs, count as held locks here. A session counts once, however many groups it uses."),
       chart && rangeChoice(scope, "quotas"),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];

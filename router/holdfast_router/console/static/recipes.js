@@ -1,128 +1,155 @@
-// The Jobs, Queues and Elections pages. The router finds their rows by scanning the list of locks.
+// The Jobs and Queues pages. The groups list and count both, in pages sorted by name.
 
 import { ask, query } from "./api.js";
-import { duration, elapsed, h, hint, number, own } from "./dom.js";
-import { nameOf, origin, prefixOf, search } from "./locks.js";
+import { ACTIONS, duration, elapsed, h, hint, number, own, table } from "./dom.js";
+import { unmark } from "./lock.js";
+import { cursorOf, nameOf, origin, pager, prefixOf, search } from "./locks.js";
 import { sortable } from "./sorting.js";
 
-const SHOWN = 200;
 const DATE_MS_MAX = 8.64e15;
 const dated = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 
-/** Return a page that lists one kind of recipe. `rows` converts what the router has found into the rows of a table. */
-const page = (id, title, { columns, rows, empty, explanation, order = { by: "name" } }) => ({
-  id,
-  title,
-  every: 10_000,
-  async load(scope) {
-    const all = { found: [], looked_at: 0, cursor: "" };
-    scope.kept.scans ??= 1;
-    for (let at = 0; at === 0 || (all.cursor && at < scope.kept.scans); at += 1) {
-      const part = await ask("GET", query("recipes", { kind: id, tenant: scope.asked, prefix: prefixOf(scope), cursor: all.cursor }));
-      Object.assign(all, { found: all.found.concat(part.found), looked_at: all.looked_at + part.looked_at, cursor: part.cursor });
-    }
-    return all;
-  },
-  view(scope, { found, looked_at, cursor }) {
-    const button = (text, work) => h("button", { type: "button", onclick: () => (work(), scope.reload()) }, text);
-    const all = rows(scope, found);
-    const shown = (scope.kept.shown ??= SHOWN);
-    return [
-      hint(explanation),
-      search(scope, id),
-      cursor && [
-        h("p", { class: "note warn" }, h("strong", {}, "Partial figures."), ` Only ${number(looked_at)} names were checked. ` +
-          "Search by prefix, or check more."),
-        button("Check more names", () => (scope.kept.scans += 1)),
-      ],
-      sortable(scope, title, columns, all, cursor ? "None of the checked names matches." : empty, { order, limit: shown }),
-      all.length > shown && button("Show more", () => (scope.kept.shown += SHOWN)),
-    ].filter(Boolean);
-  },
-});
+/** The label and the class of each outcome, starting with the worst. */
+const OUTCOMES = {
+  lost: ["crashed or lost its lease", "bad"],
+  failed: ["failed", "bad"],
+  ended: ["ended without a report"],
+  unknown: ["not known"],
+  succeeded: ["succeeded", "good"],
+};
 
-/** Return the date and time of a job's mark. A client can store any number in it. */
-const timeOf = (ms) => (ms > DATE_MS_MAX ? String(ms) : h("time", { datetime: new Date(ms).toISOString() }, dated.format(ms)));
+export const loadRecipes = (scope, kind, more = {}) =>
+  ask("GET", query("recipes", { kind, tenant: scope.asked, prefix: prefixOf(scope), cursor: cursorOf(scope), ...more }));
 
-export const jobs = page("jobs", "Jobs", {
-  columns: [
-    ["Job", "named", "name"], ["Last window", "short", "window"], ["State", null, "running"], ["Waiting", "figure", "waiters"],
-    ["Record expires in", "figure", "kept"],
-  ],
-  rows: (scope, found) =>
-    found.map((lock) => {
-      const { value, remaining_ms } = lock.marks.find((mark) => mark.kind === "window");
-      const [run] = lock.holders;
-      const age = Date.now() - value;
-      return {
-        key: lock.name,
-        values: { name: lock.name, window: value, running: run?.held_ms, waiters: lock.waiters, kept: remaining_ms || Infinity },
-        cells: [
-          nameOf(scope, lock),
-          [timeOf(value), h("small", { class: "below" }, age < 0 ? ` in ${duration(-age)}` : ` ${duration(age)} ago`)],
-          run ? [h("span", { class: "good" }, `running for ${elapsed(run.held_ms)}`), h("small", { class: "below" }, " ", origin(run))] : "idle",
-          number(lock.waiters),
-          remaining_ms ? duration(remaining_ms) : "never",
-        ],
-      };
-    }),
-  empty: "No job has run recently. To run one, use client.once(), or: holdfast lock report --once-per 1h -- ./report.sh",
-  explanation: "A job appears once it has recorded a window. The time is the start of that window, or the start of the run for a " +
-    "job with a time zone or an offset.",
-});
-
-/** Merge the parts of each queue that different scans have found. */
-function merged(parts) {
-  return [...Map.groupBy(parts, (part) => part.name)].map(([name, all]) => {
-    const sum = (figure) => all.reduce((total, part) => total + part[figure], 0);
-    return { name, available: sum("available"), claimed: sum("claimed"), longest_ms: Math.max(...all.map((part) => part.longest_ms)) };
-  });
+/** Return the notices that say why a list is incomplete. */
+function gaps({ missing_groups, older_groups, is_cut_short }) {
+  const partial = (text) => h("p", { class: "note warn" }, h("strong", {}, "Partial figures."), ` ${text}`);
+  return [
+    missing_groups.length > 0 && partial(`These groups are not responding: ${missing_groups.join(", ")}.`),
+    older_groups.length > 0 && partial(`These groups are led by nodes of an older release, which cannot list this: ${older_groups.join(", ")}.`),
+    is_cut_short && partial("There are too many jobs to count at once. Search by prefix, or go on to the next page."),
+  ];
 }
 
-export const queues = page("queues", "Queues", {
-  columns: [["Queue", "wide", "name"], ["Available", "figure", "available"], ["Claimed", "figure", "claimed"], ["Oldest claim", "figure", "longest_ms"]],
-  rows: (scope, found) =>
-    merged(found).map((queue) => ({
+const isPaged = (scope, page) => Boolean(page.cursor || cursorOf(scope));
+const hasGaps = (page) => page.missing_groups.length + page.older_groups.length > 0 || page.is_cut_short;
+
+/** Return a table that can be sorted if it has all rows. Sorting one of several pages would mislead. */
+const list = (scope, page, caption, columns, rows, empty, order) => [
+  isPaged(scope, page) ? table(caption, columns, rows, empty) : sortable(scope, caption, columns, rows, empty, { order }),
+  pager(scope, page.cursor),
+];
+
+/** Return the date and time of a job's window. It is 0 until a run has used a window, and a client can store any number. */
+function windowOf(value) {
+  if (!value) return "–";
+  return value > DATE_MS_MAX ? String(value) : h("time", { datetime: new Date(value).toISOString() }, dated.format(value));
+}
+
+function stateOf(job) {
+  const run = job.running && job.holders[0];
+  const late = job.period_ms > 0 && ` by ${duration(job.started_ago_ms - job.period_ms)}`;
+  return [
+    run && h("span", { class: job.overdue ? "bad" : "good" }, `running for ${elapsed(run.held_ms)}`),
+    job.overdue && h("strong", { class: "bad" }, run && ", ", "overdue", late),
+    run && h("small", { class: "below" }, " ", origin(run)),
+    !run && !job.overdue && "idle",
+  ];
+}
+
+function jobRow(scope, job) {
+  const window = job.marks.find((mark) => mark.kind === "window")?.value;
+  const [label, kind] = OUTCOMES[job.outcome];
+  const isFirstRun = job.outcome === "unknown" && job.running;
+  const trouble = 2 * job.overdue + 2 * (kind === "bad") + Number(job.running);
+  return {
+    key: job.name,
+    values: { name: job.name, trouble, outcome: Object.keys(OUTCOMES).indexOf(job.outcome), window, period: job.period_ms },
+    cells: [
+      nameOf(scope, job),
+      stateOf(job),
+      [
+        h("span", { class: kind }, isFirstRun ? "–" : label),
+        job.ended_ago_ms !== null && h("small", { class: "below" }, " ", duration(job.ended_ago_ms), " ago"),
+      ],
+      windowOf(window),
+      job.period_ms ? elapsed(job.period_ms) : "–",
+      scope.me.role === "admin" && job.overdue && !job.running &&
+        h("button", { type: "button", "aria-label": `Forget job ${job.name}`, onclick: () => unmark(scope, job) }, "Forget …"),
+    ],
+  };
+}
+
+function jobCounts(scope, { counts, looked_at }) {
+  const choice = (text, troubled) =>
+    h("li", {}, h("a", {
+      href: scope.to("jobs", { prefix: scope.params.prefix, troubled }),
+      "aria-current": Boolean(troubled) === Boolean(scope.params.troubled) ? "true" : null,
+    }, text));
+  const parts = [[counts.running, "running"], [counts.overdue, "overdue"], [counts.failed, "failed"], [counts.lost, "crashed"]];
+  const text = parts.filter(([count]) => count).map(([count, what]) => `, ${number(count)} ${what}`);
+  return h(
+    "div",
+    { class: "toolbar" },
+    h("ul", { class: "ranges", "aria-label": "Filter" }, choice("All jobs"), choice("Overdue or failed", "true")),
+    !cursorOf(scope) && looked_at > 0 && h("p", { class: "lead" }, `${number(looked_at)} in all`, text, "."),
+  );
+}
+
+const JOB_COLUMNS = [
+  ["Job", "named", "name"], ["State", null, "trouble"], ["Last outcome", null, "outcome"], ["Last window", "short", "window"],
+  ["Period", "figure", "period"], ACTIONS,
+];
+
+export const jobs = {
+  id: "jobs",
+  title: "Jobs",
+  every: 5_000,
+  load: (scope) => loadRecipes(scope, "jobs", { troubled: scope.params.troubled ? "true" : "" }),
+  view(scope, page) {
+    const none = page.looked_at
+      ? "No job is overdue or has failed."
+      : "No job has run. To run one, use client.once(), or: holdfast lock report --once-per 1h -- ./report.sh";
+    const rows = page.found.map((job) => jobRow(scope, job));
+    return [
+      search(scope, "jobs", { troubled: scope.params.troubled }),
+      gaps(page),
+      !page.has_outcomes &&
+        h("p", { class: "note" }, "A cluster below level 6 does not record outcomes, and forgets a job that stops running: run 'holdfast upgrade'."),
+      jobCounts(scope, page),
+      list(scope, page, "Jobs", JOB_COLUMNS, rows, hasGaps(page) ? "None was found." : none, { by: "trouble", descending: true }),
+      hint("A job is overdue when its next run is more than five minutes late, or more than one period if that is shorter. It stays " +
+        "listed for 30 days. A key with the admin role can forget a job that has been retired."),
+    ];
+  },
+};
+
+const QUEUE_COLUMNS = [
+  ["Queue", "wide", "name"], ["Available", "figure", "available"], ["Claimed", "figure", "claimed"], ["Oldest claim", "figure", "longest_ms"],
+];
+
+export const queues = {
+  id: "queues",
+  title: "Queues",
+  every: 5_000,
+  load: (scope) => loadRecipes(scope, "queues"),
+  view(scope, page) {
+    const rows = page.found.map((queue) => ({
       key: `queue ${queue.name}`,
       values: queue,
       cells: [
-        queue.name.startsWith(scope.me.prefix) && queue.name
-          ? h("a", { href: scope.to("locks", { prefix: queue.name }) }, own(queue.name))
-          : own(queue.name || "(no prefix)"),
+        h("a", { href: scope.to("locks", { prefix: queue.name }) }, own(queue.name)),
         number(queue.available),
         number(queue.claimed),
         queue.claimed ? elapsed(queue.longest_ms) : "–",
       ],
-    })),
-  empty: "No names are offered. To offer work, use client.offer().",
-  explanation: "A queue is the offered names that are the same up to their last slash or colon. A name is claimed while a worker holds it.",
-});
-
-export const elections = page("elections", "Elections", {
-  // Terms usually last far longer than the holds of ordinary locks.
-  order: { by: "held_ms", descending: true },
-  columns: [
-    ["Election", "named", "name"], ["Leader's value", null, "value"], ["Leader"], ["Leading for", "figure", "held_ms"],
-    ["Token", "figure", "token"], ["Other candidates", "figure", "waiters"],
-  ],
-  rows: (scope, found) =>
-    found.map((lock) => {
-      const [leader] = lock.holders;
-      return {
-        key: lock.name,
-        values: { name: lock.name, value: leader.metadata, held_ms: leader.held_ms, token: leader.token, waiters: lock.waiters },
-        cells: [
-          nameOf(scope, lock),
-          leader.metadata ? own(leader.metadata) : leader.metadata_base64 ? own(`base64: ${leader.metadata_base64}`) : "–",
-          origin(leader),
-          elapsed(leader.held_ms),
-          String(leader.token),
-          number(lock.waiters),
-        ],
-      };
-    }),
-  empty: "No election has a leader with a value or with other candidates. To hold one, use client.election().",
-  explanation: "The service stores an election as an exclusive lock. This page lists those whose holder has a value or has " +
-    "waiters, so it includes ordinary locks that do. A leader with an empty value and no other candidates appears only under Locks. " +
-    "Open an election to see its candidates and earlier leaders.",
-});
+    }));
+    const empty = hasGaps(page) || prefixOf(scope) ? "No queue was found." : "No names are offered. To offer work, use client.offer().";
+    return [
+      search(scope, "queues"),
+      gaps(page),
+      list(scope, page, "Queues", QUEUE_COLUMNS, rows, empty, { by: "name" }),
+      hint("A queue is the offered names that are the same up to their last slash or colon. A name is claimed while a worker holds it."),
+    ];
+  },
+};

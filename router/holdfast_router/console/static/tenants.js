@@ -18,11 +18,11 @@ export const tenants = {
       location.hash = scope.about(event.target.elements.tenant.value);
     };
     const mayEdit = scope.me.role === "admin";
-    const amount = (value, limit) => (value === undefined ? "–" : [number(value), bar(value, limit)]);
+    const amount = (value, limit, counted = value) => (value === undefined ? "–" : [number(value), bar(counted, limit)]);
     const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
-      .map(({ tenant, used, recent }) => {
+      .map(({ tenant, used, held_quota, recent }) => {
         const { admitted, refused, timeouts } = summed(recent);
         const [held, waiting, sessions] = used ?? [];
         return {
@@ -38,7 +38,7 @@ export const tenants = {
               refusals(recent).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome))),
             ],
             h("span", { class: timeouts ? "bad" : null }, number(timeouts)),
-            amount(held, tenant.quotas.held),
+            amount(held, tenant.quotas.held, held_quota),
             amount(waiting, tenant.quotas.waiters),
             amount(sessions, tenant.quotas.sessions),
             mayEdit &&

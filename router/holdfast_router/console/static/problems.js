@@ -1,0 +1,117 @@
+// The list of what is wrong now, with which a tenant's Overview begins.
+
+import { admin, orNote } from "./api.js";
+import { counted, elapsed, h, number, own, sentence } from "./dom.js";
+import { reasonOf, refusals, summed } from "./outcomes.js";
+import { loadRecipes } from "./recipes.js";
+
+const NAMED_MAX = 3;
+const LONG_WAIT_MS = 10_000;
+const NEARLY_FULL = 0.8;
+
+/** Load what the Overview does not need for anything else. Each part is a result of `orNote`. */
+export async function loadProblems(scope) {
+  const [deadlocks, jobs, cluster] = await Promise.all([
+    orNote(admin("lock.deadlocks", { tenant: scope.asked })),
+    orNote(loadRecipes(scope, "jobs", { troubled: "true" })),
+    scope.me.operator ? orNote(admin("cluster.status")) : {},
+  ]);
+  return { deadlocks, jobs, cluster };
+}
+
+/** Return a problem. `kind` is "bad" or "warn", and `href` is the page with the details, if there is one. */
+const problem = (kind, href, title, ...detail) => ({ kind, href, title, detail });
+
+/** Return the first few of `total` names as the rest of a sentence. */
+function named(names, total = names.length) {
+  const shown = names.slice(0, NAMED_MAX);
+  const more = total > shown.length && ` and ${number(total - shown.length)} more`;
+  return shown.length > 0 && [shown.map((name, at) => [at > 0 && ", ", own(name)]), more];
+}
+
+function clusterProblems(scope, { cluster, jobs }, contended) {
+  const down = [...new Set([...(jobs.missing_groups ?? []), ...(contended.missing_groups ?? [])])];
+  const page = scope.me.operator ? "#/cluster" : null;
+  return [
+    down.length > 0 &&
+      problem("bad", page, `${counted(down.length, "group is", "groups are")} not responding`, `Some locks cannot be acquired or renewed (group ${down.join(", ")}).`),
+    (cluster.troubles ?? []).map((text) => problem("bad", page, "Cluster problem", sentence(text))),
+    (cluster.warnings ?? []).map((text) => problem("warn", page, "Cluster warning", sentence(text))),
+  ];
+}
+
+function deadlockProblem(scope, { deadlocks = [] }) {
+  const current = deadlocks.filter((one) => !one.ended);
+  const names = [...new Set(current.flatMap((one) => one.waiters.map((waiter) => waiter.waits_for)))];
+  return current.length > 0 && problem("bad", scope.to("deadlocks"), counted(current.length, "deadlock"), named(names));
+}
+
+function jobProblems(scope, { found = [], counts = {} }) {
+  const of = (count, matches, ...forms) =>
+    count > 0 &&
+    problem("bad", scope.to("jobs", { troubled: "true" }), counted(count, ...forms), named(found.filter(matches).map((job) => job.name), count));
+  return [
+    of(counts.overdue, (job) => job.overdue, "job is overdue", "jobs are overdue"),
+    of(counts.failed, (job) => job.outcome === "failed", "job has failed", "jobs have failed"),
+    of(counts.lost, (job) => job.outcome === "lost", "job has crashed or lost its lease", "jobs have crashed or lost their leases"),
+  ];
+}
+
+function quotaProblems(scope) {
+  const { tenant, used, held_quota, recent } = scope.activity;
+  const { admitted, refused, timeouts } = summed(recent);
+  const quotas = [
+    ["rate", "operations per second", admitted], ["held", "locks and marks", held_quota], ["waiters", "waiters", used?.[1]],
+    ["sessions", "sessions", used?.[2]],
+  ];
+  const nearlyFull = ([quota, what, amount]) => {
+    const limit = tenant.quotas[quota];
+    if (!amount || amount < NEARLY_FULL * limit) return false;
+    const isFull = amount >= limit;
+    const title = `The quota of ${what} is ${isFull ? "used up" : "nearly used up"}`;
+    return problem(isFull ? "bad" : "warn", scope.to("quotas"), title, `${number(amount)} of ${number(limit)}`);
+  };
+  const reasons = refusals(recent).map(([outcome, rate]) => `${reasonOf(outcome)} (${number(rate)}/s)`);
+  return [
+    refused > 0 && problem("bad", scope.to("quotas"), "Operations are being refused", reasons.join(", ")),
+    quotas.map(nearlyFull),
+    timeouts > 0 && problem("warn", scope.to("contention"), "Waits are timing out", `${number(timeouts)}/s`),
+  ];
+}
+
+function waitProblem(scope, { locks = [] }) {
+  // The sample has only the sum of a lock's waits, in which current ones count with their age.
+  const isLong = ({ lock, waits, waited_ms }) => lock.waiters > 0 && waited_ms / waits >= LONG_WAIT_MS;
+  const names = locks.filter(isLong).map(({ lock }) => lock.name);
+  return names.length > 0 && problem("warn", scope.to("contention"), `Waits of more than ${elapsed(LONG_WAIT_MS)}`, named(names));
+}
+
+/** Return the parts that could not be checked, so that an empty list is not mistaken for good news. */
+function unchecked(scope, { deadlocks, jobs, cluster }, contended) {
+  return [
+    deadlocks.note && "deadlocks",
+    (jobs.note || !jobs.has_outcomes || jobs.older_groups.length > 0 || jobs.is_cut_short) && "jobs",
+    contended.note && "long waits",
+    !scope.activity.used && "quotas",
+    cluster.note && "the cluster",
+  ].filter(Boolean);
+}
+
+export function problems(scope, loaded, contended) {
+  const all = [
+    clusterProblems(scope, loaded, contended), deadlockProblem(scope, loaded.deadlocks), jobProblems(scope, loaded.jobs),
+    quotaProblems(scope), waitProblem(scope, contended),
+  ].flat(Infinity).filter(Boolean);
+  const item = ({ kind, href, title, detail }) =>
+    h("li", { class: `is-${kind}` }, h("strong", {}, href ? h("a", { href }, title) : title), " ", h("span", {}, detail));
+  const skipped = unchecked(scope, loaded, contended);
+  const worstFirst = all.toSorted((one, other) => (other.kind === "bad") - (one.kind === "bad"));
+  return h(
+    "section",
+    { class: "stack", "data-key": "problems", "aria-label": "Problems" },
+    all.length > 0
+      ? [h("h2", {}, "Needs attention"), h("ul", { class: "findings" }, worstFirst.map(item))]
+      : h("p", { class: "all-well" }, h("strong", { class: "good" }, skipped.length ? "No problem was found." : "Nothing is wrong now.")),
+    skipped.length > 0 && h("p", { class: "hint" }, `Not checked: ${skipped.join(", ")}.`),
+  );
+}

@@ -1,0 +1,153 @@
+"""The jobs and queues that the console and the tenant's metrics show, for every way to run a job."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+import holdfast
+import holdfast.sync
+from holdfast_router._recipe_metrics import NAMED_MAX
+from holdfast_router.console.service import RECIPES_PER_PAGE
+from tests.support.polling import wait_until
+from tests.system.integration.running import HOLDFAST, environment_in
+
+from .conftest import Served, Visitor
+
+
+@pytest.fixture
+def key(served: Served, visitor: Visitor) -> str:
+    """Return the admin key of a new tenant, with which the visitor is signed in."""
+    key: str = served.admin("tenant.create", id=uuid4().hex, plan="unlimited")["api_key"]
+    wait_until(lambda: visitor.sign_in(key).is_success, "the sign-in")
+    return key
+
+
+@pytest.fixture
+def client(served: Served, key: str) -> Iterator[holdfast.sync.Client]:
+    with holdfast.sync.connect(served.cluster.url, key) as client:
+        yield client
+
+
+def page(visitor: Visitor, kind: str, **query: Any) -> Any:
+    return visitor.get("/console/recipes", params={"kind": kind, **query}).raise_for_status().json()
+
+
+def outcomes(visitor: Visitor) -> dict[str, str]:
+    return {job["name"]: "running" if job["running"] else job["outcome"] for job in page(visitor, "jobs")["found"]}
+
+
+def metrics(served: Served, key: str) -> dict[str, float]:
+    """Return the value of each series, by its name and the values of its labels other than the tenant."""
+    text = served.http.get(f"{served.origin}/metrics", headers={"Authorization": f"Bearer {key}"}).text
+    lines = (line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
+    return {
+        " ".join([name.partition("{")[0], *re.findall(r'(?<!tenant)="(.*?)"', name)]): float(value)
+        for name, value in lines
+    }
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_sdk_runs_show_their_outcomes(visitor: Visitor, client: holdfast.sync.Client, retry: bool) -> None:
+    def once(name: str) -> holdfast.sync.Once:
+        return client.once(name, every=86_400, retry=retry)
+
+    with once("block"):
+        assert outcomes(visitor) == {"block": "running"}
+    with suppress(ZeroDivisionError), once("raises"):
+        raise ZeroDivisionError
+    once("done").acquire().done()
+    once("released").acquire().release()
+    with suppress(holdfast.LockLost), once("broken"):
+        visitor.admin("lock.break", name="broken", now=True).raise_for_status()
+    assert outcomes(visitor) == {
+        "block": "succeeded",
+        "raises": "failed",
+        "done": "succeeded",
+        "released": "failed" if retry else "ended",
+        "broken": "lost",
+    }
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_http_runs_show_their_outcomes(served: Served, visitor: Visitor, key: str, retry: bool) -> None:
+    done, released, _ = (
+        served.post("/v1/once", key, name=name, every_ms=86_400_000, retry=retry) for name in ("done", "released", "on")
+    )
+    served.post("/v1/done", key, receipt=done["receipt"])
+    served.post("/v1/release", key, lock_id=released["lock_id"])
+    assert outcomes(visitor) == {"done": "succeeded", "released": "failed", "on": "running"}
+
+
+@pytest.mark.long
+def test_commands_show_their_outcomes(served: Served, visitor: Visitor, key: str, tmp_path: Path) -> None:
+    environment = environment_in(tmp_path) | {"HOLDFAST_URL": served.cluster.url, "HOLDFAST_API_KEY": key}
+    for code in (0, 3):
+        command = [HOLDFAST, "lock", f"exit-{code}", "--once-per", "1d", "--", sys.executable, "-c", f"exit({code})"]
+        assert subprocess.run(command, env=environment, check=False).returncode == code
+    assert outcomes(visitor) == {"exit-0": "succeeded", "exit-3": "failed"}
+
+
+def test_host_that_waits_and_then_skips_keeps_the_outcome(visitor: Visitor, client: holdfast.sync.Client) -> None:
+    def try_late() -> None:
+        with pytest.raises(holdfast.NotDue):
+            client.once("job", every=86_400, retry=True, wait=30).acquire()
+
+    with ThreadPoolExecutor(1) as pool:
+        with client.once("job", every=86_400, retry=True):
+            late = pool.submit(try_late)
+            wait_until(lambda: client.get("job").waiters, "a waiter")
+        late.result()
+    wait_until(lambda: outcomes(visitor) == {"job": "succeeded"}, "the release")
+
+
+@pytest.mark.long
+def test_stopped_job_becomes_overdue_also_in_the_metrics(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str
+) -> None:
+    for name, every in (("stops", 1), *((f"fine/{number}", 86_400) for number in range(NAMED_MAX))):
+        with client.once(name, every=every):
+            pass
+    wait_until(
+        lambda: [job["name"] for job in page(visitor, "jobs", troubled=True)["found"]] == ["stops"], "an overdue job"
+    )
+    found = metrics(served, key)
+    assert found["holdfast_job_overdue stops"] == found["holdfast_job_last_outcome stops succeeded"] == 1
+    assert (found["holdfast_tenant_jobs_overdue"], found["holdfast_tenant_jobs succeeded"]) == (1, NAMED_MAX + 1)
+    assert sum(name.startswith("holdfast_job_overdue") for name in found) == NAMED_MAX
+
+
+def test_queues_are_counted_over_all_groups_and_paged(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str
+) -> None:
+    names = sorted(f"users/{number}/" for number in range(RECIPES_PER_PAGE))
+    client.offer(*(f"mail/{number}" for number in range(30)), *(f"{name}export" for name in names))
+    with client.claim_any(prefix="mail/"), client.lock("plain"):
+        first, found = page(visitor, "queues"), metrics(served, key)
+        wait_until(lambda: visitor.get("/console/activity").json()["used"] == [2, 0, 0], "two held locks")
+        assert visitor.get("/console/activity").json()["held_quota"] == 231
+    second = page(visitor, "queues", cursor=first["cursor"])
+    assert [queue["name"] for queue in first["found"] + second["found"]] == ["mail/", *names]
+    assert (first["found"][0]["available"], first["found"][0]["claimed"], second["cursor"]) == (29, 1, "")
+    assert (found["holdfast_queue_offers mail/ available"], found["holdfast_tenant_offers available"]) == (29, 229)
+
+
+@pytest.mark.long
+def test_jobs_are_paged_and_limited_to_the_prefix_of_the_key(visitor: Visitor, client: holdfast.sync.Client) -> None:
+    names = sorted(f"team/{number}" for number in range(RECIPES_PER_PAGE + 1))
+    for name in ("other", *names):
+        client.once(name, every=86_400).acquire().done()
+    visitor.sign_in(visitor.admin("key.create", role="read", prefix="team/").json()["result"]["api_key"])
+    first = page(visitor, "jobs", prefix="team/")
+    second = page(visitor, "jobs", prefix="team/", cursor=first["cursor"])
+    assert [job["name"] for job in first["found"] + second["found"]] == names
+    assert (first["counts"]["succeeded"], second["cursor"]) == (len(names), "")
