@@ -85,7 +85,8 @@ class JobStart(Recipe):
 
     def _report(self, outcome: RunOutcome) -> None:
         """Choose the outcome that the lock's release reports. The group takes a release without one for a failure."""
-        self._hold.outcome = int(outcome)
+        if self._hold.token:  # Until its first acquire, a lock object may have an agent's hold instead.
+            self._hold.outcome = int(outcome)
 
     def _check_due(self, last_ms: int) -> None:
         """Raise an error unless the job is due, given the mark ``last_ms`` of its last run."""

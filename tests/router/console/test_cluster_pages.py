@@ -207,7 +207,7 @@ async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Br
         check_accessible(browser)
 
         browser.open("elections")
-        assert "scheduler" in column(browser, "Locks", "Name")
+        assert "scheduler" in browser.texts("tbody th")
 
         browser.open("queues")
         rows = [(row["Queue"], row["Available"], row["Claimed"]) for row in browser.rows("Queues")]
@@ -255,7 +255,7 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
     ]
     check_accessible(browser)
     browser.press("Forget")
-    browser.press("Remove marks", within="dialog")
+    browser.one("dialog input").send_keys("retired", Keys.ENTER)
     browser.until(lambda: column(browser, "Jobs", "Job") == ["<b>fails</b>"])
 
 
