@@ -357,6 +357,28 @@ OWN_ROWS: list[Row] = [
             "deadlocks",
         ),
     ],
+    "Jobs and queues",
+    [
+        lines(
+            "Jobs",
+            "Jobs by the outcome of their last run, and those whose next run has not started in time.",
+            {
+                "{{outcome}}": f"sum by (outcome) (max without (instance) (holdfast_tenant_jobs{TENANT}))",
+                "overdue": f"sum(max without (instance) (holdfast_tenant_jobs_overdue{TENANT}))",
+            },
+        ),
+        table(
+            "Last outcomes",
+            "The last run of up to 100 jobs. The console lists all of them.",
+            f"max by (name, outcome) (holdfast_job_last_outcome{TENANT})",
+        ),
+        chart(
+            "Queues",
+            "Offered names that are available or claimed, in the largest queues.",
+            f"topk(10, max by (queue, state) (holdfast_queue_offers{TENANT}))",
+            "{{queue}}: {{state}}",
+        ),
+    ],
     "Latency",
     [request_latency(), WAIT],
     [HOLD, HANDOVER],

@@ -2,6 +2,7 @@
 #   holdfast key create prometheus --role read > holdfast-key
 # Import dashboard.json into Grafana to see the result.
 global: {scrape_interval: 15s}
+rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: holdfast-tenant
     scheme: https

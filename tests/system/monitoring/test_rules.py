@@ -154,6 +154,38 @@ def test_each_alert_fires_and_resolves_on_time(tmp_path: Path) -> None:
 
 
 @needs("promtool")
+def test_tenant_alerts_fire_once_for_jobs_and_queues_in_trouble(tmp_path: Path) -> None:
+    values = {
+        'holdfast_job_overdue{name="late"': 1,
+        'holdfast_job_overdue{name="good"': 0,
+        'holdfast_job_last_outcome{name="crashed",outcome="lost"': 1,
+        'holdfast_job_last_outcome{name="good",outcome="succeeded"': 1,
+        **{f'holdfast_queue_offers{{queue="{queue}",state="available"': 5 for queue in ("idle", "busy")},
+        'holdfast_queue_offers{queue="idle",state="claimed"': 0,
+        'holdfast_queue_offers{queue="busy",state="claimed"': 1,
+    }
+    given = [
+        {"series": f'{name},instance="{router}"}}', "values": f"{value}+0x10"}
+        for name, value in values.items()
+        for router in "ab"
+    ]
+    firing = [
+        '{alertname="HoldfastJobOverdue",name="late"}',
+        '{alertname="HoldfastJobFailed",name="crashed"}',
+        '{alertname="HoldfastQueueUnattended",queue="idle"}',
+    ]
+    check = {
+        "expr": 'count by (alertname, name, queue) (ALERTS{alertstate="firing"})',
+        "eval_time": "6m",
+        "exp_samples": [{"labels": labels, "value": 1} for labels in firing],
+    }
+    tests = [{"interval": "1m", "input_series": given, "promql_expr_test": [check]}]
+    suite = {"rule_files": [str(MONITORING / "tenant" / "alerts.yaml")], "tests": tests}
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump(suite))
+    output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
+
+
+@needs("promtool")
 def test_panels_name_pools_only_if_there_are_several(tmp_path: Path) -> None:
     panels = dashboards()["holdfast-group"]["panels"]
     (query,) = (each["targets"][0]["expr"] for each in panels if each["title"] == "Locks held")

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import ssl
 import subprocess
 import threading
@@ -52,6 +53,9 @@ class Shop:
         self.http = stack.enter_context(httpx.Client(verify=self.trusting, timeout=30))
         key = self._new_key("tenant", "create", "shop")
         self.key = self._new_key("key", "create", "prometheus", "--tenant", "shop", "--role", "read")
+        for path, body in (("once", {"name": "report", "every_ms": 86_400_000}), ("offer", {"names": ["{orders}/1"]})):
+            headers = {"Authorization": f"Bearer {key}"}
+            self.http.post(f"{cluster.http_url}/v1/{path}", json=body, headers=headers).raise_for_status()
         self._stop = threading.Event()
         for url in (cluster.url, cluster.url.replace(str(cluster.address[1]), addresses[2].partition(":")[2])):
             thread = threading.Thread(target=self._contend, args=(url, key))
@@ -82,6 +86,7 @@ class Shop:
         settings["global"]["scrape_interval"] = "2s"
         settings["scrape_configs"][0]["static_configs"] = [{"targets": self.targets}]
         (root / "prometheus.yaml").write_text(yaml.safe_dump(settings))
+        shutil.copy(SHIPPED / "alerts.yaml", root)
         (root / "holdfast-key").write_text(self.key)
         (root / "authority.pem").write_text(Path(str(self.cluster.authority)).read_text())
         (port,) = free_ports(1)
@@ -124,6 +129,7 @@ def test_every_panel_has_data_and_counts_two_targets_once(shop: Shop) -> None:
     queries = [query for found in of_panels.values() for query in found]
     for variable in board["templating"]["list"]:
         queries += re.findall(r"label_values\((.+), \w+\)", variable["query"])
+    queries += re.findall(r"holdfast_\w+", (SHIPPED / "alerts.yaml").read_text())
     eventually(lambda: [query for query in queries if not shop.query(query)])
     eventually(lambda: shop.query("sum(up)") != [2] or shop.query(*of_panels["Sources missing"]) != [0])
     # The panel shows the increase that one target has seen, and not the sum of both.
