@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -127,13 +126,14 @@ class TenantMetrics:
         self._scraping_tenants: list[int] = []
         """The tenant of each scrape in flight."""
         self._scrape_slots = PoolSlots()
-        self._started_s = time.monotonic()
+        self._started_s = asyncio.get_running_loop().time()
         peers.serve(_METRICS_QUERY, self._local_metrics)
 
     def _local_metrics(self, tenant: int) -> _RouterMetrics:
         requests = self._request_durations.get(tenant) or Durations()
         detected, current = self._deadlocks.detected(tenant), self._deadlocks.current(tenant)
-        return _RouterMetrics(requests.counts, requests.sum_s, detected, current, time.monotonic() - self._started_s)
+        uptime_s = asyncio.get_running_loop().time() - self._started_s
+        return _RouterMetrics(requests.counts, requests.sum_s, detected, current, uptime_s)
 
     async def page(self, principal: Principal, address: str, zero_period_s: float = 0.0) -> bytes:
         """Return the metrics of the caller's tenant. Raises ``Forbidden``, ``Throttled`` or ``Overloaded``."""
