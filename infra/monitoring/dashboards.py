@@ -154,7 +154,6 @@ SERVICE_ROWS: list[Row] = [
             "bottomk(6, floor((min by (instance) (holdfast_certificate_expiry_timestamp_seconds) - time()) / 86400))",
             "{{instance}}",
             "none",
-            colors("red", orange=7, green=30),
         ),
     ],
     "Agents",
