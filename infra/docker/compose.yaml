@@ -2,7 +2,7 @@
 #   docker compose -f infra/docker/compose.yaml up --build
 # The API keys are in the volume "keys":
 #   docker compose -f infra/docker/compose.yaml run --rm --entrypoint cat form /keys/api_key
-# To add a fourth node, export HOLDFAST_NODE_JOIN_TOKEN with a token from "holdfast node token", and run:
+# To add a fourth node:
 #   docker compose -f infra/docker/compose.yaml up --detach node-4
 
 name: holdfast
@@ -14,13 +14,19 @@ x-server: &server
   ulimits:
     nofile: 131072
   depends_on:
-    form:
+    volumes:
       condition: service_completed_successfully
 
 x-node: &node
   <<: *server
+  command: ["node", "run"]
   environment: &node-environment
-    HOLDFAST_NODE_METRICS: 0.0.0.0:7002
+    HOLDFAST_NODE_CLUSTER: compose
+    HOLDFAST_NODE_JOIN: node-1:7001,node-2:7001,node-3:7001
+    HOLDFAST_NODE_JOIN_TOKEN_FILE: /join/token
+    HOLDFAST_NODE_PLAINTEXT: "true"
+    HOLDFAST_NODE_DATA: /var/lib/holdfast/node
+    HOLDFAST_NODE_METRICS: "[::]:7002"
     HOLDFAST_NODE_OTLP_ENDPOINT: http://collector:4318
   healthcheck:
     test: ["CMD", "python", "-c", "import os, socket; socket.create_connection((os.uname().nodename, 7001), 2)"]
@@ -28,59 +34,58 @@ x-node: &node
 
 x-router: &router
   <<: *server
-  command: ["router", "--formation", "/cluster/formation.json", "--listen", "0.0.0.0:8420", "--plaintext"]
+  command: ["router"]
   environment:
+    HOLDFAST_ROUTER_CLUSTER: compose
+    HOLDFAST_ROUTER_JOIN: node-1:7001,node-2:7001,node-3:7001
+    HOLDFAST_ROUTER_JOIN_TOKEN_FILE: /join/token
+    HOLDFAST_ROUTER_PLAINTEXT: "true"
     HOLDFAST_REDIS_URL: redis://redis:6379
     HOLDFAST_ROUTER_OTLP_ENDPOINT: http://collector:4318
-    HOLDFAST_ROUTER_RESP: 0.0.0.0:8423
+    HOLDFAST_ROUTER_RESP: "[::]:8423"
     HOLDFAST_ROUTER_TRACE_RATIO: "0.01"
-  volumes: ["cluster:/cluster:ro"]
+  volumes: ["join:/join:ro"]
 
 services:
-  # New volumes are owned by root.
+  # Creates the join token, and hands over the volume "keys", which is owned by root at first.
   volumes:
     image: holdfast
     build:
       context: ../..
       dockerfile: infra/docker/Dockerfile
     user: "0"
-    entrypoint: ["chown", "8420", "/cluster", "/keys"]
-    volumes: ["cluster:/cluster", "keys:/keys"]
+    entrypoint: ["sh", "-ec"]
+    command:
+      - |
+        chown 8420 /keys
+        [ -s /join/token ] || python -c 'import secrets; print(secrets.token_hex())' >/join/token
+    volumes: ["join:/join", "keys:/keys"]
 
   form:
     image: holdfast
-    entrypoint: ["/form.sh", "/cluster", "/keys", "--nodes", "node-1:7001,node-2:7001,node-3:7001", "--groups", "2"]
-    volumes: ["cluster:/cluster", "keys:/keys", "./form.sh:/form.sh:ro"]
-    depends_on:
-      volumes:
-        condition: service_completed_successfully
+    entrypoint: ["/form.sh", "/keys", "--groups", "2"]
+    environment: *node-environment
+    healthcheck: {disable: true}
+    volumes: ["join:/join:ro", "keys:/keys", "./form.sh:/form.sh:ro"]
+    depends_on: [node-1, node-2, node-3]
 
   node-1:
     <<: *node
     hostname: node-1
-    command: ["node", "run", "--data", "/cluster/node-1", "--plaintext"]
-    volumes: ["cluster:/cluster"]
+    volumes: ["node-1:/var/lib/holdfast", "join:/join:ro"]
   node-2:
     <<: *node
     hostname: node-2
-    command: ["node", "run", "--data", "/cluster/node-2", "--plaintext"]
-    volumes: ["cluster:/cluster"]
+    volumes: ["node-2:/var/lib/holdfast", "join:/join:ro"]
   node-3:
     <<: *node
     hostname: node-3
-    command: ["node", "run", "--data", "/cluster/node-3", "--plaintext"]
-    volumes: ["cluster:/cluster"]
+    volumes: ["node-3:/var/lib/holdfast", "join:/join:ro"]
   node-4:
     <<: *node
     profiles: [more]
     hostname: node-4
-    command: ["node", "run", "--data", "/cluster/node-4", "--plaintext"]
-    environment:
-      <<: *node-environment
-      HOLDFAST_NODE_ADVERTISE: node-4:7001
-      HOLDFAST_NODE_JOIN: node-1:7001,node-2:7001,node-3:7001
-      HOLDFAST_NODE_JOIN_TOKEN: # from your shell, and needed only at the first start
-    volumes: ["cluster:/cluster"]
+    volumes: ["node-4:/var/lib/holdfast", "join:/join:ro"]
 
   router-1:
     <<: *router
@@ -145,5 +150,9 @@ services:
     ports: ["127.0.0.1:16686:16686"]
 
 volumes:
-  cluster:
+  node-1:
+  node-2:
+  node-3:
+  node-4:
+  join:
   keys:

@@ -1,31 +1,14 @@
 #!/bin/sh
-# Forms the cluster once. Creates the nodes' data directories, formation.json for routers, and files with the two API keys.
-# formation.json appears last, so a run that was interrupted starts over.
+# Founds the cluster once, and writes its two API keys to files: form.sh KEYS [OPTIONS OF INIT]
+# The record in KEYS lets a later run finish an interrupted one.
 set -eu
-cluster=$1 keys=$2
-shift 2
-if [ -e "$cluster/formation.json" ]; then
+keys=$1
+shift
+if [ -s "$keys/api_key" ]; then
+    echo "form.sh: the cluster was founded earlier. If its nodes are waiting, restore it (infra/README.md)." >&2
     exit 0
 fi
-for journal in "$cluster"/node-*/journal* "$cluster"/node-*/begun; do
-    if [ -e "$journal" ]; then
-        echo "form.sh: $cluster/formation.json is missing, but a node has run: copy it from ${journal%/*}" >&2
-        exit 1
-    fi
+founded=$(holdfast init --out "$keys/record.json" "$@")
+for key in operator_key api_key; do
+    printf '%s\n' "$founded" | sed -n "s/.*\"$key\": \"\([^\"]*\)\".*/\1/p" | tr -d '\n' >"$keys/$key"
 done
-for snapshot in "$cluster"/node-*/snapshot-*; do
-    if [ -e "$snapshot" ]; then
-        echo "form.sh: $cluster/formation.json is missing, but ${snapshot%/*} has restored data: finish the restore" >&2
-        exit 1
-    fi
-done
-rm -rf "$cluster/new" "$cluster"/node-*
-formed=$(holdfast node form --out "$cluster/new" "$@")
-for key in api_key operator_key; do
-    printf '%s' "$formed" | sed "s/.*\"$key\": \"\([^\"]*\)\".*/\1/" >"$keys/$key"
-done
-mv "$cluster"/new/node-* "$cluster"
-sync
-mv "$cluster/new/formation.json" "$cluster"
-rm -r "$cluster/new"
-sync

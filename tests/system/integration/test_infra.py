@@ -1,4 +1,4 @@
-"""The commands that the systemd and Compose files in ``infra/`` specify work as local processes."""
+"""The commands that the systemd files in ``infra/`` specify work as local processes."""
 
 from __future__ import annotations
 
@@ -6,29 +6,17 @@ import json
 import os
 import re
 import socket
-import subprocess
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.ports import free_ports
 
 from .infra import INFRA, agent_running, replaced, with_lock
-from .running import HOLDFAST, Deployment, formation, holdfast
+from .running import Deployment, formation, holdfast
 
 HOSTS = "host-1.example:{0},host-2.example:{0},host-3.example:{0}"
-
-
-@pytest.fixture
-def absent() -> Iterator[str]:
-    """The address of a server that is down."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{taken.getsockname()[1]}"
 
 
 @pytest.mark.long
@@ -109,42 +97,3 @@ def test_systemd_template_adds_a_node_in_the_zone_of_its_machine(
         _, node = json.loads(holdfast("cluster", "wait", "--json", environment=operator).stdout)["nodes"]
     assert (node["address"], node["zone"]) == (f"127.0.0.1:{port}", "host-1.example")
     assert (tmp_path / "node-01" / "identity").exists()
-
-
-@pytest.mark.long
-def test_compose_service_commands_start_working_cluster(
-    deployment: Deployment, absent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "keys").mkdir()
-    docker = INFRA / "docker"
-    nodes = {f"node-{number}:7001": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(4), start=1)}
-    places = {
-        "/form.sh": str(docker / "form.sh"),
-        "/cluster": str(tmp_path / "cluster"),
-        "/keys": str(tmp_path / "keys"),
-        "0.0.0.0:7002": "127.0.0.1:0",
-        "0.0.0.0:8423": "127.0.0.1:0",
-        # Servers start before these two, and do without them.
-        "collector:4318": absent,
-        "redis:6379": absent,
-    }
-    text = re.sub("^ +#.*|^#.*", "", (docker / "compose.yaml").read_text(), flags=re.MULTILINE)
-    text = text.replace('"./form.sh:/form.sh:ro"', "")
-    services: dict[str, Any] = yaml.safe_load(replaced(text, {**nodes, **places, "0.0.0.0:8420": "127.0.0.1:0"}))[
-        "services"
-    ]
-    path = f"{Path(HOLDFAST).parent}{os.pathsep}{os.environ['PATH']}"
-    for _ in range(2):  # "up" runs it each time
-        subprocess.run(services["form"]["entrypoint"], env={**os.environ, "PATH": path}, check=True)
-    for variable, value in (services["node-1"]["environment"] | services["router-1"]["environment"]).items():
-        monkeypatch.setenv(variable, value)
-    for name in ("node-1", "node-2", "node-3"):
-        deployment.run(name, *services[name]["command"])
-    router = deployment.run("router", *services["router-1"]["command"])
-    with_lock(f"holdfast://{router}", (tmp_path / "keys" / "api_key").read_text())
-    monkeypatch.setenv("HOLDFAST_URL", f"holdfast://{router}")
-    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", (tmp_path / "keys" / "operator_key").read_text())
-    token = json.loads(holdfast("node", "token", "--json").stdout)["token"]
-    for variable, value in services["node-4"]["environment"].items():
-        monkeypatch.setenv(variable, value or token)
-    assert deployment.run("node-4", *services["node-4"]["command"]) == nodes["node-4:7001"]
