@@ -97,13 +97,13 @@ clean:  ## Remove .venv, build output and caches
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ More tests
-.PHONY: test-sdk slow optional holders stores monitoring api coverage
+.PHONY: test-sdk slow optional holders stores monitoring kubernetes api coverage
 
 test-sdk: .venv/installed  ## Run only the SDK's fast tests
 	$(PYTEST) -m 'not long' tests/sdk
 
 slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
-	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
+	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/kubernetes system/monitoring system/installation sdk/fencing sdk/kit)
 
 .venv/redlock/node_modules:
 	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0
@@ -130,6 +130,10 @@ stores: .venv/installed  ## Run the long tests of the fencing helpers and the te
 # Each test file has its own cluster and mostly waits. infra/README.md lists the programs that the tests need.
 monitoring: .venv/installed .venv/grafana/node_modules .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
 	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
+
+# It needs root, and conda-forge's kubernetes-helm, kubernetes-server, kubernetes-client, etcd and bubblewrap.
+kubernetes: .venv/installed  ## Test the Helm chart against a real Kubernetes control plane
+	$(PYTEST) -m 'not soak' tests/system/kubernetes
 
 api: .venv/installed  ## Test the HTTP API with requests generated from its OpenAPI document
 	$(PYTEST) -m long tests/system/contract
@@ -215,7 +219,7 @@ measure: .venv/load-installed .venv/compiled  ## Run the published benchmarks an
 	$(COPY) $(BIN)/python -m loadtests.measure $(MEASURE)
 
 ##@ Setup
-.PHONY: install compiled browser proto reference help
+.PHONY: install compiled browser proto reference manifests help
 
 install: .venv/installed  ## Create .venv with Holdfast and the development tools
 
@@ -232,6 +236,9 @@ proto: .venv/installed  ## Regenerate the gRPC stubs in clientsdk/holdfast/v1 fr
 reference: .venv/installed  ## Regenerate the references of commands and metrics in docs/reference from the code
 	$(BIN)/python -m docs.generate.commands
 	$(BIN)/python -m docs.generate.metrics
+
+manifests: .venv/installed  ## Regenerate the kustomize base and the chart's schema of settings (needs helm)
+	$(BIN)/python infra/helm/generate.py
 
 help:  ## List the targets
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

@@ -1,3 +1,4 @@
+# 'make manifests' generates the workloads, monitors, policies and holdfast.toml from the chart in infra/helm.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: holdfast

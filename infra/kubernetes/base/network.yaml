@@ -1,18 +1,25 @@
+# Generated from infra/helm by 'make manifests'. To change it, use an overlay.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: holdfast-node
 spec:
   podSelector:
-    matchLabels: {app: holdfast-node}
-  policyTypes: [Ingress]
+    matchLabels:
+      app: holdfast-node
+  policyTypes:
+  - Ingress
   ingress:
-    - from:
-        - podSelector:
-            matchExpressions:
-              - {key: app, operator: In, values: [holdfast-node, holdfast-router]}
-      ports:
-        - {port: 7001}
+  - from:
+    - podSelector:
+        matchExpressions:
+        - key: app
+          operator: In
+          values:
+          - holdfast-node
+          - holdfast-router
+    ports:
+    - port: 7001
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -20,16 +27,17 @@ metadata:
   name: holdfast-router
 spec:
   podSelector:
-    matchLabels: {app: holdfast-router}
-  policyTypes: [Ingress]
+    matchLabels:
+      app: holdfast-router
+  policyTypes:
+  - Ingress
   ingress:
-    - ports:
-        - {port: 8420}
-        - {port: 8421}
-        - {port: 8422}
-        - {port: 8423}
+  - ports:
+    - port: 8420
+    - port: 8421
+    - port: 8422
+    - port: 8423
 ---
-# Allow Prometheus in the namespace "monitoring". No other network client may connect to an agent.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -37,12 +45,18 @@ metadata:
 spec:
   podSelector:
     matchExpressions:
-      - {key: app, operator: In, values: [holdfast-node, holdfast-agent]}
-  policyTypes: [Ingress]
+    - key: app
+      operator: In
+      values:
+      - holdfast-node
+      - holdfast-agent
+  policyTypes:
+  - Ingress
   ingress:
-    - from:
-        - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: monitoring}
-      ports:
-        - {port: 7002}
-        - {port: 7003}
+  - from:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: monitoring
+    ports:
+    - port: 7002
+    - port: 7003

@@ -11,6 +11,10 @@ spec:
       labels: {app: shop}
     spec:
       shareProcessNamespace: true # so that the agent detects when processes exit
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 8420 # any user other than root
+        seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: holdfast-agent
           image: holdfast
@@ -28,6 +32,10 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 60
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: socket, mountPath: /run/holdfast}
             - {name: authority, mountPath: /tls}
@@ -39,10 +47,13 @@ spec:
             - name: HOLDFAST_API_KEY
               valueFrom:
                 secretKeyRef: {name: holdfast, key: api_key}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: socket, mountPath: /run/holdfast}
       volumes:
         - name: socket
           emptyDir: {}
         - name: authority
-          configMap: {name: holdfast-authority} # copy it to this namespace
+          configMap: {name: holdfast-authority} # create it in this namespace, with the cluster's CA as authority.pem

@@ -1,19 +1,8 @@
-# The base plus an OpenTelemetry Collector. Set TRACES_ENDPOINT in collector.yaml to your tracing backend.
+# The base plus an OpenTelemetry Collector. An overlay may list several components.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: holdfast
 resources:
   - ../../base
-  - ../../../monitoring/collector
-  - collector.yaml
-patches:
-  - target: {group: apps, name: holdfast-(node|router|agent)}
-    patch: |
-      - op: add
-        path: /spec/template/spec/containers/0/args/-
-        value: --otlp-endpoint=http://holdfast-collector:4318
-  - target: {kind: Deployment, name: holdfast-router}
-    patch: |
-      - op: add
-        path: /spec/template/spec/containers/0/args/-
-        value: --trace-ratio=0.01
+components:
+  - ../../components/tracing

@@ -8,9 +8,9 @@ spec:
       serviceAccountName: holdfast-node
       initContainers:
         - name: zone
-          image: holdfast # if you rename the image, do so in this overlay too
+          image: holdfast
           imagePullPolicy: IfNotPresent
-          command: ["python", "/zone/zone.py", "/api", "/data/zone"]
+          command: ["python", "-m", "holdfast_shard.kubernetes.zone", "/api", "/data/zone"]
           env:
             - name: MACHINE
               valueFrom:
@@ -21,14 +21,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: zone, mountPath: /zone}
             - {name: api, mountPath: /api}
       containers:
         - name: node
           command: ["sh", "-c", 'exec holdfast "$@" --zone "`cat /data/zone`"', "sh"]
       volumes:
-        - name: zone
-          configMap: {name: holdfast-zone}
         - name: api
           projected:
             sources:

@@ -1,0 +1,7 @@
+apiVersion: v2
+name: holdfast
+description: A multi-tenant lock service
+type: application
+version: 0.5.0
+appVersion: 0.5.0
+kubeVersion: ">=1.30.0-0"
