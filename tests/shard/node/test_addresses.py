@@ -6,7 +6,12 @@ import pytest
 
 from holdfast_shard.node.addresses import default_addresses, reachable_listen_address
 
-HOSTS = {"db1.example": ["127.0.1.1"], "alias": ["127.0.0.1"], "all": ["127.0.1.1", "203.0.113.2"], "b": ["203.0.113.2"]}
+HOSTS = {
+    "db1.example": ["127.0.1.1"],
+    "alias": ["127.0.0.1"],
+    "all": ["127.0.1.1", "203.0.113.2"],
+    "b": ["203.0.113.2"],
+}
 
 
 @pytest.fixture(autouse=True)

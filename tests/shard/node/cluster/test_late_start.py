@@ -1,6 +1,5 @@
 """Directories of `holdfast node form` that first run long after they were written."""
 
-import asyncio
 import logging
 
 import pytest
