@@ -170,11 +170,8 @@ class NewCluster(NamedTuple):
         return f"NewCluster({self.formation})"
 
 
-def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: int) -> NewCluster:
-    """Create the formation and the first API keys of a new cluster. ``now_ms`` is Unix time in milliseconds.
-
-    Raises :class:`FormationError` if the number of groups or replicas is invalid or an address is repeated.
-    """
+def check_shape(addresses: Sequence[str], groups: int, replicas: int) -> None:
+    """Raise :class:`FormationError` if the number of groups or replicas is invalid or an address is repeated."""
     nodes = len(addresses)
     if replicas not in REPLICA_COUNTS:
         raise FormationError(f"replicas must be 1, 3 or 5, got {replicas}; an even number adds cost but no safety")
@@ -184,6 +181,15 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
         raise FormationError(f"groups must be between 1 and {GROUPS_MAX}, got {groups}")
     if len(set(addresses)) != nodes:
         raise FormationError("every node must have a different address")
+
+
+def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: int) -> NewCluster:
+    """Create the formation and the first API keys of a new cluster. ``now_ms`` is Unix time in milliseconds.
+
+    Raises what :func:`check_shape` raises.
+    """
+    check_shape(addresses, groups, replicas)
+    nodes = len(addresses)
     records = tuple(
         NodeRecord(number, address, secrets.token_hex(16)) for number, address in enumerate(addresses, start=1)
     )

@@ -38,6 +38,7 @@ VARIABLES: Final = frozenset(
             "HOLDFAST_LOCUST_CERT",
             "HOLDFAST_LOCUST_CERT_KEY",
             "HOLDFAST_COMPILE",
+            "HOLDFAST_INIT_CONFIG",
             "HOLDFAST_REPLAY_AS_PYTHON",
             "HOLDFAST_PROCESS",
             "HOLDFAST_RESP_URL",

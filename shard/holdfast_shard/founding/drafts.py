@@ -56,6 +56,8 @@ class RestoreDraft:
 
     restore: Restore
     """The source of the snapshots, once :meth:`adopt` has been called."""
+    groups = 1
+    """A valid number for checks. The cluster gets the groups of the backup."""
 
     def __init__(
         self, backup: Backup, replicas: int, *, closed_ms: int, rerun_windows: bool, confirm: Callable[[bool], None]

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.brief_connection import CONNECTION_ERRORS
-from holdfast_shard.formation import new_formation
+from holdfast_shard.formation import check_shape
 from holdfast_shard.node.cluster.founding_messages import Empty, Found, Joining, Member, NodeState, SnapshotPiece
 from holdfast_shard.node.cluster.joining import describe_errors
 
@@ -57,6 +58,8 @@ class Founding:
         self._now = asyncio.get_running_loop().time
         self._progressed_at = self._now()
         self._reported = ""
+        self._delivered: set[tuple[str, int | None, int]] = set()
+        """The node, group and number of each message that has arrived. Sending one again is no progress."""
 
     async def run(self) -> Record:
         """Return the record once its cluster serves.
@@ -79,6 +82,11 @@ class Founding:
 
     def _on_progress(self) -> None:
         self._progressed_at = self._now()
+
+    def _on_delivered(self, address: str, group: int | None, number: int) -> None:
+        if (address, group, number) not in self._delivered:
+            self._delivered.add((address, group, number))
+            self._on_progress()
 
     async def _wait(self, reason: str) -> None:
         waited_s = self._now() - self._progressed_at
@@ -134,7 +142,7 @@ class Founding:
         empty = {address: state for address, state in states.items() if isinstance(state, Empty)}
         _check_distinct(empty)
         # Checked only now, because the settings of a running cluster may list fewer nodes than it has.
-        new_formation(self._addresses, 1, self._draft.replicas, 0)
+        check_shape(self._addresses, self._draft.groups, self._draft.replicas)
         if len(empty) < len(states):
             await self._wait(_describe_silent(states))
             return []
@@ -213,7 +221,7 @@ class Founding:
                 messages = snapshot_pieces(record.cluster, group, self._draft.chunks(group))
                 self._report(f"sending group {group} to {address}")
             try:
-                await self._nodes.send(address, state.identity, messages, self._on_progress)
+                await self._nodes.send(address, state.identity, messages, partial(self._on_delivered, address, group))
             except CONNECTION_ERRORS as error:
                 return describe_errors({address: error})
         return ""

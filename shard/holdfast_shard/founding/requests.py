@@ -68,15 +68,18 @@ class NodeRequests:
         return min(states, key=lambda state: isinstance(state, Empty)) if states else results[0]
 
     async def send(
-        self, address: str, identity: str, messages: Iterable[SnapshotPiece | Found], on_sent: Callable[[], None]
+        self, address: str, identity: str, messages: Iterable[SnapshotPiece | Found], on_sent: Callable[[int], object]
     ) -> None:
-        """Send the messages one by one if the node is still empty with this identity. Raises ``CONNECTION_ERRORS``."""
+        """Send the messages one by one if the node is still empty with this identity.
+
+        ``on_sent`` receives the index of each one that the node has accepted. Raises ``CONNECTION_ERRORS``.
+        """
         async with self._connected(address) as (link, state):
             if not isinstance(state, Empty) or state.identity != identity:
                 raise ConnectionAbortedError("the node has changed since it was asked")
-            for message in messages:
+            for number, message in enumerate(messages):
                 await _request(link, Msg.FOUND, encode(message), FOUND_TIMEOUT_S)
-                on_sent()
+                on_sent(number)
 
 
 async def _request(link: BriefConnection, kind: Msg, body: bytes, timeout_s: float) -> bytes:

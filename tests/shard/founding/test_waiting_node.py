@@ -61,12 +61,12 @@ async def test_node_accepts_only_a_formation_that_lists_its_identity_and_only_on
         identity = (await nodes.ask(address)).identity
         first, second = _formation(identity), _formation(identity)
         with pytest.raises(Unavailable, match="does not list"):
-            await nodes.send(address, identity, [Found(_formation("another"))], lambda: None)
+            await nodes.send(address, identity, [Found(_formation("another"))], lambda _: None)
         with pytest.raises(Unavailable):
             await exchange(address, None, [(Msg.FOUND, 0, encode(Found(first)))], Msg.FOUND, 10)
         assert not disk.names()
         with pytest.raises((OSError, HoldfastError)):
-            await nodes.send(address, identity, [Found(first), Found(second)], lambda: None)
+            await nodes.send(address, identity, [Found(first), Found(second)], lambda _: None)
     assert load_directory(disk)[0] == first
 
 

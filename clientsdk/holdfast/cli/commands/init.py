@@ -115,7 +115,10 @@ def init(
             raise typer.BadParameter(f"{path} must be outside the node's data directory", param_hint="--out")
 
         def found(draft: Draft) -> Record:
-            return asyncio.run(_found(addresses, token, tls, path, draft=draft, timeout_s=timeout_s))
+            # asyncio.run would turn Ctrl-C into a cancellation, which does not interrupt the question of a restore.
+            with asyncio.Runner() as runner:
+                work = _found(addresses, token, tls, path, draft=draft, timeout_s=timeout_s)
+                return runner.get_loop().run_until_complete(work)
 
         if backup is None:
             record = found(NewClusterDraft(GROUPS if groups is None else groups, replicas))
