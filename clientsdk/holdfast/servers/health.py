@@ -121,7 +121,7 @@ def _server_warnings(name: str, nodes: tuple[int, ...], server: NodeStatus | Rou
     expiring = server.certificates_expiring
     for file, end in server.certificates.items():
         left_s = end - time.time()
-        if left_s < CERTIFICATE_DAYS * 86400 if expiring is None else file in expiring:
+        if file in (expiring or ()) or left_s < (CERTIFICATE_DAYS * 86400 if expiring is None else 0):
             verb = "expires" if left_s > 0 else "expired"
             hour = time.strftime(" at %H:%M UTC", time.gmtime(end)) if abs(left_s) < 86400 else ""
             text = f"{name} has a certificate that {verb} on {format_date(end)}{hour}: replace {file}"
