@@ -6,12 +6,9 @@ They are derived from the marks, and are not part of the replicated state.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from .sorted_keys import SMALL_SIZE, KeyOrder
-
-if TYPE_CHECKING:
-    from .rows import Mark
 
 T = TypeVar("T")
 
@@ -55,21 +52,23 @@ class QueueSize:
         self.offered = self.available = 0
 
 
-class RecipeIndex:
+class RecipeIndex(Generic[T]):
+    """The indexes of one tenant. ``T`` is the type of a mark."""
+
     __slots__ = ("jobs", "lapsed", "queues", "taken")
 
     def __init__(self) -> None:
-        self.jobs: SortedTable[Mark] = SortedTable()
+        self.jobs: SortedTable[T] = SortedTable()
         """The window mark or lapsed mark of each job."""
         self.lapsed: list[tuple[int, str]] = []
         """The expiry time and name of each lapsed mark, in sorted order."""
         self.queues: SortedTable[QueueSize] = SortedTable()
-        self.taken: dict[Mark, QueueSize] = {}
+        self.taken: dict[T, QueueSize] = {}
         """The offers that claims cannot get now, each with its queue."""
 
-    def add_offer(self, offer: Mark) -> None:
+    def add_offer(self, offer: T, name: str) -> None:
         """Count a new offer, which is not available yet."""
-        queue = queue_of(offer.lock.name)
+        queue = queue_of(name)
         size = self.queues.rows.get(queue)
         if size is None:
             size = QueueSize()
@@ -77,16 +76,16 @@ class RecipeIndex:
         size.offered += 1
         self.taken[offer] = size
 
-    def remove_offer(self, offer: Mark) -> None:
+    def remove_offer(self, offer: T, name: str) -> None:
         """Stop counting an offer that is not available."""
         size = self.taken.pop(offer)
         size.offered -= 1
         if not size.offered:
-            self.queues.remove(queue_of(offer.lock.name))
+            self.queues.remove(queue_of(name))
 
-    def note_available(self, offer: Mark) -> None:
+    def note_available(self, offer: T) -> None:
         self.taken.pop(offer).available += 1
 
-    def note_taken(self, offer: Mark) -> None:
-        size = self.taken[offer] = self.queues.rows[queue_of(offer.lock.name)]
+    def note_taken(self, offer: T, name: str) -> None:
+        size = self.taken[offer] = self.queues.rows[queue_of(name)]
         size.available -= 1

@@ -148,7 +148,7 @@ class RowTable(ClientTable):
             insort(tenant.recipes.lapsed, (mark.expires_at, lock.name))
             return
         if mark.kind == OFFER:
-            tenant.recipes.add_offer(mark)
+            tenant.recipes.add_offer(mark, lock.name)
         elif mark.kind == WINDOW:
             lapsed = lock.mark(LAPSED)
             if lapsed is not None:
@@ -204,7 +204,7 @@ class RowTable(ClientTable):
         lock.marks = lock.marks or None
         lock.tenant.rows_processed += 1
         if mark.kind == OFFER:
-            lock.tenant.recipes.remove_offer(mark)
+            lock.tenant.recipes.remove_offer(mark, lock.name)
         elif mark.kind in (WINDOW, LAPSED):
             lock.tenant.recipes.jobs.remove(lock.name)
         if mark.kind == LAPSED:
@@ -237,5 +237,5 @@ class RowTable(ClientTable):
         self.before_lock_change(offer.lock)
         del offer.lock.tenant.offers[offer.arrival]
         offer.lock.tenant.offer_index.remove((offer.lock.name, offer.arrival))
-        offer.lock.tenant.recipes.note_taken(offer)
+        offer.lock.tenant.recipes.note_taken(offer, offer.lock.name)
         offer.arrival = 0

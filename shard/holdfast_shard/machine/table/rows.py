@@ -134,7 +134,7 @@ class Tenant(Timed):
         """The counter that numbers tree locks, waiting claims, free offers and the leases of keys in arrival order."""
         # The remaining fields are indexes derived from the rows.
         self._tree: Tree | None = None
-        self._recipes: RecipeIndex | None = None
+        self._recipes: RecipeIndex[Mark] | None = None
         self.offers: dict[int, Mark] = {}
         """The offers whose locks are currently free, by arrival number."""
         self.offer_index = NameIndex()
@@ -160,7 +160,7 @@ class Tenant(Timed):
         return self._recipes is not None
 
     @property
-    def recipes(self) -> RecipeIndex:
+    def recipes(self) -> RecipeIndex[Mark]:
         """The index of the tenant's jobs and queues, which is built at its first use."""
         if self._recipes is None:
             self._recipes = RecipeIndex()
