@@ -41,7 +41,7 @@ class HttpConnection(asyncio.Protocol):
 
     def close(self) -> None:
         self.is_open = False
-        self._transport.close()
+        self._transport.abort()  # TLS would wait for the router's response, and the event loop may end first.
 
     def data_received(self, data: bytes) -> None:
         self._received += data
