@@ -97,7 +97,7 @@ clean:  ## Remove .venv, build output and caches
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ More tests
-.PHONY: test-sdk slow optional holders stores monitoring kubernetes api coverage
+.PHONY: test-sdk slow optional holders stores monitoring kubernetes api coverage hosts
 
 test-sdk: .venv/installed  ## Run only the SDK's fast tests
 	$(PYTEST) -m 'not long' tests/sdk
@@ -143,6 +143,14 @@ coverage: .venv/installed  ## Check that the tests cover 95 % of the branches of
 	$(BIN)/python -m coverage run --append -m pytest -m 'not soak' --timeout=300 tests/shard/machine
 	$(BIN)/python -m coverage report
 	$(BIN)/python -m tests.support.branches
+
+.venv/debian: | .venv/installed
+	rm -rf $@.new
+	debootstrap --variant=minbase --include=systemd-sysv,dbus,python3-venv,python-is-python3,ca-certificates,iproute2,procps,logrotate,curl,libpython3.11-dev bookworm $@.new
+	mv $@.new $@
+
+hosts: .venv/installed .venv/debian  ## Follow the manual on three systemd hosts, build the image, and test the Helm chart (needs root; infra/README.md lists the programs)
+	HOLDFAST_TEST_DEBIAN="$(CURDIR)/.venv/debian" $(PYTEST) --no-skips tests/system/hosts tests/system/kubernetes
 
 ##@ Compatibility
 .PHONY: compatibility digests elsewhere check-macos redis-suites
