@@ -16,6 +16,7 @@ from holdfast.protocol.tenants import DEFAULT_POOL
 from holdfast_shard.formation import unpack_slots
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.meta_state.slot_moves import Move
+from holdfast_shard.machine.records import LAPSED
 from tests.simulation.entries import note_row, row_of
 from tests.simulation.watch import TENANT, Watch
 
@@ -224,5 +225,5 @@ def _key_of(machine: LockMachine, name: str, since_ms: int) -> KeyRow | None:
 def _marks_of(machine: LockMachine, name: str, since_ms: int) -> Marks:
     """Return a name's marks, with their times counted from ``since_ms``."""
     lock = row_of(machine, name)
-    marks = lock.marks.values() if lock is not None and lock.marks else ()
+    marks = [mark for mark in lock.marks.values() if mark.kind != LAPSED] if lock is not None and lock.marks else []
     return {mark.kind: (mark.value, mark.expires_at - since_ms if mark.expires_at else None) for mark in marks}

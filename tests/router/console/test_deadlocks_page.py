@@ -33,6 +33,9 @@ def test_page_shows_a_cycle_while_it_lasts_and_afterwards(served, browser, tmp_p
         for order in (names, names[::-1]):
             pool.submit(transfer, *order)
         browser.until(lambda: shows("Still waiting."))
+        browser.open("overview")
+        browser.press("1 deadlock", within=".findings")
+        browser.one("main p", "Still waiting.")
         rows = browser.rows(browser.texts("main h2")[0])
         assert sorted([row["Holds"], row["Waits for"]] for row in rows) == sorted([names, names[::-1]])
         assert all(str(os.getpid()) in row["Process"] and "transfer" in row["Task or thread"] for row in rows)
