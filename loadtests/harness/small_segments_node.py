@@ -1,4 +1,7 @@
-"""Runs a node with smaller journal segments: ``small_segments_node.py BYTES PYTHON -m holdfast_shard …``."""
+"""Runs a node with smaller journal segments: ``small_segments_node.py BYTES PYTHON -m holdfast_shard …``.
+
+The Raft logs shrink in proportion, because a segment is freed only after the logs in it have been compacted.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,10 @@ from holdfast_shard.node.process import CONFIG
 
 
 def main() -> None:
-    # The node has no such setting, and its configuration is frozen.
-    object.__setattr__(CONFIG, "segment_bytes", int(sys.argv[1]))
+    scale = int(sys.argv[1]) / CONFIG.segment_bytes
+    for name in ("segment_bytes", "kept_tail_bytes", "snapshot_log_bytes"):
+        # The node has no such settings, and its configuration is frozen.
+        object.__setattr__(CONFIG, name, round(scale * getattr(CONFIG, name)))
     del sys.argv[1:5]
     runpy.run_module("holdfast_shard", run_name="__main__")
 
