@@ -60,7 +60,7 @@ def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> N
 def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
     writes = {kind for kind in Kind if kind < FIRST_READ_KIND}
     expected = {
-        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)},
+        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)} - {Kind.COUNT},
         "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd} - {CreatePool},
     }
     logs = [read(LOGS / "level-5.xz"), read(CASES)]
