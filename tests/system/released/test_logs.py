@@ -26,7 +26,7 @@ from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.machine.meta_state.layout import Record, decode_arrangement
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd, decode_move_record
-from holdfast_shard.machine.move_records import ImportSlots, MovedRow, MoveStep, decode_move_step
+from holdfast_shard.machine.move_records import ImportSlots, MovedJob, MovedRow, MoveStep, decode_move_step
 
 from .record import LOGS
 from .replay import LIMITS, limits_set_to, machine_for, read
@@ -60,7 +60,7 @@ def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> N
 def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
     writes = {kind for kind in Kind if kind < FIRST_READ_KIND}
     expected = {
-        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)} - {Kind.COUNT},
+        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)} - {Kind.COUNT, MovedJob},
         "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd} - {CreatePool},
     }
     logs = [read(LOGS / "level-5.xz"), read(CASES)]
