@@ -18,10 +18,15 @@ Gauge = tuple[str, str, list[tuple[Mapping[str, object], float]]]
 
 
 async def read_recipe_gauges(reader: RecipeReader, tenant: int) -> list[Gauge] | None:
-    """Return the gauges, or None if a group has not reported, because a count that is too low would hide trouble."""
+    """Return the gauges, or None if the counts are incomplete, because one that is too low would hide trouble.
+
+    A cluster whose nodes have not all been upgraded has no gauges yet, which is not a failure.
+    """
     jobs, queues = await asyncio.gather(
         reader.jobs(tenant, NAMED_MAX, charged=True), reader.queues(tenant, NAMED_MAX, charged=True)
     )
+    if jobs.gaps.older_groups or queues.gaps.older_groups:
+        return []
     if jobs.gaps or queues.gaps:
         return None
     named = jobs.jobs

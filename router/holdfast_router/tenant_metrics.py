@@ -165,7 +165,8 @@ class TenantMetrics:
         )
         page = _Page(tenant.id)
         missing = {
-            "groups": groups is None or recipes is None,
+            "groups": groups is None,
+            "jobs": recipes is None,
             "meta": router_usage is None,
             "nodes": None in statuses,
             "routers": bool(routers.missing or self._peers.count_unlisted(self._directory.routers)) or not all_reported,

@@ -12,6 +12,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast.errors import Forbidden, LockTimeout, Unavailable
+from holdfast.protocol._recipes import JobPage, QueuePage
 from holdfast.protocol.levels import NEWEST
 from holdfast_router import tenant_metrics
 from tests.router.routers import OTHER, PREFIXED, Node
@@ -157,6 +158,18 @@ async def test_sums_are_omitted_and_marked_partial_while_a_group_does_not_respon
     assert "tenant_grants_total" not in page
     assert "tenant_used{quota=held}" not in page
     assert "admission_operations_total{outcome=admitted}" in page
+
+
+def endless_pages(answers, kind):
+    return JobPage([], [], cursor="more") if kind is JobPage else QueuePage([], 0, 0)
+
+
+@pytest.mark.long
+async def test_only_jobs_are_marked_partial_if_there_are_too_many_to_count(shop, monkeypatch):
+    monkeypatch.setattr("holdfast_router.admin._recipes.detail_of", endless_pages)
+    page = await shop.scrape()
+    assert page["tenant_metrics_partial{missing=jobs}"] == total(page, "tenant_metrics_partial") == 1
+    assert "tenant_jobs_running" not in page
 
 
 @pytest.mark.long
