@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.errors import Unavailable
 from holdfast.protocol.tenants import KeyRole
+from holdfast.servers.credentials import Credentials
 from holdfast_shard import formation
 from holdfast_shard.formation import Formation
 from holdfast_shard.founding import procedure
@@ -18,11 +19,12 @@ from holdfast_shard.founding.procedure import Founding
 from holdfast_shard.founding.record import Record, RecordFile
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.meta_state.joins import JoinTokens
-from holdfast_shard.node.cluster import waiting
+from holdfast_shard.node.cluster import joins, waiting
 from holdfast_shard.node.cluster.empty_directory import EmptyDirectory
 from holdfast_shard.node.cluster.founding_messages import Empty
 from holdfast_shard.node.cluster.joins import JoinServer
 from holdfast_shard.node.cluster.waiting import WaitingNode
+from holdfast_shard.node.process import Node
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -31,6 +33,7 @@ _ASK = Founding._ask
 _RESPOND = JoinServer._respond_to_founder
 _SIMULATED = "tests/simulation/test_founding.py::"
 _NODE = "tests/shard/founding/test_waiting_node.py::"
+_SURVIVORS = "tests/shard/founding/test_survivors.py::"
 _HANDED_ON = f"{_NODE}test_node_without_a_leader_gives_a_new_formation_to_a_founder_with_the_token"
 
 
@@ -79,6 +82,10 @@ def _only_founders(self: JoinServer, join: Any) -> bytes:
 def _passes_on_restored(self: JoinServer, join: Any) -> bytes:
     whole, self._formation = self._formation, lambda: replace(whole(), restored_from="")
     return _RESPOND(self, join)
+
+
+def _claims_a_leader(*fields: Any, **named: Any) -> Credentials:
+    return replace(Credentials(*fields, **named), has_leader=True)
 
 
 def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
@@ -187,5 +194,24 @@ MUTANTS = (
         Promise.ANSWERED,
         patch(Formation, "meta_machine", lambda self, python=None: MetaMachine(self.meta(), self.first_level)),
         _HANDED_ON,
+    ),
+    _mutant(
+        "a replacement accepts the token in its genesis",
+        Promise.APART,
+        patch(Node, "_known_tokens", lambda self: self._meta.tokens.current),
+        f"{_SURVIVORS}test_replacement_does_not_trust_the_token_in_its_genesis",
+    ),
+    # Restores.
+    _mutant(
+        "a restore ignores a running node of the old cluster",
+        Promise.ONE_HOLDER,
+        patch(procedure, "_describe_survivor", lambda founders: ""),
+        f"{_SURVIVORS}test_restore_waits_while_a_node_outside_its_list_runs",
+    ),
+    _mutant(
+        "a router takes the cluster that responds first",
+        Promise.ANSWERED,
+        patch(joins, "Credentials", _claims_a_leader),
+        f"{_SURVIVORS}test_router_takes_the_cluster_that_has_a_leader",
     ),
 )

@@ -37,17 +37,26 @@ class CredentialsRequest(msgspec.Struct, frozen=True):
         return redacted_repr(self, "token")
 
 
+class Credentials(FormationFile, frozen=True):
+    has_leader: bool
+    """Whether the node knows a leader of the meta group."""
+
+
 decode_credentials_request: Final = decoder(CredentialsRequest)
-_decode_formation: Final = decoder(FormationFile)
+_decode_credentials: Final = decoder(Credentials)
 
 
 async def fetch_formation(addresses: Sequence[str], token: JoinToken, tls: Certificates | None) -> FormationFile:
-    """Ask all nodes at these addresses at once, and return the first formation that arrives.
+    """Ask all nodes at these addresses at once, and return the formation of the first one that knows a leader.
+
+    A node that has survived a restore has the same name, token and certificates as the new ones. A formation without a
+    leader therefore counts only if no node responds with another.
 
     Raises :class:`Unauthenticated` if every node refuses, and otherwise :class:`Unavailable`. A single refusal is not
     final, because that node may not have learned of a new token yet.
     """
     errors: dict[str, Exception] = {}
+    leaderless: dict[str, Credentials] = {}
     found: asyncio.Future[FormationFile] = asyncio.get_running_loop().create_future()
 
     async def ask(address: str) -> None:
@@ -57,7 +66,9 @@ async def fetch_formation(addresses: Sequence[str], token: JoinToken, tls: Certi
         except CONNECTION_ERRORS as error:
             errors[address] = error
         else:
-            if not found.done():
+            if not formation.has_leader:
+                leaderless[address] = formation
+            elif not found.done():
                 found.set_result(formation)
 
     async def ask_all_at(name: str) -> None:
@@ -73,19 +84,24 @@ async def fetch_formation(addresses: Sequence[str], token: JoinToken, tls: Certi
         await asyncio.gather(asking, return_exceptions=True)
     if found.done():
         return found.result()
+    if len({each.cluster for each in leaderless.values()}) > 1:
+        clusters = ", ".join(f"{address} to {each.cluster}" for address, each in sorted(leaderless.items()))
+        raise Unavailable(f"the nodes belong to different clusters ({clusters}): stop those of the old one")
+    if leaderless:
+        return next(iter(leaderless.values()))
     reason = "; ".join(f"{address}: {_explain(error)}" for address, error in sorted(errors.items()))
     if errors and all(isinstance(error, _REFUSALS) for error in errors.values()):
         raise Unauthenticated(reason)
     raise Unavailable(reason)
 
 
-async def _request(address: str, token: JoinToken, tls: Certificates | None) -> FormationFile:
+async def _request(address: str, token: JoinToken, tls: Certificates | None) -> Credentials:
     link = BriefConnection()
     # TLS proves that the server is a node of the token's cluster before the token is sent.
     await link.open(address, tls.for_any_node(token.cluster) if tls else None)
     with closing(link):
         link.connection.send(Msg.CREDENTIALS, 0, 0, encode(CredentialsRequest(token.text, SUPPORTED_LEVELS)))
-        formation = _decode_formation(await link.receive(Msg.CREDENTIALS))
+        formation = _decode_credentials(await link.receive(Msg.CREDENTIALS))
     formation.check()
     return formation
 

@@ -18,7 +18,7 @@ from holdfast_shard.formation import check_shape
 from holdfast_shard.node.cluster.founding_messages import Empty, Found, Joining, Member, NodeState, SnapshotPiece
 from holdfast_shard.node.cluster.joining import describe_errors
 
-from .drafts import Draft
+from .drafts import Draft, RestoreDraft
 from .errors import ClusterExists, FoundersLost, FoundingError, TimedOut
 from .record import Record, RecordStore, encode_record, load_record
 from .requests import NodeRequests, snapshot_pieces
@@ -29,6 +29,8 @@ QUIET_S: Final = 2.0
 """The time without progress after which the reason is reported."""
 STRAGGLERS_S: Final = 5.0
 """The time for which the remaining nodes are awaited once the cluster serves."""
+LISTEN_S: Final = 2.5
+"""The pause between the two rounds of a restore, in which a running node of the old cluster dials its peers again."""
 
 States = Mapping[str, NodeState | Exception]
 """The response from each address, or the error that came instead."""
@@ -122,7 +124,13 @@ class Founding:
         first = await self._ask_all_empty()
         if not first:
             return []
+        is_restore = isinstance(self._draft, RestoreDraft)
+        if is_restore:
+            await asyncio.sleep(LISTEN_S)
         second = await self._ask_all_empty()
+        if is_restore and (reason := _describe_survivor(second)):
+            await self._wait(reason)
+            return []
         if second and [each.identity for each in first] != [each.identity for each in second]:
             await self._wait("the nodes to keep running, because one has restarted")
             return []
@@ -170,14 +178,16 @@ class Founding:
                     return
             else:
                 self._check_majorities(record, states, present=[*members, *waiting])
-            silent = _describe_silent(states)
-            if waiting and (members or not silent):
+            obstacle = _describe_silent(states)
+            if record.restore is not None and not members:
+                obstacle = obstacle or _describe_survivor(waiting.values())
+            if waiting and (members or not obstacle):
                 if error := await self._send(record, waiting):
                     await self._wait(error)
             elif is_serving:
                 await asyncio.sleep(RETRY_S)
             else:
-                await self._wait(silent or _describe_leaderless(record, members))
+                await self._wait(obstacle or _describe_leaderless(record, members))
 
     def _members(self, record: Record, states: States) -> dict[str, Member]:
         members = {address: state for address, state in states.items() if isinstance(state, Member)}
@@ -247,6 +257,11 @@ def _check_distinct(empty: Mapping[str, Empty]) -> None:
 
 def _describe_silent(states: States) -> str:
     return describe_errors({address: state for address, state in states.items() if isinstance(state, Exception)})
+
+
+def _describe_survivor(founders: Iterable[Empty]) -> str:
+    survivor = next((each.survivor for each in founders if each.survivor), "")
+    return survivor and f"the old cluster to be stopped, because its {survivor} is still running"
 
 
 def _describe_leaderless(record: Record, members: Mapping[str, Member]) -> str:

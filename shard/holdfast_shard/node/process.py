@@ -18,6 +18,7 @@ from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers.formation import FormationError
+from holdfast_shard.machine.meta_state.joins import JoinTokens
 from holdfast_shard.machine.meta_state.quota_shares import Report
 from holdfast_shard.raft.disk_errors import DiskError
 
@@ -213,7 +214,7 @@ class Node:
             ),
             propose=self._propose_to_meta,
             down_nodes=self._down_nodes,
-            known_tokens=lambda: None if self._meta is None else self._meta.tokens.current,
+            known_tokens=self._known_tokens,
             groups_with_leader=self.eligibility.groups_with_leader,
         )
         self.listener: Listener = Listener(
@@ -479,6 +480,10 @@ class Node:
             self._meta.close()
             self._meta = None
             self._meta_changed.set()
+
+    def _known_tokens(self) -> JoinTokens | None:
+        # A replacement starts from the genesis, whose token may have been revoked long ago.
+        return None if self._meta is None or self.engine.is_catching_up else self._meta.tokens.current
 
     def _start_meta_duties(self) -> None:
         replica = self.engine.host.replicas.get(META_GROUP)

@@ -28,6 +28,8 @@ class Empty(msgspec.Struct, frozen=True, tag="empty"):
     """The address that the node advertises."""
     snapshots: dict[str, list[int]] = {}
     """The groups whose first snapshots the node has received, by the id of the restored cluster."""
+    survivor: str = ""
+    """A running node of some cluster that has just dialled this address, if there is one."""
 
 
 class Joining(msgspec.Struct, frozen=True, tag="joining"):

@@ -33,11 +33,10 @@ from holdfast.protocol.security.tls import Certificates, any_node_name, peer_dns
 from holdfast.protocol.stream import Connection
 from holdfast.servers.brief_connection import CONNECTION_ERRORS
 from holdfast.servers.connections import host_of
-from holdfast.servers.credentials import decode_credentials_request
-from holdfast.servers.formation import FormationFile
+from holdfast.servers.credentials import Credentials, decode_credentials_request
 from holdfast.servers.logs import LogThrottle
 from holdfast_shard.formation import Formation
-from holdfast_shard.machine import MetaMachine
+from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.machine.meta_state.joins import Join, JoinTokens
 from holdfast_shard.node.environment import Clocks
 
@@ -66,7 +65,7 @@ class JoinServer:
 
     ``meta_if_leader`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
     ``down_nodes`` returns the nodes that seem to be down. ``known_tokens`` returns None unless this node has a replica
-    of the meta group.
+    of the meta group that knows which tokens were revoked.
     """
 
     def __init__(
@@ -134,7 +133,7 @@ class JoinServer:
         if formation.restored_from:
             raise Unavailable("a founder of a restored cluster needs its snapshots: repeat 'holdfast init --from'")
         if (tokens := self._known_tokens()) is None:
-            raise Unavailable("the node has no replica of the meta group")
+            raise Unavailable("the node has no current replica of the meta group")
         tokens.check(join)
         return encode(Joined(node, formation, self._members.book.addresses))
 
@@ -160,13 +159,15 @@ class JoinServer:
         token = self._read_token(request.token)
         if (tokens := self._known_tokens()) is None:
             if request.via:
-                raise NotLeader("the node has no replica of the meta group")
+                raise NotLeader("the node has no current replica of the meta group")
             return await self._forward(Msg.CREDENTIALS, encode(replace(request, via=self._members.record.node)))
         tokens.check(Join(token.id, token.digest, self._now_ms(), "", ""))
         log.info("gave the cluster's secret to a router", extra={"address": host_of(connection), "id": token.id})
-        whole = self._formation()
+        whole, has_leader = self._formation(), META_GROUP in self._groups_with_leader()
         return encode(
-            FormationFile(whole.cluster, whole.secret, whole.nodes, whole.groups, chosen_name=whole.chosen_name)
+            Credentials(
+                whole.cluster, whole.secret, whole.nodes, whole.groups, has_leader, chosen_name=whole.chosen_name
+            )
         )
 
     def _refuse(self, connection: Connection, error: HoldfastError) -> None:

@@ -25,12 +25,12 @@ from holdfast.protocol.errors import (
 from holdfast.protocol.frames import DECODE_ERRORS, encode
 from holdfast.protocol.levels import NEWEST, SUPPORTED_LEVELS
 from holdfast.protocol.limits import HELLO_BYTES_MAX, MESSAGE_BYTES_MAX
-from holdfast.protocol.messages import Msg, refusal_of
+from holdfast.protocol.messages import Msg, Role, decode_hello, refusal_of
 from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.protocol.security.tls import Certificates, any_node_name, peer_dns_names
 from holdfast.protocol.stream import Connection
 from holdfast.servers.brief_connection import CONNECTION_ERRORS
-from holdfast.servers.connections import Acceptor, NewConnections
+from holdfast.servers.connections import Acceptor, NewConnections, host_of
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
 from holdfast_shard.formation import Formation
@@ -44,6 +44,8 @@ from .joining import IDENTITY_BYTES, RETRY_S, JoinRefused, JoinSettings, describ
 
 AWAITING_FILE: Final = "the node is waiting for its join token"
 AWAITING_CLUSTER: Final = "the node is empty, and waits for 'holdfast init' or for a running node of its cluster"
+SURVIVOR_S: Final = 5.0
+"""The time for which a node that has dialled counts as running. It covers several attempts over a slow link."""
 
 log = logging.getLogger("holdfast.node")
 
@@ -76,6 +78,7 @@ class WaitingNode:
         self._strangers: set[Connection] = set()
         self._authenticated: set[Connection] = set()
         self._log_throttle = LogThrottle()
+        self._survivor, self._survivor_until = "", 0.0
         self.reason = AWAITING_CLUSTER
         """The reason for which the node is not ready."""
         self.is_cluster_down = True
@@ -193,6 +196,8 @@ class WaitingNode:
                 self._on_found(connection, body)
                 connection.send(Msg.FOUND, 0, request_id, b"")
             else:
+                if kind == Msg.HELLO and body is not None:
+                    self._note_survivor(connection, body)
                 # Other waiting nodes and routers ask all the time, so this is not logged.
                 connection.send(
                     Msg.REFUSED, 0, 0, encode(refusal_of(Unavailable("this node waits for 'holdfast init'")))
@@ -206,12 +211,23 @@ class WaitingNode:
         except (ValueError, *DECODE_ERRORS) as error:
             self._new.refuse(connection, refusal_of(BadMessage(str(error))))
 
+    def _has_node_certificate(self, connection: Connection, token: JoinToken) -> bool:
+        return self._tls is None or any_node_name(token.cluster) in peer_dns_names(connection.transport)
+
+    def _note_survivor(self, connection: Connection, body: bytes) -> None:
+        """Remember a node that looks for its peer here, because that shows that its cluster has not been stopped."""
+        hello = decode_hello(body)
+        token = self._settings.token() if hello.role == Role.NODE else None
+        if token is not None and self._has_node_certificate(connection, token):
+            self._survivor = f"node {hello.node} at {host_of(connection)}"
+            self._survivor_until = asyncio.get_running_loop().time() + SURVIVOR_S
+
     def _on_ask(self, connection: Connection, body: bytes) -> Empty | Joining:
         request, token = decode_ask(body), self._settings.token()
         if token is None:
             raise Unavailable(AWAITING_FILE)
-        name = any_node_name(token.cluster)
-        if self._tls is not None and name not in peer_dns_names(connection.transport):
+        if not self._has_node_certificate(connection, token):
+            name = any_node_name(token.cluster)
             raise Unauthenticated(f"the caller's certificate must have the name {name}: use node.pem")
         if not hmac.compare_digest(request.token.encode(), token.text.encode()):
             raise Unauthenticated("the node has another join token: give all hosts the same token file")
@@ -224,7 +240,8 @@ class WaitingNode:
         connection.body_bytes_max = MESSAGE_BYTES_MAX
         if self._identity is None:
             return Joining()
-        return Empty(self._identity, self._settings.address, self._directory.snapshots)
+        survivor = self._survivor if asyncio.get_running_loop().time() < self._survivor_until else ""
+        return Empty(self._identity, self._settings.address, self._directory.snapshots, survivor)
 
     def _on_found(self, connection: Connection, body: bytes) -> None:
         message = decode_found(body)
