@@ -240,6 +240,7 @@ def test_concurrent_inits_found_one_tls_cluster_that_is_restored_with_the_same_f
     restored = hosts.found("restored.json", *restore)
     assert restored["restored_from"] == keys["cluster"]
     assert hosts.clusters() == {restored["cluster"]}
+    assert "api_key" not in hosts.found("restored.json")
     for group in range(3):
         copies = [path.read_bytes() for path in hosts.folder.glob(f"host-*/node/snapshot-{group}-*")]
         assert copies == copies[:1] * 3

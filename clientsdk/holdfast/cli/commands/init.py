@@ -122,7 +122,8 @@ def init(
 
         if backup is None:
             record = found(NewClusterDraft(GROUPS if groups is None else groups, replicas))
-            result: dict[str, object] = {"api_key": record.api_key, "operator_key": record.operator_key}
+            keys = {"api_key": record.api_key, "operator_key": record.operator_key}
+            result: Mapping[str, object] = keys if record.api_key else {}  # The record of a restore has no keys.
         else:
             with _restoring(backup, replicas, closed_ms, rerun_windows=rerun_windows, yes=yes) as draft:
                 record, result = found(draft), _describe_restore(draft, closed_ms)
