@@ -130,9 +130,9 @@ class SessionCore:
         return self.counted_part is part and any(other is not part and other.is_used for other in self._parts.values())
 
     def finish_unused(self, part: SessionPart) -> None:
-        """End an unused part. If it counts, end the other unused parts too, because their next locks would not."""
+        """End a part. If it counts, end the unused parts too, because their next locks would not."""
         for each in list(self._parts.values()) if self.counted_part is part else [part]:
-            if not each.is_used:
+            if each is part or not each.is_used:
                 each.finish()
 
     def on_counted(self, part: SessionPart) -> None:
@@ -414,7 +414,7 @@ class SessionPart(LockLease):
             self.group.leases_by_token.pop(hold.token, None)
 
     def on_unused(self) -> None:
-        """End this lease, because no lock has been held or awaited under it for a third of the TTL."""
+        """End this lease, because it has had no lock or acquire for a third of the TTL, or the client is closing."""
         self.session.finish_unused(self)
 
     # Lease.
