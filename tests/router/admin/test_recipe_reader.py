@@ -50,4 +50,5 @@ async def test_failed_and_older_groups_are_named_and_suppress_the_metrics() -> N
     jobs, queues = await reader.jobs(1, 10, charged=False), await reader.queues(1, 10, charged=False)
     assert [job.lock.name for job in jobs.jobs] == ["a"]
     assert jobs.gaps == queues.gaps == Gaps(missing_groups=[3], older_groups=[4])
-    assert await read_recipe_gauges(reader, 1) is None
+    assert await read_recipe_gauges(reader, 1) == []
+    assert await read_recipe_gauges(RecipeReader(Groups("a"), lambda _: [1, 3], list), 1) is None
