@@ -35,6 +35,7 @@ daemon off; master_process off; pid nginx.pid; events {}
 http {
     access_log off; proxy_bind 127.0.0.2; grpc_bind 127.0.0.2; grpc_read_timeout TIMEOUT; client_body_timeout TIMEOUT;
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    ssl_protocols TLSv1.2 TLSv1.3;
     EXAMPLE
 }
 """
