@@ -92,5 +92,5 @@ BENCHMARKS = {
         f"kill-move-target --seconds 5 {RELEASED_SDKS}",
         unpack_releases,
     ),
-    "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 8"),
+    "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
 }
