@@ -333,7 +333,8 @@ class Membership:
         zones = {each.number: each.zone for each in nodes}
         placement = {group: self.voters(group) for group in self._groups}
         working = {group for pool in self.layout.pools for group in pool.groups[: pool.size]}
-        return better_placement(placement, zones, working) or self._strays(nodes)
+        leader_zones = {group: pool.leader_zone for pool in self.layout.pools for group in pool.groups}
+        return better_placement(placement, zones, working, leader_zones) or self._strays(nodes)
 
     def _strays(self, nodes: list[NodeMachine]) -> str | None:
         """Describe a leader that is outside its pool's leader zone, although its group has a voter there."""
