@@ -62,12 +62,13 @@ _CODES: Final = {
     "forbidden": "NOPERM",
     "outcome-unknown": "UNKNOWN",
     **dict.fromkeys(("throttled", "overloaded", "unavailable", "rejected"), "TRYAGAIN"),
+    **dict.fromkeys(("quota-exceeded", "too-large", "invalid-name", "invalid-argument"), "LIMIT"),
 }
 
 
 def error_text(error: HoldfastError) -> str:
     """Return the text of the error reply, which starts with its code."""
-    code = "LOCKED" if isinstance(error, Locked) else _CODES.get(problem_of(error).slug, "ERR")
+    code = "LOCKED" if isinstance(error, Locked) else _CODES.get(problem_of(error).slug, "UNSUPPORTED")
     return f"{code} {error}"
 
 

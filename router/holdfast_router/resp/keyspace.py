@@ -42,7 +42,7 @@ class Keyspace:
         pattern, count = b"*", 10
         for option, value in zip_longest(map(bytes.lower, options[::2]), options[1::2]):
             if option == b"type":
-                raise Refused("ERR the option TYPE of SCAN is not supported")
+                raise Refused("UNSUPPORTED the option TYPE of SCAN is not supported")
             if value is not None and option == b"match":
                 pattern = value
             elif value is None or option != b"count" or (count := integer(value)) < 1:
@@ -84,7 +84,7 @@ class Keyspace:
         if timeout_s < 0:
             raise Error("ERR timeout is negative")
         if key is None or len(arguments) > 2:
-            raise Refused("ERR BLPOP is supported only for one key of the form lock-signal:NAME")
+            raise Refused("UNSUPPORTED BLPOP is supported only for one key of the form lock-signal:NAME")
         try:
             async with asyncio.timeout(timeout_s or None):
                 await self._operations.wait_until_free(caller, lock_name(self._database, key))

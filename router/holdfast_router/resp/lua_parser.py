@@ -143,7 +143,7 @@ class Parser:
     def parse(self) -> list[Node]:
         """Return the statements. Raise ``Error`` for invalid Lua, and ``Refused`` for Lua outside the subset."""
         if len(self._source) > SCRIPT_BYTES_MAX:
-            raise Refused(f"ERR a script must have at most {SCRIPT_BYTES_MAX} bytes, got {len(self._source)}")
+            raise Refused(f"LIMIT a script must have at most {SCRIPT_BYTES_MAX} bytes, got {len(self._source)}")
         if self._source.startswith(b"#!"):
             raise unsupported("a '#!' line")
         self._token = next(self._stream)
@@ -155,7 +155,7 @@ class Parser:
     def _advance(self) -> Token:
         self.tokens += 1
         if self.tokens > SCRIPT_TOKENS_MAX:
-            raise Refused(f"ERR a script must have at most {SCRIPT_TOKENS_MAX} tokens")
+            raise Refused(f"LIMIT a script must have at most {SCRIPT_TOKENS_MAX} tokens")
         self._previous, self._token, self._peeked = self._token, self._peeked or next(self._stream), None
         return self._previous
 
@@ -188,7 +188,7 @@ class Parser:
     def _nest(self) -> None:
         self._depth += 1
         if self._depth > SCRIPT_NESTING_MAX:
-            raise Refused(f"ERR a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
+            raise Refused(f"LIMIT a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
 
     def _comma_separated(self, parse_one: Callable[[], T]) -> list[T]:
         items = [parse_one()]

@@ -71,12 +71,14 @@ class Table:
 
 
 def unsupported(construct: str) -> Refused:
-    return Refused(f"ERR {construct} is not supported in scripts: Holdfast runs only the Lua that lock libraries use")
+    return Refused(
+        f"UNSUPPORTED {construct} is not supported in scripts: Holdfast runs only the Lua that lock libraries use"
+    )
 
 
 def check_string(text: bytes) -> bytes:
     if len(text) > STRING_BYTES_MAX:
-        raise Refused(f"ERR a string in a script must have at most {STRING_BYTES_MAX} bytes, got {len(text)}")
+        raise Refused(f"LIMIT a string in a script must have at most {STRING_BYTES_MAX} bytes, got {len(text)}")
     return text
 
 

@@ -37,9 +37,9 @@ def lock_name(database: int, key: bytes) -> str:
         name = database_prefix(database) + key.decode() if key else ""
         check_name(name)
     except UnicodeDecodeError:
-        raise Refused(f"ERR a key must be valid UTF-8, got {key[:64]!r}") from None
+        raise Refused(f"LIMIT a key must be valid UTF-8, got {key[:64]!r}") from None
     except InvalidName as error:
-        raise Refused(f"ERR a key must be a valid lock name: {error}") from None
+        raise Refused(f"LIMIT a key must be a valid lock name: {error}") from None
     return name
 
 

@@ -22,7 +22,7 @@ def matches(pattern: bytes, text: bytes) -> bool:
 @lru_cache(maxsize=64)
 def _compile(pattern: bytes) -> re.Pattern[bytes]:
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise Refused(f"ERR a pattern must be at most {PATTERN_BYTES_MAX} bytes, got {len(pattern)}")
+        raise Refused(f"LIMIT a pattern must be at most {PATTERN_BYTES_MAX} bytes, got {len(pattern)}")
     parts = [b""]
     for token in _TOKEN.finditer(pattern):
         if token[0] == b"*":

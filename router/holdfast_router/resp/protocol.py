@@ -68,7 +68,7 @@ class Parser:
             if not self._take_argument(bytes_max):
                 return None
         if self._size > bytes_max:
-            raise Refused(f"ERR a command must be at most {bytes_max} bytes, got {self._size}")
+            raise Refused(f"LIMIT a command must be at most {bytes_max} bytes, got {self._size}")
         return self._arguments, self._size
 
     def _take_short(self, bytes_max: int) -> tuple[list[bytes], int] | None:

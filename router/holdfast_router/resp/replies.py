@@ -46,9 +46,10 @@ class Error(Exception):
 
 
 class Refused(Rejected):
-    """A command or script that Redis would run, but Holdfast does not. The text starts with a code, such as ``ERR``.
+    """A command or script that Redis would run, but Holdfast does not. The text starts with a code, such as ``LIMIT``.
 
-    Nothing in a script or transaction can catch it, and all of their writes are discarded.
+    Nothing in a script or transaction can catch it, and all of their writes are discarded. phpredis turns ``ERR`` into
+    false, which means "taken" to its callers, so that code is only for the texts by which clients detect features.
     """
 
 

@@ -34,7 +34,7 @@ def load(key: Key) -> tuple[int | None, Rows]:
     try:
         expires_ms, rows = _DECODER.decode(key.value)
     except msgspec.DecodeError:
-        raise Refused(f"ERR key {key.name!r} does not contain a valid sorted set: delete it") from None
+        raise Refused(f"UNSUPPORTED key {key.name!r} does not contain a valid sorted set: delete it") from None
     key.lua_steps += (
         len(rows) // 2
     )  # Every command handles the whole set, so a large one is charged like a longer script.
@@ -49,7 +49,7 @@ def store(key: Key, expires_ms: int | None, rows: Rows) -> None:
     # The size is checked with room for an expiry time, so that a full set can still be given a TTL.
     size = len(msgspec.msgpack.encode((1 << 62, rows)))
     if size > METADATA_BYTES_MAX:
-        raise Refused(f"ERR a sorted set must take at most {METADATA_BYTES_MAX} bytes, got {size}")
+        raise Refused(f"LIMIT a sorted set must take at most {METADATA_BYTES_MAX} bytes, got {size}")
     key.store(SORTED_SET, msgspec.msgpack.encode((expires_ms, rows)))
 
 
@@ -133,7 +133,7 @@ def zrange(key: Key, start: bytes, stop: bytes, *options: bytes, is_zrevrange: b
         elif option == b"withscores" or (option in (b"rev", b"byscore") and option not in flags and not is_zrevrange):
             flags.add(option)
         elif option == b"bylex" and not is_zrevrange:
-            raise Refused("ERR the option BYLEX of ZRANGE is not supported")
+            raise Refused("UNSUPPORTED the option BYLEX of ZRANGE is not supported")
         else:
             raise Error(SYNTAX)
     step = -1 if is_zrevrange or b"rev" in flags else 1

@@ -164,7 +164,7 @@ async def test_limits_refuse_only_a_write_to_the_real_state(user):
     limited = await user.new_tenant(ttl_ms=60_000)
     with pytest.raises(QuotaExceeded, match="ttl_ms") as raised:
         await limited.run("forever", take, b"x", None)
-    assert error_text(raised.value).startswith("ERR ")
+    assert error_text(raised.value).startswith("LIMIT ")
 
 
 async def test_foreign_name_matches_no_value_and_cannot_be_changed(user):
@@ -252,7 +252,7 @@ async def test_role_and_prefix_are_enforced_even_if_the_key_is_held(node, router
         assert [await other.code("guarded", function) for function in (take, release)] == ["NOPERM"] * 2
     assert await prefixed.code("guarded", lambda key: key.value) == "NOPERM"
     assert await prefixed.run("mine/guarded", take)
-    assert await user.code("bad\udcff", take) == "ERR"
+    assert await user.code("bad\udcff", take) == "LIMIT"
     for api_key in (LOCKER, PREFIXED):
         with pytest.raises(holdfast.errors.Forbidden):
             await user.keys.flush(node.caller(router, api_key), "", bool)
@@ -363,7 +363,7 @@ async def test_write_below_level_5_asks_for_the_upgrade(tmp_path, sent):
     try:
         with pytest.raises(holdfast.errors.VersionMismatch, match="holdfast upgrade") as raised:
             await User(node, router).run("early", take)
-        assert error_text(raised.value).startswith("ERR ")
+        assert error_text(raised.value).startswith("UNSUPPORTED ")
         assert not sent
     finally:
         await router.close()

@@ -96,14 +96,19 @@ def test_invalid_command_changes_nothing(line):
     [
         ("HSET k a b", "ERR unknown command 'HSET'"),
         ("LPUSH k 1", "ERR unknown command 'LPUSH'"),
-        ("SET k v PXAT 1", "PXAT"),
-        ("ZRANGE k - + BYLEX", "BYLEX"),
-        (f"PEXPIREAT k {NOW_S * 1000 + 1000}", "PEXPIREAT is supported only for sorted sets"),
+        ("SET k v PXAT 1", "^UNSUPPORTED .* PXAT"),
+        ("ZRANGE k - + BYLEX", "^UNSUPPORTED .* BYLEX"),
+        (f"PEXPIREAT k {NOW_S * 1000 + 1000}", "^UNSUPPORTED PEXPIREAT is supported only for sorted sets"),
     ],
 )
 def test_unsupported_command_is_refused_by_name(line, named):
     with pytest.raises(Refused, match=named):
         call(context_of(HELD), line)
+
+
+def test_unknown_command_in_a_script_is_refused_as_unsupported():
+    with pytest.raises(Refused, match=r"^UNSUPPORTED the command 'PFADD'"):
+        call(context_of().for_script(), "PFADD k a")
 
 
 @pytest.mark.parametrize(
@@ -222,5 +227,5 @@ def test_key_that_is_no_lock_name_is_refused(database):
     longest = b"k" * (NAME_BYTES_MAX - 4 * database)
     assert len(lock_name(database, longest)) == NAME_BYTES_MAX
     for key in (b"", b"a\nb", b"\xff", longest + b"k"):
-        with pytest.raises(Refused, match=r"^ERR a key must be"):
+        with pytest.raises(Refused, match=r"^LIMIT a key must be"):
             lock_name(database, key)

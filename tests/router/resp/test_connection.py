@@ -243,7 +243,7 @@ async def test_transaction_runs_only_if_the_watched_key_is_unchanged(dial, key):
         (["MULTI", "SET {0} v", "FLUSHDB"], "-EXECABORT"),
         (["MULTI", "SET {0} v", *["PING"] * QUEUED_MAX], "-EXECABORT"),
         (["MULTI", "SET {0} v", *[f"ECHO {'x' * (COMMAND_BYTES_MAX // 2)}"] * 2], "-EXECABORT"),
-        (["MULTI", "SET {0} v", *["EVAL 'for i = 1, 300 do local x = i end' 0"] * 20], "-ERR"),
+        (["MULTI", "SET {0} v", *["EVAL 'for i = 1, 300 do local x = i end' 0"] * 20], "-LIMIT"),
     ],
 )
 async def test_refused_transaction_writes_nothing(dial, key, commands, code):
@@ -260,7 +260,7 @@ async def test_command_with_several_keys_reports_a_partial_result(dial, node, ro
     client = await dial()
     await router.operations.acquire(node.caller(router), Acquire(name=f"{key}native"))
     await client.pipeline(f"SET {key}a 1", f"SET {key}b 2")
-    assert (await client.call(f"DEL {key}a ''")).startswith("-ERR a key must be a valid lock name")
+    assert (await client.call(f"DEL {key}a ''")).startswith("-LIMIT a key must be a valid lock name")
     assert await client.call(f"EXISTS {key}a {key}a {key}absent {key}native") == ":3"
     partial = await client.call(f"DEL {key}native {key}a")
     assert (partial.split()[0], partial.rpartition("(")[2]) == ("-LOCKED", "1 of the other keys were deleted)")
@@ -304,8 +304,8 @@ async def test_blpop_waits_until_the_lock_is_free_or_the_client_is_gone(dial, no
 async def test_size_limit_rises_with_authentication(dial, node):
     client, large = await dial(None), packed("ECHO", "x" * ANONYMOUS_BYTES_MAX)
     replies = await client.pipeline(large, f"AUTH {node.key}", large, packed("SET", "a", bytes(1 << 20)), "PING")
-    assert replies[0].startswith("-ERR a command must be at most 4096 bytes")
-    assert replies[3].startswith("-ERR a command must be at most 65536 bytes")
+    assert replies[0].startswith("-LIMIT a command must be at most 4096 bytes")
+    assert replies[3].startswith("-LIMIT a command must be at most 65536 bytes")
     assert (len(replies[2]), replies[4]) == (ANONYMOUS_BYTES_MAX, "+PONG")
 
 
