@@ -191,7 +191,7 @@ def seeds() -> dict[str, list[bytes]]:
             encode(Cursor("locks", "a/", 1, "")),
             SIGNER.sign(1, SESSION_PREFIX, SessionKey(bytes(16), 1000)).encode(),
         ],
-        "lua_script": [*(row[0].encode() for row in SCRIPTS.values()), Program(0).script()],
+        "lua_script": [*(row[0].encode() for row in SCRIPTS.values()), *(Program(n).script() for n in range(8))],
         "resp_command": [
             *(name + b" key 1 2" for name in COMMANDS),
             b"SET key me NX PX 30000 GET",

@@ -2,6 +2,9 @@
 
 An expression becomes a list of operations. The first one yields a value, and each of the others transforms it. The
 result therefore nests no deeper than the source does, however long a chain such as ``a.b.c + 1 + 2`` is.
+
+A local function can only be called by its name, and not from its own body. It therefore never outlives the variables
+that it uses, and no variable exists twice at one time, so a run needs neither closures nor a stack.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ _ESCAPE: Final = re.compile(rb"\\(?:(\d{1,3})|(.))", re.DOTALL)
 _CONTROLS: Final = bytes.maketrans(b"abfnrtv", b"\a\b\f\n\r\t\v")
 _CONSTANTS: Final = {"nil": None, "true": True, "false": False}
 _BLOCK_ENDS: Final = {"else", "elseif", "end", "until", "<eof>"}
+_CALL_STARTS: Final = ("(", "{", "<string>")
 _UNSUPPORTED: Final = {"function", "repeat", "while", "^", "...", ":"}
 _KEYWORDS: Final = {"and", "break", "do", "for", "if", "in", "local", "not", "or", "return", "then"}.union(
     _CONSTANTS, _BLOCK_ENDS, _UNSUPPORTED
@@ -63,6 +67,7 @@ class Node:
     Operations:
         ``constant``, ``local``, ``global``: The value, the variable's number, or the variable's name.
         ``table``: The pairs of a key, or None, and a value.
+        ``function``: The numbers of a local function's parameters, and its block.
         ``call``: The arguments.
         ``index`` and binary operators: The expression on the right. Unary operators and ``parentheses`` have none.
     """
@@ -77,6 +82,13 @@ class Node:
         """The variable or field that the operation reads, for error messages."""
 
 
+class _Function(NamedTuple):
+    parameters: range
+    body: list[Node]
+    depth: int
+    """The levels of nesting that a call adds, including those of the functions that it calls."""
+
+
 def _syntax_error(problem: str, near: bytes, line: int) -> Error:
     return Error(
         b"ERR Error compiling script (new function): user_script:%d: %s near '%s'"
@@ -85,7 +97,7 @@ def _syntax_error(problem: str, near: bytes, line: int) -> Error:
 
 
 def _tokens(source: bytes) -> Iterator[Token]:
-    source, position, line = re.sub(rb"\r\n?|\n\r", b"\n", source), 0, 1
+    source, position, line, word = re.sub(rb"\r\n?|\n\r", b"\n", source), 0, 1, ""
     while match := _TOKEN.match(source, position):
         text, position = match[0], match.end()
         line += text.count(b"\n")
@@ -107,8 +119,8 @@ def _tokens(source: bytes) -> Iterator[Token]:
         elif match["delimiter"]:
             raise _syntax_error("invalid long string delimiter", text, line)
         elif not match["blank"]:
-            word = text.decode("latin-1")
-            if word in _UNSUPPORTED:
+            previous, word = word, text.decode("latin-1")
+            if word in _UNSUPPORTED and (previous, word) != ("local", "function"):
                 raise unsupported(f"'{word}' (line {line})")
             yield Token("<name>" if match["name"] and word not in _KEYWORDS else word, text, line)
     while True:
@@ -136,7 +148,12 @@ class Parser:
         self._stream = _tokens(source)
         self._token = self._previous = Token("", b"", 1)
         self._peeked: Token | None = None
-        self._scope: list[bytes] = []
+        self._scope: dict[bytes, int | _Function | None] = {}
+        """The number of each visible variable, and each visible function. A function is None within its own body."""
+        self._variables = 0
+        self._first_own_variable = 0
+        """The number of the current function's first variable. Lua's errors call the earlier ones upvalues."""
+        self._deepest = 0
         self._loop_depth = 0
         self._depth = -2  # The script's own block and the expressions of its statements are not nested in anything.
 
@@ -187,7 +204,11 @@ class Parser:
 
     def _nest(self) -> None:
         self._depth += 1
-        if self._depth > SCRIPT_NESTING_MAX:
+        self._reach(self._depth)
+
+    def _reach(self, depth: int) -> None:
+        self._deepest = max(self._deepest, depth)
+        if depth > SCRIPT_NESTING_MAX:
             raise Refused(f"LIMIT a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
 
     def _comma_separated(self, parse_one: Callable[[], T]) -> list[T]:
@@ -200,8 +221,10 @@ class Parser:
         return self._expect("<name>").text
 
     def _declare(self, names: list[bytes]) -> range:
-        self._scope = self._scope + names
-        return range(len(self._scope) - len(names), len(self._scope))
+        slots = range(self._variables, self._variables + len(names))
+        self._variables += len(names)
+        self._scope = {**self._scope, **dict(zip(names, slots, strict=True))}
+        return slots
 
     def _block(self) -> list[Node]:
         self._nest()
@@ -217,6 +240,9 @@ class Parser:
     def _statement(self) -> Node:
         opener = self._token
         if self._accept("local"):
+            if self._accept("function"):
+                self._function()
+                return self._node("if", ([], []))
             names = self._comma_separated(self._name)
             values = self._comma_separated(self._expression) if self._accept("=") else []
             return self._node("=", ([[self._node("local", slot)] for slot in self._declare(names)], values))
@@ -237,6 +263,25 @@ class Parser:
             return self._assignment_or_call()
         self._expect("end", opener)
         return statement
+
+    def _function(self) -> None:
+        """Parse a local function after its keyword, and add it to the scope."""
+        name, outer_scope = self._name(), self._scope
+        opener = Token("function", b"function", self._expect("(").line)
+        names = [] if self._token.kind == ")" else self._comma_separated(self._parameter)
+        self._expect(")")
+        outer = self._first_own_variable, self._loop_depth, self._deepest
+        self._first_own_variable, self._loop_depth, self._deepest = self._variables, 0, self._depth
+        self._scope = {**outer_scope, name: None}
+        function = _Function(self._declare(names), self._block(), self._deepest - self._depth)
+        self._expect("end", opener)
+        self._first_own_variable, self._loop_depth, self._deepest = outer
+        self._scope = {**outer_scope, name: function}
+
+    def _parameter(self) -> bytes:
+        if self._token.kind != "<name>":
+            raise self._error("<name> or '...' expected")
+        return self._advance().text
 
     def _if(self) -> Node:
         branches: list[tuple[list[Node], list[Node]]] = []
@@ -328,11 +373,10 @@ class Parser:
         elif not self._accept("<name>"):
             raise self._error("unexpected symbol")
         elif token.text in self._scope:
-            slot = len(self._scope) - 1 - self._scope[::-1].index(token.text)
-            chain = [self._node("local", slot, ("local", token.text))]
+            chain = [self._local(token)]
         else:
             chain = [self._node("global", token.text, ("global", token.text))]
-        while (token := self._token).kind in (".", "[", "(", "{", "<string>"):
+        while (token := self._token).kind in (".", "[", *_CALL_STARTS):
             if token.kind in (".", "["):
                 key = [self._node("constant", check_string(self._name()))] if self._accept(".") else self._subscript()
                 is_named = len(key) == 1 and isinstance(key[0].operand, bytes) and key[0].kind == "constant"
@@ -340,6 +384,17 @@ class Parser:
             else:
                 chain.append(Node("call", token.line, self._arguments()))
         return chain
+
+    def _local(self, name: Token) -> Node:
+        """Return the operation that yields a local variable, or a local function that is about to be called."""
+        found = self._scope[name.text]
+        if isinstance(found, int):
+            return self._node("local", found, ("upvalue" if found < self._first_own_variable else "local", name.text))
+        if found is None or self._token.kind not in _CALL_STARTS:
+            use = "recursion" if found is None else "a function as a value"
+            raise unsupported(f"{use} ('{name.text.decode()}' in line {name.line})")
+        self._reach(self._depth + found.depth)
+        return self._node("function", (found.parameters, found.body))
 
     def _arguments(self) -> list[list[Node]]:
         if literal := self._literal():

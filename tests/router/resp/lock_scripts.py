@@ -74,6 +74,18 @@ SCRIPTS = {
         return type(reply) == 'table' and reply['ok'] or 'busy'""",
         (b"OK", RENEWED), (b"busy", MINE), (b"busy", THEIRS),
     ),
+    "local functions, and the start of the value": (
+        """local name, owner = KEYS[1], ARGV[1]
+        local function is_mine(length)
+          return redis.call('getrange', name, 0, length - 1) == string.sub(owner, 1, length)
+        end
+        local function keep() return redis.call('pexpire', name, ARGV[2]) end
+        if redis.call('msetnx', name, owner) == 1 then return keep() end
+        if not is_mine(#owner) then return 0 end
+        redis.call('mset', name, owner)
+        return keep() + 1""",
+        (1, RENEWED), (2, RENEWED), (0, THEIRS),
+    ),
     "a report": (
         """local call = redis.call
         local holder = call('get', KEYS[1])

@@ -33,7 +33,23 @@ STRINGS = (
 OTHERS = ("nil", "true", "false", "{}", "ARGV[9]", "hash.missing", "missing", "type", "KEYS", "(0 / 0)")
 BLANKS = (" ",) * 12 + ("\n", "\r\n", "\t", " -- note\n", " --[[ a\nb ]] ", " --[=[ ]] ]=] ", " --[ x\n")
 PIECES = (
-    *("end", "then", "do", "else", "elseif", "if", "for", "in", "local", "return", "break", "until", "not", "and"),
+    *(
+        "local function",
+        "end",
+        "then",
+        "do",
+        "else",
+        "elseif",
+        "if",
+        "for",
+        "in",
+        "local",
+        "return",
+        "break",
+        "until",
+        "not",
+        "and",
+    ),
     *"()[]{},;.=~#-x1",
     "==",
     "..",
@@ -90,6 +106,9 @@ class Program:
             "for n, s, v in ipairs({{{string}, {any}, 3}}) do {block} end", "for _, x in pairs(list) do s = s .. x end",
             "do local count = 0 for _ in pairs(hash) do count = count + 1 end n = count end",
             "for key in pairs(hash) do hash[key] = nil end",
+            "local function f(n, x) {block} return x, {any} end local y = {any} v, s = f({number}, y, 3) n = y",
+            "local function f() {block} end for i = 1, 2 do local s = i f() v = s end",
+            "local function f(x) local function g(y) return x, y, {any} end return g(n) end v = #{{f(f'a')}}",
         )  # fmt: skip
         if self.random.random() < 0.02:
             return self.fill(self.pick("x = 1", "math.floor = 1", "v.x = 1", "v()", "for _ in n do end", "s.x = 1"), 1)
@@ -120,6 +139,9 @@ class Program:
             "{string} .. {number}",
             "tostring({number})",
             "tostring({test})",
+            "string.sub({string}, {number})",
+            "string.sub({any}, -3, {number})",
+            "string.sub('abcdef', {number}, -2)",
             "type({any})",
         )
         return self.fill(self.pick(*templates), depth - self.random.randint(0, 1))

@@ -169,11 +169,12 @@ class Sequence(random.Random):
         options += tuple([self.word(flag)] for flag in ("NX", "XX", "GET", "KEEPTTL"))
         with_options = ["SET", value, *(word for each in self.choices(options, k=self.randrange(4)) for word in each)]
         others = (["SETEX", self.ttl_or_bad(1), value], ["PSETEX", self.ttl_or_bad(1000), value], ["GET"])
-        return self.choice((*[with_options] * 5, *others, ["SETNX", value], ["GETSET", value]))
+        parts = (["MSET", value], ["MSETNX", value], ["GETRANGE", self.rank(), self.rank()])
+        return self.choice((*[with_options] * 5, *others, ["SETNX", value], ["GETSET", value], *parts))
 
     def sorted_set(self):
         pairs = [word for _ in range(self.randint(1, 3)) for word in (self.score(), self.choice(MEMBERS))]
-        ranks = [self.choice(BAD_INTEGERS) if self.random() < 0.1 else self.randint(-4, 4) for _ in range(2)]
+        ranks = [self.rank(), self.rank()]
         bounds = [self.choice(("", "", "(")) + self.choice((self.score(), end)) for end in ("-inf", "+inf")]
         limit = self.choice(([], ["LIMIT", self.randint(-1, 2), self.randint(-2, 2)]))
         choices = (
@@ -204,6 +205,9 @@ class Sequence(random.Random):
 
     def ttl_or_bad(self, per_second):
         return self.choice(BAD_INTEGERS) if self.random() < 0.15 else self.ttl(per_second)
+
+    def rank(self):
+        return self.choice(BAD_INTEGERS) if self.random() < 0.1 else self.randint(-4, 4)
 
     def score(self):
         return self.choice(BAD_SCORES if self.random() < 0.08 else SCORES)

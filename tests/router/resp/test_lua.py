@@ -49,12 +49,16 @@ def test_lock_script_works_on_a_free_key_its_own_key_and_that_of_another_owner(n
     [
         ("while true do end", "'while'"),
         ("repeat until true", "'repeat'"),
-        ("local function f() end", "'function'"),
+        ("local f = function() end", "'function'"),
+        ("function f() end", "'function'"),
+        ("local function f() return f() end", "recursion ('f' in line 1)"),
+        ("local function f() end return {f}", "a function as a value ('f' in line 1)"),
+        ("local function f() end f = 1", "a function as a value"),
         ("return 2 ^ 3", "'^'"),
         ("return ...", "'...'"),
         ("return ARGV[1]:len()", "':'"),
         ("#!lua\nreturn 1", "'#!'"),
-        ("return string.rep('x', 1e9)", "'string'"),
+        ("return string.rep('x', 1e9)", "'string.rep'"),
         ("return ARGV[1].rep", "'string.rep'"),
         ("return cjson.decode('1')", "'cjson'"),
         ("return pcall(redis.call, 'get', 'other')", "'pcall'"),
@@ -66,6 +70,7 @@ def test_lock_script_works_on_a_free_key_its_own_key_and_that_of_another_owner(n
         ("redis.pcall('hset', KEYS[1], 'a', 1)", "'hset'"),
         ("redis.pcall('eval', 'return 1', 0)", "'eval'"),
         ("redis.call('get', KEYS[1]) redis.pcall('get', 'other')", "CROSSSLOT"),
+        ("redis.call('msetnx', KEYS[1], 1, 'other', 1)", "CROSSSLOT"),
     ],
 )
 def test_construct_outside_the_subset_is_refused_by_name(script, construct):
@@ -98,6 +103,10 @@ LIMITS = {
     "1000 tokens": (0, lambda n: "return 1" + " + 1" * 499 + ";" * n),
     "40 levels of nesting": (40, lambda n: "return " + "type(" * n + "1" + ")" * n),
     "script must have at most 40 levels": (40, lambda n: "if 1 then " * n + "return 1" + " end" * n),
+    "at most 40 levels of nesting": (
+        20,
+        lambda n: "local function f() end " + "local function g() f() end local function f() g() end " * n,
+    ),
     "reply of a script must have at most 40": (40, lambda n: f"local t for i = 1, {n} do t = {{t}} end return t"),
     "2000 steps": (1996, lambda n: f"for i = 1, {n} do end"),
     "4096 bytes, got 4097": (4096, lambda n: f"return ARGV[1] .. '{'x' * (n - 2048)}'"),
