@@ -16,13 +16,21 @@ _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
 _matches, _change, _exported, _pins = redis_keys._matches, RedisKeys._change, RedisKeys.export_key, Moves._pins_slot
-_release = release.Release.release
+_release, _next_deadline = release.Release.release, RedisKeys._next_deadline
 
 
 def _keeps_its_token(self, key, deadline, options):
     if options.mode == key.key_type:
         key.metadata = options.metadata
     return _change(self, key, deadline, options)
+
+
+def _ignores_the_read(self, key, ttl, seen_ttl):
+    return _next_deadline(self, key, ttl, 0)
+
+
+def _subtracts_twice(self, key, ttl, seen_ttl):
+    return 2 * _next_deadline(self, key, ttl, seen_ttl) - _next_deadline(self, key, ttl, 0)
 
 
 def _frees_at_once(self, client, slot, name, token, on_behalf):
@@ -50,6 +58,8 @@ MUTANTS = (
         patch(redis_keys, "_matches", lambda key, token, deadline, digest: _matches(key, token, 0, digest)),
     ),
     _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(RedisKeys, "_change", _keeps_its_token)),
+    _mutant("a set's clock runs slow", Promise.NOTHING_LEFT, patch(RedisKeys, "_next_deadline", _ignores_the_read)),
+    _mutant("a set's clock runs fast", Promise.FULL_TIME, patch(RedisKeys, "_next_deadline", _subtracts_twice)),
     _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(redis_keys, "_may_replace", lambda *_: True)),
     _mutant("a release by token frees a key", Promise.ONE_HOLDER, patch(release.Release, "release", _frees_at_once)),
     _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_REDIS_KEY", DONE)),

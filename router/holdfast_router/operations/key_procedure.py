@@ -29,7 +29,7 @@ from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
-from .key_state import NONE, STRING, Key, KeyState
+from .key_state import NONE, SORTED_SET, STRING, Key, KeyState
 from .local_transport import ask, trace_context
 from .locks import acquire_for_caller, add_attribution
 
@@ -238,6 +238,8 @@ def _write_arguments(key: Key) -> tuple[Options, int]:
     if ttl_ms is not None and ttl_ms > KEY_TTL_MS_MAX:
         raise InvalidArgument(f"a key's TTL must be at most 400 days ({KEY_TTL_MS_MAX} ms), got {ttl_ms} ms")
     options = Options(mode=key.current_type, metadata=value) if key.wrote_value else Options()
+    if key.saw_ttl and key.initial.type == key.current_type == SORTED_SET:
+        options.limit = key.initial.ttl_ms or 0  # A new TTL counts from the read, as the set's expiry time does.
     if key.wrote_ttl or key.initial.type == NONE:
         return options, FOREVER if ttl_ms is None else ttl_ms
     return options, 0

@@ -20,10 +20,12 @@ from holdfast_router.admission.limiter import RateLimiter
 from holdfast_router.console.recipes import FINDERS
 from holdfast_router.operations import Caller, key_procedure, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
-from holdfast_router.operations.key_state import SORTED_SET, STRING, Locked
+from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, Locked
 from holdfast_router.operations.keys import error_text
 from holdfast_router.operations.local_transport import LocalTransport
 from holdfast_router.operations.requests import Acquire, Get, Release
+from holdfast_router.resp import sorted_sets
+from holdfast_router.resp.commands import Context
 from tests.router.routers import LOCKER, PREFIXED, READER, Node
 from tests.support.polling import until
 
@@ -130,6 +132,27 @@ async def test_write_never_rests_on_a_guessed_ttl(user):
     await user.run("added", take, b"mine", 3_600_000)
     assert await user.run("added", extend, 3_600_000, adds=True)
     assert (await user.read("added")).ttl_ms > 7_000_000
+
+
+async def test_clock_of_a_sorted_set_loses_no_time_between_a_read_and_its_write(user, monkeypatch):
+    def renew(key):
+        context = Context(key, 0)
+        context.call([b"ZADD", b"clock", b"%d" % context.now_ms(), b"me"])
+        context.call([b"PEXPIRE", b"clock", b"60000"])
+
+    async def clock_offset():
+        state = await user.read("clock")
+        return sorted_sets.load(Key(state))[0] - state.deadline
+
+    async def write_later(*arguments):
+        await asyncio.sleep(0.01)
+        return await write(*arguments)
+
+    await user.run("clock", renew)
+    before, write = await clock_offset(), key_procedure.write
+    monkeypatch.setattr(key_procedure, "write", write_later)
+    await asyncio.gather(*(user.run("clock", renew) for _ in range(5)))
+    assert await clock_offset() == before
 
 
 async def test_concurrent_changes_of_one_key_are_not_lost(user):

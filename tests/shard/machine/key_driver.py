@@ -13,9 +13,12 @@ def create(client: Client, name: str, value=b"v", ttl=10_000, *, key_type=KeyTyp
     return client.op(Kind.CREATE, name, ttl=ttl, token=replaces, options=Options(mode=key_type, metadata=value))
 
 
-def update(client: Client, name: str, key_type=0, value=b"", *, ttl=0, was=None, deadline=0, token=0) -> Answer:
+def update(
+    client: Client, name: str, key_type=0, value=b"", *, ttl=0, was=None, deadline=0, token=0, seen_ttl=0
+) -> Answer:
     """Send an UPDATE. ``was`` is the value of the string that it expects."""
-    options = Options(mode=key_type, metadata=value, request=b"" if was is None else key_digest(KeyType.STRING, was))
+    digest = b"" if was is None else key_digest(KeyType.STRING, was)
+    options = Options(mode=key_type, metadata=value, request=digest, limit=seen_ttl)
     return client.op(Kind.UPDATE, name, ttl=ttl, token=deadline, lease=token, options=options)
 
 

@@ -53,7 +53,9 @@ class Keys:
         if key.revocation:
             return self._busy(name)
         if asked.ttl:
-            key.lease.deadline = self._deadline(asked.ttl)
+            counts_from_read = options.limit and book.level >= 6
+            read_at = min(book.ends(key) - options.limit, book.clock) if counts_from_read else book.clock
+            key.lease.deadline = max(self._deadline(asked.ttl) - (book.clock - read_at), book.clock + 1)
         if options.mode == key.key_type == KeyType.SORTED_SET:
             key.metadata = options.metadata
         if options.mode and (options.mode, options.metadata) != (key.key_type, key.metadata):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import Options, Status
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, TTL_MS_MAX
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest
 from holdfast_shard.machine.move_records import MovedKey
@@ -100,7 +101,19 @@ class RedisKeys:
             return DONE
         if key.revocation is not None:
             return (BUSY, 0, 0, self._view(lock))
-        return self._change(key, self._deadline(ttl) if ttl else key.lease.deadline, options)
+        return self._change(key, self._next_deadline(key, ttl, seen_ttl=options.limit), options)
+
+    def _next_deadline(self, key: Hold, ttl: int, seen_ttl: int) -> int:
+        """Return a key's deadline after an UPDATE.
+
+        With ``seen_ttl``, the remaining TTL that the caller has read, the deadline moves by the difference, so that the
+        new TTL counts from that read. A sorted set's clock would otherwise lose the time since then.
+        """
+        if not ttl:
+            return key.lease.deadline
+        if not seen_ttl or ttl == FOREVER or self._lock_table.level < DISTRIBUTED_LEVEL:
+            return self._deadline(ttl)
+        return self._deadline(min(max(self._remaining_ms(key.lease.deadline) + ttl - seen_ttl, 1), ttl))
 
     def _change(self, key: Hold, deadline: int, options: Options) -> Answer:
         """Set a Redis key's deadline and, if ``options.mode`` carries a key type, its type and value."""

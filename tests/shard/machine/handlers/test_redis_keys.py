@@ -21,7 +21,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING_LEVEL
+from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, METADATA_BYTES_MAX, TTL_MS_MAX
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.machine import LockMachine
@@ -93,6 +93,26 @@ def test_shortened_key_ends_at_its_new_deadline(cluster, one, two, ttl) -> None:
     assert cluster.granted() == []
     cluster.pass_time(1)
     assert [event.kind for event in cluster.take_events()] == [EventKind.GRANTED]
+
+
+@pytest.mark.parametrize(
+    ("ttl", "seen_ttl", "remaining_ms"),
+    [(20_000, 9000, 19_700), (5000, 9000, 4700), (300, 9000, 1), (5000, 1, 5000), (FOREVER, 9000, FOREVER)],
+)
+def test_new_ttl_counts_from_the_read_and_is_never_exceeded(cluster, one, ttl, seen_ttl, remaining_ms) -> None:
+    create(one, "a", ttl=10_000, key_type=SORTED_SET)
+    cluster.pass_time(1300)
+    assert update(one, "a", ttl=ttl, seen_ttl=seen_ttl).status == Status.OK
+    assert state(one, "a").remaining_ms == remaining_ms
+
+
+def test_new_ttl_counts_from_the_write_at_level_5() -> None:
+    cluster = Cluster(LockMachine(replace(GENESIS, level=HARDENED_LEVEL)))
+    client = cluster.client()
+    create(client, "a", ttl=10_000, key_type=SORTED_SET)
+    cluster.pass_time(1300)
+    update(client, "a", ttl=5000, seen_ttl=9000)
+    assert state(client, "a").remaining_ms == 5000
 
 
 def test_key_without_ttl_outlives_its_client_and_a_snapshot(cluster, one) -> None:
