@@ -31,10 +31,11 @@ from ..operations.holdings import Holding
 from ..operations.recipe_requests import Claim, Observe, Offer, Withdraw
 from ..operations.request_limits import CallLimit
 from ..operations.requests import Batch, HoldLock, Resume, Watch, takes_from_holder
+from ..operations.resumable import ResumableHolding
 from ..operations.streams import LeaderStream, WatchStream
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_response
-from . import docs_page, event_stream, openapi, responses
+from . import docs_page, event_stream, heartbeat, openapi, responses
 from .arriving import ArrivingBodies
 from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX
 from .endpoints import ADMINISTER, ENDPOINTS, Endpoint
@@ -54,9 +55,11 @@ REQUESTS_MAX: Final = 16_384
 _MULTI_NAME_REQUESTS: Final = (Batch, Offer, Withdraw, Claim)
 _EXPOSED_HEADERS: Final = [
     "ETag", "Idempotent-Replayed", "RateLimit", "RateLimit-Policy", "Retry-After", "WWW-Authenticate", "X-Request-Id",
+    heartbeat.HEADER,
 ]  # fmt: skip
 """The response headers that browser scripts from other origins may read."""
 
+_GRANT_MEDIA_TYPE: Final = event_stream.GRANT_MEDIA_TYPE.encode()
 _PAGE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 
 log = logging.getLogger("holdfast.router")
@@ -67,6 +70,10 @@ def _build_api_docs() -> tuple[bytes, str]:
     """Return the OpenAPI document and its HTML page. They are cached because building them takes 30 ms."""
     document = openapi.document()
     return openapi.encoded(document), docs_page.page(document)
+
+
+def _accepts_grant(request: Request) -> bool:
+    return event_stream.GRANT_MEDIA_TYPE in request.header(b"accept").lower()
 
 
 class ConsoleRoutes(Protocol):
@@ -159,7 +166,11 @@ class Application:
         if (peer := scope["client"]) is not None and peer[0] in self._proxies:
             forwarded_for = (value.decode("latin-1") for name, value in scope["headers"] if name == b"x-forwarded-for")
             scope["client"] = self._proxies.client_address(peer[0], forwarded_for), 0
-        await (self._rejection(scope) or self._routes.asgi)(scope, receive, send)
+        application = self._rejection(scope) or self._routes.asgi
+        if heartbeat.is_requested(scope):
+            await heartbeat.respond(application, scope, receive, send)
+        else:
+            await application(scope, receive, send)
 
     def _rejection(self, scope: Scope) -> HttpResponse | None:
         """Return an error response if the request must be rejected before it is routed."""
@@ -412,9 +423,12 @@ class Application:
                     )
             execution = endpoint.execute(self._operations, caller, operation)
             result = await (self._run_while_connected(request, task, execution) if endpoint.waits else execution)
-            if isinstance(result, Holding):
+            if not isinstance(result, Holding):
+                response = responses.from_result(endpoint, request, result)
+            elif is_resumable and isinstance(result, ResumableHolding) and _accepts_grant(request):
+                response = HttpResponse(200, msgspec.json.encode(result.hand_over()), _GRANT_MEDIA_TYPE)
+            else:
                 return self._hold_response(request, caller, result)
-            response = responses.from_result(endpoint, request, result)
             return response.with_delivery_callback(caller.record_delivery) if caller.undo_callbacks else response
         except asyncio.CancelledError:
             uncancel()

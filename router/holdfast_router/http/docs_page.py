@@ -110,9 +110,10 @@ def _render_operation(method: str, path: str, operation: dict[str, Any]) -> str:
         media = operation["requestBody"]["content"]["application/json"]
         parts.append(f"<p>Body: {_render_type(media['schema'])}</p>{_render_example(media)}")
     for status, response in operation["responses"].items():
-        parts.append(f"<p><b>{status}</b> {_render_prose(response['description'])}")
-        content = response.get("content", {})
-        parts += [f" {_render_type(media['schema'])}</p>{_render_example(media)}" for media in content.values()]
+        content = response.get("content", {}).values()
+        types = " or ".join(_render_type(media["schema"]) for media in content)
+        parts.append(f"<p><b>{status}</b> {_render_prose(response['description'])} {types}</p>")
+        parts += map(_render_example, content)
     return f"<details>{''.join(parts)}</details>"
 
 

@@ -250,7 +250,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     Endpoint(
         "hold", "POST", "/v1/hold", "Hold a lock that the router renews (event stream)", op.HoldLock,
         op.ResumableGrant, Operations.hold, body=op.HoldLock, errors=_ACQUIRE_ERRORS, streams=True,
-        example={"name": "orders/7", "wait_ms": 1000},
+        example={"name": "orders/7", "wait_ms": 1000}, example_result={**_GRANT, "secret": "hfh1_…"},
     ),
     Endpoint(
         "resumeHold", "POST", "/v1/hold/resume", "Continue a resumable hold (event stream)", op.Resume,

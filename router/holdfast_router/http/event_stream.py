@@ -16,6 +16,9 @@ from ..operations.streams import Coverage
 PATH: Final = "/v1/watch"
 OBSERVE_PATH: Final = "/v1/observe"
 MEDIA_TYPE: Final = "text/event-stream"
+GRANT_MEDIA_TYPE: Final = "application/vnd.holdfast.grant+json"
+"""The type that requests a resumable hold's grant without a stream. It is not ``application/json``, because programs
+that send that with every request expect a stream."""
 RECONNECT_MS: Final = 1000
 """The delay before a browser reconnects a broken stream. The new stream starts with the full current state."""
 PULSE_S: Final = 15.0
@@ -31,6 +34,11 @@ HOLD_DESCRIPTION: Final = (
     "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
     "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
     "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock."
+)
+GRANT_DESCRIPTION: Final = (
+    f" With `Accept: {GRANT_MEDIA_TYPE}`, the response to a resumable hold is only its grant, and the router does not "
+    "renew the lock until you resume it. With `Accept: text/event-stream; heartbeat=1`, a request that has no result "
+    "after 0.5 s gets a stream of comments, followed by its result as a `granted` or `problem` event."
 )
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 

@@ -15,7 +15,7 @@ from holdfast.protocol.process_info import HEADER, LIST_PATTERN
 from ..operations.error_statuses import PROBLEMS, problem_of_kind
 from ..operations.recipe_requests import Observe, Observed
 from ..operations.requests import LockState
-from . import event_stream, responses
+from . import event_stream, heartbeat, responses
 from .connection import HEAD_TOO_LARGE
 from .endpoints import COMMON_ERRORS, ENDPOINTS, LOCK_STATE, OBSERVED_EXAMPLE, RECIPES, AdminAnswer, Endpoint
 from .idempotency import KEY_CHARS_MAX, KEY_PATTERN
@@ -29,6 +29,7 @@ _HEADERS = {
     "Retry-After": "The number of seconds to wait before retrying.",
     "Idempotent-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
     "ETag": "A weak validator of the lock state. It ignores elapsed and remaining times.",
+    heartbeat.HEADER: "The milliseconds after which a waiting request gets its first heartbeat, if it requested them.",
 }
 _TAGS = {
     "locks": "Acquire, renew, release and inspect locks.",
@@ -138,6 +139,8 @@ def _add_header_references(operation: dict[str, Any], *, is_charged: bool) -> No
             header_names.append("Retry-After")
         if operation["operationId"] == "getLock" and status in ("200", "304"):
             header_names.append("ETag")
+        if operation["operationId"] == "hold":
+            header_names.append(heartbeat.HEADER)
         response["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in header_names}
 
 
@@ -259,14 +262,18 @@ def _query_parameters(endpoint: Endpoint, types: _SchemaRegistry) -> list[dict[s
 
 
 def _responses(endpoint: Endpoint, types: _SchemaRegistry) -> dict[str, Any]:
-    if endpoint.streams:
-        content = {event_stream.MEDIA_TYPE: {"schema": {"type": "string"}, "example": event_stream.HOLD_EXAMPLE}}
-        return {"200": {"description": event_stream.HOLD_DESCRIPTION, "content": content}} | _error_responses(
-            endpoint.problems, types, with_body=True
-        )
     media: dict[str, Any] = {"schema": types.references[endpoint.result]}
     if endpoint.example_result:
         media["example"] = endpoint.example_result
+    if endpoint.streams:
+        content = {event_stream.MEDIA_TYPE: {"schema": {"type": "string"}, "example": event_stream.HOLD_EXAMPLE}}
+        description = event_stream.HOLD_DESCRIPTION
+        if endpoint.id == "hold":
+            content[event_stream.GRANT_MEDIA_TYPE] = media
+            description += event_stream.GRANT_DESCRIPTION
+        return {"200": {"description": description, "content": content}} | _error_responses(
+            endpoint.problems, types, with_body=True
+        )
     success: dict[str, Any] = {str(endpoint.status): {"description": "Success", "content": {"application/json": media}}}
     return success | _error_responses(endpoint.problems, types, with_body=endpoint.body is not None)
 

@@ -201,7 +201,10 @@ class LockOperations:
         core = self._core_of(caller.tenant)
         holding_core = self._holding_core_of(caller.tenant)
         will_hang_up = not request.secret and bool(Hold.find_valid(holding_core, name, token))
-        is_streamed = will_hang_up or self._resumable_holds.has(holding_core, name, token)
+        holding = self._resumable_holds.find(holding_core, name, token)
+        if holding is not None and request.secret:
+            holding.report_release()
+        is_streamed = will_hang_up or holding is not None
         # A release without the secret only revokes a hold that a stream relies on. However, it does not wait for lease
         # time that was added only by ``/v1/renew`` on this router, which is how a caller continues after a ``left``
         # event.

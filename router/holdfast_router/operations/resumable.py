@@ -11,6 +11,7 @@ import asyncio
 import hmac
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -83,6 +84,12 @@ class ResumableHolding(Holding):
         self._grant = ResumableGrant(
             name=self.name, token=self.token, lock_id=lock_id, secret=secret, expires_in_ms=expires_in_ms
         )
+
+    def hand_over(self) -> ResumableGrant:
+        """Return the grant for a response without a stream. The lock is released if that response is not delivered."""
+        assert self._grant is not None, "a resumed hold has no grant"
+        self._caller.undo_callbacks.append(partial(self.end, hung_up=False))
+        return self._grant
 
     async def renew(self) -> None:
         """Renew the lease once, or record that the lock is lost. Raises an error if the group does not respond."""
@@ -158,6 +165,11 @@ class ResumableHolding(Holding):
         """Trigger a renewal now. Its response shows whether the lock is lost, and why."""
         self._wakeup.set()
 
+    def report_release(self) -> None:
+        """End the stream because the holder is releasing the lock, so that it can reuse the connection."""
+        self._set_lost("released", "")
+        self._wakeup.set()
+
     async def linger(self) -> None:
         """Return immediately, because the caller releases the lock with a separate request."""
 
@@ -192,9 +204,9 @@ class ResumableHolds:
         if older is not None:
             older.end(hung_up=False)
 
-    def has(self, core: ClientCore, name: str, token: int) -> bool:
+    def find(self, core: ClientCore, name: str, token: int) -> ResumableHolding | None:
         watcher = self._watchers.get((core, name))
-        return watcher is not None and token in watcher.holdings
+        return None if watcher is None else watcher.holdings.get(token)
 
     def discard(self, holding: ResumableHolding) -> None:
         key = (holding.core, holding.name)

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
+from holdfast_router.http import event_stream
+from holdfast_router.http.connection import Exchange
 from holdfast_router.operations import locks
 from holdfast_router.operations.requests import Acquire, Break, Check, Release, Renew
 from holdfast_router.process import Router
-from tests.router.http.raw_client import Caller, Dial, listening
+from tests.router.http.raw_client import Caller, Dial, listening, waiters
 from tests.router.routers import Node
 
 
@@ -272,3 +274,123 @@ async def test_below_level_5_a_grant_has_no_secret_and_hanging_up_releases_the_l
     assert "secret" not in await hold(caller, name="level 4", ttl_ms=60_000, resumable=True)
     caller.writer.close()
     await router.operations.acquire(node.caller(router), Acquire(name="level 4", wait_ms=5000))
+
+
+GRANT_ONLY = "application/vnd.holdfast.grant+json"
+HEARTBEATS = "text/event-stream; heartbeat=1"
+
+
+def request_hold(caller: Caller, accept: str, **fields: Any) -> None:
+    body = json.dumps({"resumable": True, "ttl_ms": 60_000, **fields}).encode()
+    caller.say(caller.post("/v1/hold", body, Accept=accept, Idempotency_Key=fields["name"].replace(" ", "-")))
+
+
+async def release(caller: Caller, grant: dict[str, Any]) -> int:
+    caller.say(caller.post("/v1/release", json.dumps({key: grant[key] for key in ("lock_id", "secret")}).encode()))
+    return (await caller.answer())[0]
+
+
+async def read_heartbeats(caller: Caller, count: int = 1) -> None:
+    head = await caller.reader.readuntil(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 200")
+    assert b"content-type: text/event-stream" in head
+    assert b"holdfast-heartbeat: 500" in head
+    for _ in range(count):
+        assert await caller.reader.readexactly(8) == b"3\r\n:\n\n\r\n"
+
+
+async def test_grant_without_a_stream_is_repeated_for_a_retry_and_released_on_the_same_connection(
+    router: Router, dial: Dial, node: Node
+) -> None:
+    caller, grants = await dial(), []
+    for _ in range(2):
+        request_hold(caller, GRANT_ONLY, name="short")
+        status, headers, grant = await caller.answer()
+        assert (status, headers["content-type"]) == (200, GRANT_ONLY)
+        grants.append((grant["token"], grant["secret"]))
+    assert grants[0] == grants[1]
+    assert await release(caller, grant) == 200
+    await router.operations.acquire(node.caller(router), Acquire(name="short"))
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/json, text/event-stream", "*/*"])
+async def test_usual_accept_headers_get_a_stream(dial: Dial, accept: str) -> None:
+    caller = await dial()
+    request_hold(caller, accept, name=f"usual {len(accept)}")
+    assert b"content-type: text/event-stream" in await caller.reader.readuntil(b"\r\n\r\n")
+    assert (await event(caller))[0] == "granted"
+
+
+@pytest.mark.parametrize("reason", ["released", "forced"])
+async def test_grant_without_a_stream_is_only_revoked_and_a_resume_reports_that(
+    router: Router, dial: Dial, node: Node, reason: str
+) -> None:
+    name, admin, caller = f"unwatched {reason}", node.caller(router), await dial()
+    request_hold(caller, GRANT_ONLY, name=name)
+    grant = (await caller.answer())[2]
+    if reason == "released":
+        await router.operations.release(admin, Release(lock_id=grant["lock_id"]))
+    else:
+        await router.operations.break_lock(admin, Break(name=name))
+    await assert_taken(router, node, name)
+    assert await resume(await dial(), grant) == ("lost", {"reason": reason, "text": ""})
+    assert await release(caller, grant) == 200
+    await router.operations.acquire(admin, Acquire(name=name))
+
+
+async def test_undelivered_grant_without_a_stream_is_released_immediately(
+    router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Exchange, "is_peer_closed", True)
+    caller = await dial()
+    request_hold(caller, GRANT_ONLY, name="undelivered")
+    await caller.answer()
+    await router.operations.acquire(node.caller(router), Acquire(name="undelivered", wait_ms=5000))
+
+
+@pytest.mark.parametrize(("accept", "next_event"), [(f"{GRANT_ONLY}, {HEARTBEATS}", None), (HEARTBEATS, "lost")])
+async def test_waiter_gets_heartbeats_and_its_grant_as_an_event_and_can_reuse_the_connection(
+    router: Router, dial: Dial, node: Node, accept: str, next_event: str | None
+) -> None:
+    name, admin, caller = f"heartbeats {next_event}", node.caller(router), await dial()
+    rival = await router.operations.acquire(admin, Acquire(name=name))
+    request_hold(caller, accept, name=name, wait_ms=60_000)
+    await read_heartbeats(caller)
+    await router.operations.release(admin, Release(lock_id=rival.lock_id))
+    kind, grant = await event(caller)
+    assert kind == "granted"
+    await assert_taken(router, node, name)
+    assert await release(await dial(), grant) == 200
+    if next_event:
+        assert (await event(caller))[0] == next_event
+    assert await caller.reader.readexactly(5) == b"0\r\n\r\n"
+    assert await release(caller, grant) == 409
+
+
+async def test_timeout_after_a_heartbeat_is_a_problem_event(router: Router, dial: Dial, node: Node) -> None:
+    await router.operations.acquire(node.caller(router), Acquire(name="timed out"))
+    caller = await dial()
+    request_hold(caller, f"{GRANT_ONLY}, {HEARTBEATS}", name="timed out", wait_ms=800)
+    await read_heartbeats(caller)
+    kind, problem = await event(caller)
+    assert (kind, problem["status"], problem["code"], problem["definite"]) == ("problem", 409, "lock-timeout", True)
+
+
+async def test_heartbeats_repeat_until_the_waiter_disconnects_and_leaves_the_queue(
+    router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(event_stream, "PULSE_S", 0.01)
+    await router.operations.acquire(node.caller(router), Acquire(name="abandoned"))
+    caller = await dial()
+    request_hold(caller, f"{GRANT_ONLY}, {HEARTBEATS}", name="abandoned", wait_ms=60_000)
+    await read_heartbeats(caller, 3)
+    await waiters(router, node, "abandoned", 1)
+    caller.writer.close()
+    await waiters(router, node, "abandoned", 0)
+
+
+async def test_hold_that_cannot_be_resumed_is_a_stream_even_if_only_the_grant_is_accepted(dial: Dial) -> None:
+    caller = await dial()
+    request_hold(caller, GRANT_ONLY, name="not resumable", resumable=False)
+    assert b"content-type: text/event-stream" in await caller.reader.readuntil(b"\r\n\r\n")
+    assert "secret" not in (await event(caller))[1]

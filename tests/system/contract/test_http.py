@@ -56,6 +56,24 @@ async def test_repeated_idempotency_key_replays_first_response(http: httpx.Async
     assert quoted.status_code == 200
 
 
+async def test_grant_without_a_stream_matches_the_openapi_document(http: httpx.AsyncClient) -> None:
+    media_type = "application/vnd.holdfast.grant+json"
+    response = await http.post(
+        "/v1/hold",
+        json={"name": "grant only", "resumable": True},
+        headers={"Accept": f"{media_type}, text/event-stream; heartbeat=1", "Idempotency-Key": "grant-only"},
+    )
+    assert response.headers["holdfast-heartbeat"] == "500"
+    # On a busy machine, the grant may follow a heartbeat.
+    grant = json.loads(response.text.rpartition("event: granted\ndata: ")[2])
+    document = (await http.get("/openapi.json")).json()
+    described = document["paths"]["/v1/hold"]["post"]["responses"]["200"]
+    assert "Holdfast-Heartbeat" in described["headers"]
+    jsonschema_rs.validate({**described["content"][media_type]["schema"], "components": document["components"]}, grant)
+    proof = {"lock_id": grant["lock_id"], "secret": grant["secret"]}
+    assert (await http.post("/v1/release", json=proof)).status_code == 200
+
+
 async def test_replayed_acquire_of_released_lock_returns_not_held(http: httpx.AsyncClient) -> None:
     key = {"Idempotency-Key": "gone"}
     grant = (await http.post("/v1/acquire", json={"name": "gone"}, headers=key)).json()

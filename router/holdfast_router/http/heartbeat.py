@@ -1,0 +1,78 @@
+"""Heartbeats for a ``/v1/hold`` request that waits for its lock.
+
+A caller that reuses connections cannot tell a dead connection from a long wait, and a retry would cost it its place in
+the queue. On request, the router therefore starts the response early, and sends the result as an event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final
+
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from . import event_stream, responses
+
+HEADER: Final = "Holdfast-Heartbeat"
+"""The response header that confirms heartbeats. Older routers do not send it."""
+FIRST_HEARTBEAT_MS: Final = 500
+
+_REQUESTED: Final = re.compile(rb"text/event-stream\s*;\s*heartbeat=1", re.IGNORECASE)
+_CONFIRMATION: Final = (HEADER.lower().encode(), b"%d" % FIRST_HEARTBEAT_MS)
+_STREAM_HEADERS: Final = (
+    *responses.encode_headers({**responses.HEADERS, "content-type": f"{event_stream.MEDIA_TYPE}; charset=utf-8"}),
+    _CONFIRMATION,
+)
+
+
+def is_requested(scope: Scope) -> bool:
+    return scope["raw_path"] == b"/v1/hold" and any(
+        name == b"accept" and _REQUESTED.search(value) for name, value in scope["headers"]
+    )
+
+
+async def respond(application: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Run the application, and send heartbeats until it responds."""
+    sender = _Sender(send)
+    try:
+        await application(scope, receive, sender.send)
+    finally:
+        sender.stop_heartbeats()
+
+
+class _Sender:
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._heartbeats: asyncio.TimerHandle | asyncio.Task[None] = asyncio.get_running_loop().call_later(
+            FIRST_HEARTBEAT_MS / 1000, self._start_heartbeats
+        )
+        self._is_streaming = False
+        self._event = b""
+        """The name of the event that carries a JSON response."""
+
+    def _start_heartbeats(self) -> None:
+        self._heartbeats = asyncio.create_task(self._send_heartbeats())
+
+    async def _send_heartbeats(self) -> None:
+        await self._send({"type": "http.response.start", "status": 200, "headers": list(_STREAM_HEADERS)})
+        self._is_streaming = True
+        while True:
+            await self._send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
+            await asyncio.sleep(event_stream.PULSE_S)
+
+    def stop_heartbeats(self) -> None:
+        self._heartbeats.cancel()
+
+    async def send(self, message: Message) -> None:
+        """Forward a message of the application, as a part of the stream if that has started."""
+        if message["type"] == "http.response.start":
+            self.stop_heartbeats()
+            if not self._is_streaming:
+                await self._send({**message, "headers": [*message["headers"], _CONFIRMATION]})
+            elif not dict(message["headers"])[b"content-type"].startswith(event_stream.MEDIA_TYPE.encode()):
+                self._event = b"granted" if message["status"] == 200 else b"problem"
+        elif self._event:
+            await self._send({**message, "body": b"event: %b\ndata: %b\n\n" % (self._event, message["body"])})
+        else:
+            await self._send(message)
