@@ -19,6 +19,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -32,6 +33,15 @@ const (
 	attemptMin = 500 * time.Millisecond // the least time that an attempt to resume gets
 	attemptFar = 2 * time.Second        // the same if the TTL allows it: a distant router needs six round trips
 	waitMax    = 100 * 365 * 24 * time.Hour
+
+	shortHold   = 50 * time.Millisecond // a hold that ends within this time needs no stream
+	shortTTL    = 5 * time.Second       // a shorter TTL leaves no time to open the stream later
+	idleMax     = 30 * time.Second      // how long an unused connection is kept
+	holdHead    = 2 * time.Second       // a reused connection counts as dead if a response takes longer to start
+	releaseHead = time.Second
+
+	eventsType = "text/event-stream; heartbeat=1"
+	grantType  = "application/vnd.holdfast.grant+json"
 )
 
 // Client finds the service. Empty fields are taken from HOLDFAST_HTTP_URL and HOLDFAST_API_KEY.
@@ -113,7 +123,7 @@ func (e *LockLost) Unwrap() error { return e.Err }
 type Lock struct {
 	Name       string
 	Token      int64 // greater than that of every earlier holder
-	service    service
+	client     Client
 	ttl        time.Duration
 	id, secret string // without a secret the hold cannot be resumed, and hanging up releases it
 	ctx        context.Context
@@ -136,6 +146,7 @@ func (c Client) WithLock(ctx context.Context, name string, o Options, work func(
 	}
 	defer lock.Release()
 	err = work(lock)
+	lock.Release() // It may reveal a loss.
 	if reason := lock.Lost(); reason != "" {
 		return &LockLost{Name: name, Reason: reason, Err: err}
 	}
@@ -155,7 +166,7 @@ func (c Client) Hold(ctx context.Context, name string, o Options) (*Lock, error)
 	if o.TTL == 0 {
 		o.TTL = 30 * time.Second
 	}
-	lock := &Lock{Name: name, service: service{c, ownClient()}, ttl: o.TTL}
+	lock := &Lock{Name: name, client: c, ttl: o.TTL}
 	// The streams outlive ctx: a holder that is told to stop has the lock until it calls Release.
 	lock.connected, lock.hangUp = context.WithCancel(context.Background())
 	events, err := lock.acquire(ctx, shorter(o.Wait, waitMax))
@@ -175,7 +186,8 @@ func (l *Lock) Context() context.Context {
 }
 
 // Lost says why the lock was lost, and "" if it was not: stolen, forced, released, expired, silent (no router answered in
-// time), or the code of a problem. If the service cannot resume holds, also left (the router stops) or disconnected.
+// time), or the code of a problem, such as not-held if Release found the lock taken. If the service cannot resume holds,
+// also left (the router stops) or disconnected.
 func (l *Lock) Lost() string {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
@@ -199,21 +211,33 @@ func (l *Lock) Release() {
 			return
 		}
 		// If no attempt succeeds, the lock expires.
-		ctx, stop := context.WithTimeout(context.Background(), releasing)
+		release, limit := request{path: "/v1/release", body: body}, releasing
+		if pool := l.client.pool(); pool.isReusable() && l.secret != "" {
+			release.pool, release.headLimit, limit = pool, releaseHead, limit+releaseHead
+		}
+		ctx, stop := context.WithTimeout(context.Background(), limit)
 		defer stop()
-		for {
-			answer, err := l.service.post(ctx, "/v1/release", body, "")
+		for isFirst := true; ; isFirst = false {
+			answer, err := l.client.post(ctx, release)
 			if err == nil {
+				io.Copy(io.Discard, answer.Body) // so that the connection can be reused
 				answer.Body.Close()
 				return
 			}
 			var problem *Problem
 			if errors.As(err, &problem) && problem.Status < 500 && problem.Status != 429 {
+				l.mutex.Lock()
+				defer l.mutex.Unlock()
+				// Unless an earlier attempt or the TTL has ended the hold, another client has taken the lock.
+				if problem.Code == "not-held" && isFirst && l.secret != "" && l.reason == "" && remaining(l.until) > 0 {
+					l.reason = problem.Code
+				}
 				return
 			}
 			if l.secret == "" || !sleep(ctx, 200*time.Millisecond) {
 				return
 			}
+			release.pool, release.headLimit = nil, 0
 		}
 	})
 }
@@ -234,10 +258,19 @@ func (l *Lock) acquire(ctx context.Context, wait time.Duration) (*stream, error)
 	end := free.Add(patience)
 	body := map[string]any{"name": l.Name, "ttl_ms": l.ttl.Milliseconds(), "resumable": true}
 	key, pause, least := randomKey(), 100*time.Millisecond, time.Duration(0)
-	for {
+	for isFirst := true; ; isFirst = false {
 		wait := shorter(longer(time.Until(free), least), round)
 		body["wait_ms"] = wait.Milliseconds()
-		events := l.service.open(l.connected, "/v1/hold", body, key)
+		hold := request{path: "/v1/hold", body: body, key: key, accept: eventsType}
+		if isFirst { // A retry gets a new connection, and a stream that renews a grant that may be old.
+			if hold.pool = l.client.pool(); hold.pool.isReusable() {
+				hold.headLimit = holdHead
+			}
+			if l.ttl >= shortTTL {
+				hold.accept = grantType + ", " + eventsType
+			}
+		}
+		events := l.client.open(l.connected, hold)
 		first := events.next(ctx, shorter(wait+unheard, time.Until(end)))
 		if first.kind == "granted" {
 			l.Token, l.id, l.secret = first.Token, first.LockID, first.Secret
@@ -257,7 +290,7 @@ func (l *Lock) acquire(ctx context.Context, wait time.Duration) (*stream, error)
 		case first.kind == "granted":
 			after = 0
 		case err == nil:
-			err = fmt.Errorf("holdfast: no answer from %s: %w", l.service.URL, context.DeadlineExceeded)
+			err = fmt.Errorf("holdfast: no answer from %s: %w", l.client.URL, context.DeadlineExceeded)
 		case !errors.As(err, &problem):
 		case problem.Status == 400 && body["resumable"] != nil && strings.Contains(problem.Detail, "resumable"):
 			delete(body, "resumable") // a router of release 0.4.0
@@ -297,15 +330,21 @@ func (l *Lock) deadline(from *stream, e event) time.Time {
 // After a loss it leaves the stream open, because hanging up may pass the lock on.
 func (l *Lock) keep(events *stream) {
 	due := time.Now().Add(remaining(l.until) / 2) // when to replace the stream
+	isFirst := true
+	var pool *pool
 	for l.Lost() == "" && l.connected.Err() == nil {
 		wait := shorter(remaining(l.until), time.Second) // Timers stand still while the machine sleeps.
 		if l.secret != "" {
 			if time.Until(due) <= 0 {
 				events.close()
 				body := map[string]any{"lock_id": l.id, "secret": l.secret, "ttl_ms": l.ttl.Milliseconds()}
-				events = l.service.open(l.connected, "/v1/hold/resume", body, "")
+				events = l.client.open(l.connected, request{path: "/v1/hold/resume", body: body, pool: pool})
+				isFirst, pool = false, nil
 				least := longer(shorter(l.ttl/5, attemptFar), attemptMin)
 				due = time.Now().Add(longer(shorter(remaining(l.until)/2, unheard), least))
+				if l.until.Sub(due) < l.ttl/20 { // Another attempt would have no time.
+					due = l.until
+				}
 			}
 			wait = shorter(wait, time.Until(due))
 		}
@@ -321,6 +360,8 @@ func (l *Lock) keep(events *stream) {
 			due = time.Now().Add(remaining(l.until) / 2)
 		case e.kind == "lost" && e.Reason != "left", l.secret == "", e.Status == 401, e.Status == 403:
 			l.finish(e.Reason)
+		case e.kind == "end" && isFirst: // The response was only the grant. Its connection can carry the stream.
+			due, pool = time.Now().Add(shortHold), l.client.pool()
 		default:
 			events.close()
 			pause := shorter(l.ttl/20, 500*time.Millisecond)
@@ -329,7 +370,8 @@ func (l *Lock) keep(events *stream) {
 	}
 }
 
-// An event of a stream. The kind is "" if none came in time, and "failed" if the stream has ended or was refused.
+// An event of a stream. The kind is "" if none came in time, "end" after a complete response, and "failed" if the
+// stream broke or was refused.
 type event struct {
 	kind        string
 	err         error
@@ -368,32 +410,72 @@ func (s *stream) next(ctx context.Context, limit time.Duration) event {
 	return event{}
 }
 
-type service struct {
-	Client
-	http *http.Client
+type request struct {
+	path        string
+	body        any
+	key, accept string
+	pool        *pool         // nil for a new connection that is not reused
+	headLimit   time.Duration // the time within which the response must start, or 0
 }
 
-// ownClient returns a client with the program's settings for TLS and proxies, but without its timeouts and limits. Each
-// request has its own connection, so that none is sent over a dead one.
-func ownClient() *http.Client {
-	client := *http.DefaultClient
-	client.Timeout = 0
-	if client.Transport == nil {
-		client.Transport = http.DefaultTransport
+// A pool has the connections to one URL.
+type pool struct {
+	key           poolKey
+	transport     *http.Transport
+	hasHeartbeats atomic.Bool
+}
+
+type poolKey struct {
+	url      string
+	settings *http.Transport
+}
+
+var pools sync.Map
+
+// pool returns nil if the program has a transport of another type, whose dead connections could not be avoided.
+func (c Client) pool() *pool {
+	settings, ok := programTransport().(*http.Transport)
+	if !ok {
+		return nil
 	}
-	// Any other transport, such as one that adds a proxy's credentials, is used as it is.
-	if shared, ok := client.Transport.(*http.Transport); ok {
-		transport := shared.Clone()
-		transport.DisableKeepAlives, transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = true, 0, 0
-		if os.Getenv("HOLDFAST_CERT") != "" {
-			if transport.TLSClientConfig == nil {
-				transport.TLSClientConfig = &tls.Config{}
-			}
-			transport.TLSClientConfig.GetClientCertificate = clientCertificate
+	key := poolKey{c.URL, settings}
+	found, ok := pools.Load(key)
+	if !ok {
+		found, _ = pools.LoadOrStore(key, &pool{key: key, transport: ownTransport(settings)})
+	}
+	return found.(*pool)
+}
+
+// isReusable reports whether the router sends heartbeats. Without them, a wait looks like a dead connection.
+func (p *pool) isReusable() bool { return p != nil && p.hasHeartbeats.Load() }
+
+// discard makes later requests use new connections.
+func (p *pool) discard() {
+	if found, _ := pools.Load(p.key); found == p {
+		pools.Delete(p.key)
+	}
+	p.transport.CloseIdleConnections()
+}
+
+func programTransport() http.RoundTripper {
+	if http.DefaultClient.Transport != nil {
+		return http.DefaultClient.Transport
+	}
+	return http.DefaultTransport
+}
+
+// ownTransport returns a transport with the program's settings for TLS and proxies, but without its timeouts and limits.
+func ownTransport(settings *http.Transport) *http.Transport {
+	transport := settings.Clone()
+	transport.MaxConnsPerHost, transport.ResponseHeaderTimeout = 0, 0
+	transport.MaxIdleConns, transport.MaxIdleConnsPerHost, transport.IdleConnTimeout = 0, 1024, idleMax
+	if os.Getenv("HOLDFAST_CERT") != "" {
+		if transport.TLSClientConfig == nil {
+			transport.TLSClientConfig = &tls.Config{}
 		}
-		client.Transport = transport
+		transport.TLSClientConfig.GetClientCertificate = clientCertificate
 	}
-	return &client
+	return transport
 }
 
 // clientCertificate reads HOLDFAST_CERT and HOLDFAST_CERT_KEY for each connection, so that it finds renewed files.
@@ -409,7 +491,7 @@ func clientCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	return &certificate, nil
 }
 
-func (s service) open(ctx context.Context, path string, body map[string]any, key string) *stream {
+func (c Client) open(ctx context.Context, r request) *stream {
 	ctx, stop := context.WithCancel(ctx)
 	events := make(chan event)
 	opened := &stream{sent: time.Now(), events: events}
@@ -423,22 +505,39 @@ func (s service) open(ctx context.Context, path string, body map[string]any, key
 		case <-ctx.Done():
 		}
 	}
-	text, _ := json.Marshal(body) // now, because the caller changes the map for its next attempt
+	text, _ := json.Marshal(r.body) // now, because the caller changes the map for its next attempt
+	r.body = json.RawMessage(text)
 	go func() {
-		answer, err := s.post(ctx, path, json.RawMessage(text), key)
+		answer, err := c.post(ctx, r)
 		if err == nil {
 			defer answer.Body.Close()
-			err = read(answer.Body, deliver)
+			err = read(answer, deliver)
 		}
-		deliver(failure(err))
+		if err != nil {
+			deliver(failure(err))
+		} else {
+			deliver(event{kind: "end", err: io.ErrUnexpectedEOF, Reason: "disconnected"})
+		}
 	}()
 	return opened
 }
 
-// read delivers the events of a body, and returns why there are no more.
-func read(body io.Reader, deliver func(event)) error {
+// read delivers the events of a response. A grant without a stream is one event.
+func read(answer *http.Response, deliver func(event)) error {
+	if strings.HasPrefix(answer.Header.Get("Content-Type"), grantType) {
+		grant := event{kind: "granted"}
+		text, err := io.ReadAll(answer.Body)
+		if err == nil {
+			err = json.Unmarshal(text, &grant)
+		}
+		if err == nil {
+			deliver(grant)
+		}
+		return err
+	}
 	var kind string
-	for lines := bufio.NewScanner(body); lines.Scan(); {
+	lines := bufio.NewScanner(answer.Body)
+	for lines.Scan() {
 		switch field, value, _ := strings.Cut(lines.Text(), ": "); {
 		case field == "event":
 			kind = value
@@ -454,27 +553,27 @@ func read(body io.Reader, deliver func(event)) error {
 			deliver(e)
 		}
 	}
-	return io.ErrUnexpectedEOF
+	return lines.Err()
 }
 
 // post sends a request. A status other than 200 is returned as a *Problem.
-func (s service) post(ctx context.Context, path string, body any, key string) (*http.Response, error) {
-	text, err := json.Marshal(body)
+func (c Client) post(ctx context.Context, r request) (*http.Response, error) {
+	text, err := json.Marshal(r.body)
 	if err != nil {
 		return nil, err
 	}
-	request, err := http.NewRequestWithContext(ctx, "POST", s.URL+path, bytes.NewReader(text))
+	request, err := http.NewRequestWithContext(ctx, "POST", c.URL+r.path, bytes.NewReader(text))
 	if err != nil {
 		return nil, err
 	}
-	request.Close = true
-	request.Header.Set("Authorization", "Bearer "+s.Key)
+	request.Header.Set("Authorization", "Bearer "+c.Key)
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("Holdfast-Process", describeProcess())
-	if key != "" {
-		request.Header.Set("Idempotency-Key", key)
+	if r.key != "" {
+		request.Header.Set("Idempotency-Key", r.key)
+		request.Header.Set("Accept", r.accept)
 	}
-	answer, err := s.http.Do(request)
+	answer, err := r.send(request)
 	if err != nil || answer.StatusCode == http.StatusOK {
 		return answer, err
 	}
@@ -484,6 +583,38 @@ func (s service) post(ctx context.Context, path string, body any, key string) (*
 	json.NewDecoder(answer.Body).Decode(problem) // A proxy's answer may not be JSON.
 	problem.Status = answer.StatusCode
 	return nil, problem
+}
+
+// send returns the head of the response. It discards a pool that fails or leads to an older router.
+func (r request) send(request *http.Request) (*http.Response, error) {
+	client := *http.DefaultClient
+	client.Timeout, client.Transport = 0, programTransport()
+	if r.pool == nil {
+		// A transport of another type, such as one that adds a proxy's credentials, is used as it is.
+		if settings, ok := client.Transport.(*http.Transport); ok {
+			transport := ownTransport(settings)
+			transport.DisableKeepAlives = true
+			client.Transport = transport
+		}
+		request.Close = true
+		return client.Do(request)
+	}
+	client.Transport = r.pool.transport
+	caller := request.Context()
+	if r.headLimit > 0 {
+		ctx, cancel := context.WithCancel(caller)
+		defer time.AfterFunc(r.headLimit, cancel).Stop()
+		request = request.WithContext(ctx)
+	}
+	answer, err := client.Do(request)
+	switch {
+	case caller.Err() != nil:
+	case err != nil, answer.StatusCode >= 500, r.key != "" && answer.Header.Get("Holdfast-Heartbeat") == "":
+		r.pool.discard()
+	case r.key != "":
+		r.pool.hasHeartbeats.Store(true)
+	}
+	return answer, err
 }
 
 // remaining also consults the wall clock, because the monotonic clock stands still while the machine sleeps.
