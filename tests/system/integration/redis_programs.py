@@ -2,7 +2,8 @@
 
 A program first runs the page's examples, which replace ``EXAMPLE_1`` and so on. With the objects that they created, it
 then performs one step for each line of its input on the lock ``$NAME``, and prints ``yes`` or ``no``. ``acquire`` does
-not wait and asks for a TTL of 300 s, and ``extend`` raises the TTL to 900 s.
+not wait and asks for a TTL of 300 s, and ``extend`` raises the TTL to 900 s. For an exception, a PHP program prints
+``threw``, its class and the first word of its cause.
 """
 
 from __future__ import annotations
@@ -136,7 +137,11 @@ const steps = {
 
 PHP_LOOP = """
 while ($line = fgets(STDIN)) {
-    echo $steps[trim($line)]() ? "yes\\n" : "no\\n";
+    try {
+        echo $steps[trim($line)]() ? "yes\\n" : "no\\n";
+    } catch (Exception $error) {
+        echo 'threw ', get_class($error), ' ', strtok(($error->getPrevious() ?? $error)->getMessage(), ' '), "\\n";
+    }
 }
 """
 
@@ -162,7 +167,9 @@ $steps = ['acquire' => fn () => $lock->get(), 'release' => fn () => $lock->relea
 SYMFONY = """<?php
 require 'Symfony/Component/Lock/autoload.php';
 require 'Symfony/Component/Cache/autoload.php';
-EXAMPLE_1
+require 'Predis/autoload.php';
+STORE
+EXAMPLE_3
 $lock = $factory->createLock(getenv('NAME'), 300);
 $steps = [
     'acquire' => fn () => $lock->ACQUIRE(),
@@ -172,7 +179,14 @@ $steps = [
 """
 
 NODE = ("node", _node_packages)
-SYMFONY_PACKAGES = _php("Symfony/Component/Lock", "Symfony/Component/Cache")
+SYMFONY_PACKAGES = _php("Symfony/Component/Lock", "Symfony/Component/Cache", "Predis")
+
+
+def symfony(store: str, acquire: str = "acquire") -> Program:
+    """Return a program whose ``$store`` is created by this PHP code."""
+    text = SYMFONY.replace("STORE", store).replace("ACQUIRE", acquire) + PHP_LOOP
+    return Program("Symfony", "php", text, SYMFONY_PACKAGES)
+
 
 PROGRAMS = {
     "redis-py": Program("redis-py", "python", REDIS_PY + REDIS_PY_STEPS + PYTHON_LOOP),
@@ -187,6 +201,7 @@ PROGRAMS = {
     "laravel": Program(
         "Laravel", "php", LARAVEL + PHP_LOOP, _php("Illuminate/Cache", "Illuminate/Redis"), "shop:{}", extends=False
     ),
-    "symfony": Program("Symfony", "php", SYMFONY.replace("ACQUIRE", "acquire") + PHP_LOOP, SYMFONY_PACKAGES),
-    "symfony-read": Program("Symfony", "php", SYMFONY.replace("ACQUIRE", "acquireRead") + PHP_LOOP, SYMFONY_PACKAGES),
+    "symfony": symfony("EXAMPLE_1"),
+    "symfony-read": symfony("EXAMPLE_1", "acquireRead"),
+    "symfony-predis": symfony("EXAMPLE_2"),
 }

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import re
+import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -12,12 +15,17 @@ from subprocess import PIPE
 import pytest
 
 import holdfast
+from holdfast.cluster import LocalCluster, Shape
 from tests.support.optional import needs
 from tests.system.integration.examples import ROOT, blocks, run
-from tests.system.integration.redis_programs import NODE_MODULES, PROGRAMS, Program
+from tests.system.integration.redis_programs import NODE_MODULES, PROGRAMS, SYMFONY_PACKAGES, Program, symfony
 
 PAGE = (ROOT / "docs" / "guide" / "redis.md").read_text()
 INTERPRETERS = {"python": (sys.executable, "main.py"), "javascript": ("node", "main.mjs"), "php": ("php", "main.php")}
+
+
+class StepFailed(Exception):
+    """A program has thrown an exception, or has ended."""
 
 
 def examples(section: str, language: str) -> list[str]:
@@ -41,7 +49,8 @@ async def running(
         process.stdin.write(f"{name}\n".encode())
         while (line := await process.stdout.readline()).startswith(b"working on order"):
             pass
-        assert line in (b"yes\n", b"no\n"), line
+        if line not in (b"yes\n", b"no\n"):
+            raise StepFailed(line.decode())
         return line == b"yes\n"
 
     try:
@@ -95,3 +104,58 @@ async def test_token_example_prints_the_token_of_its_grant(client: holdfast.Clie
     token = int((await asyncio.to_thread(run, [sys.executable, "-c", example], settings)).removeprefix("token "))
     async with client.lock("orders/7") as after:
         assert before < token < after.token
+
+
+@needs(*SYMFONY_PACKAGES)
+@pytest.mark.long
+async def test_symfony_grants_no_held_lock_in_an_outage_unless_it_has_the_plain_url(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    plain_url = symfony(
+        "$store = Symfony\\Component\\Lock\\Store\\StoreFactory::createStore(getenv('HOLDFAST_RESP_URL'));"
+    )
+    async with contextlib.AsyncExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(shape=Shape(1, 1, 1)))
+        settings = {**os.environ, **cluster.environment, "NAME": "report"}
+        without_phpredis = {**settings, "PHP_INI_SCAN_DIR": ""}
+        holder, phpredis, predis, misled = [
+            await stack.enter_async_context(running(program, tmp_path_factory.mktemp("php"), environment))
+            for program, environment in (
+                (PROGRAMS["symfony"], settings), (PROGRAMS["symfony"], settings),
+                (PROGRAMS["symfony-predis"], without_phpredis), (plain_url, without_phpredis),
+            )
+        ]  # fmt: skip
+        assert [await step("acquire") for step in (holder, phpredis, predis, misled)] == [True, False, False, False]
+
+        node = cluster.nodes[1].pid
+        os.kill(node, signal.SIGSTOP)
+        try:
+            attempts = (step("acquire") for step in (phpredis, predis, misled))
+            *safe, is_second_holder = await asyncio.gather(*attempts, return_exceptions=True)
+        finally:
+            os.kill(node, signal.SIGCONT)
+        for outcome in safe:
+            assert re.search("LockAcquiringException (UNKNOWN|TRYAGAIN)", str(outcome))
+        assert is_second_holder is True, "Symfony has fixed its flaw: update the page's warning"
+
+
+@needs(*SYMFONY_PACKAGES)
+async def test_symfony_example_for_phpredis_does_not_fall_back_to_predis(
+    settings: dict[str, str], tmp_path: Path
+) -> None:
+    program = PROGRAMS["symfony"].text.partition("EXAMPLE_1")[0] + "try {" + examples("Symfony", "php")[0]
+    (tmp_path / "main.php").write_text(program + "} catch (Exception $error) { echo $error->getMessage(); }")
+    without_phpredis = {**settings, "PHP_INI_SCAN_DIR": ""}
+    assert 'Class "Redis" does not exist' in await asyncio.to_thread(
+        run, ["php", tmp_path / "main.php"], without_phpredis
+    )
+
+
+@pytest.mark.parametrize(
+    "library",
+    [pytest.param(name, marks=needs(*PROGRAMS[name].needs)) for name in ("laravel", "symfony", "symfony-predis")],
+)
+async def test_php_library_throws_for_a_refusal(library: str, settings: dict[str, str], tmp_path: Path) -> None:
+    async with running(PROGRAMS[library], tmp_path, {**settings, "NAME": "n" * 600}) as step:
+        with pytest.raises(StepFailed, match="LIMIT"):
+            await step("acquire")
