@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from holdfast.protocol.frames import HolderView, LockView, MarkKind, Mode, Reason, SessionView
 from holdfast.protocol.process_info import ProcessInfo, unpack_process
-from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
+from holdfast.protocol.redis_keys import FOREVER, redis_type_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class HolderInfo:
         address: The network address from which the lock was acquired. It is empty in a cluster below level 4.
         process: The holder's host, process id and program. It is ``None`` if the holder has withheld them, and in a
             cluster below level 5.
-        redis_type: ``string`` or ``zset`` if the holder is a Redis client's key, whose value is then in ``metadata``.
+        redis_type: ``string``, ``zset`` or ``hash`` for a Redis client's key, whose value is then in ``metadata``.
             It is empty for other holders.
         persistent: Whether the holder is a Redis key without a TTL. It never expires, whatever ``remaining`` says.
     """
@@ -150,7 +150,7 @@ def _holder(view: HolderView) -> HolderInfo:
         key=key,
         address=address,
         process=unpack_process(view.process),
-        redis_type=TYPE_NAMES.get(view.key_type, ""),
+        redis_type=redis_type_name(view.key_type, view.metadata),
         persistent=view.deadline == FOREVER,
     )
 

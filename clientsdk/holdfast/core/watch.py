@@ -92,6 +92,8 @@ class Watch:
         self.retries_overload = patient
         self.changed: OrderedDict[str, LockView] = OrderedDict()
         """The latest state of each lock that has changed since it was last reported."""
+        self.repeats_free = False
+        """Whether a free lock is reported even if it was last reported as free. It may have been held in between."""
         self._error: HoldfastError | None = None
         self._waiter: Waiter | None = None
         self._parts: list[_Part] = []
@@ -107,6 +109,11 @@ class Watch:
     def unread_groups(self) -> list[int]:
         """The groups whose initial state has not been read yet."""
         return [part.group for part in self._parts if not part.has_initial_state]
+
+    @property
+    def has_initial_state(self) -> bool:
+        """Whether the initial state of every group has been read."""
+        return bool(self._parts) and not self.unread_groups
 
     def groups(self) -> list[int]:
         """Return the groups that own the watched names."""
@@ -355,11 +362,12 @@ class _Part:
             return
         digest = _digest(view)
         previous = self._reported_digests.get(view.name, _FREE_DIGEST if self._watch.prefix else None)
-        if digest == previous or not self._watch.lives:
+        is_repeated = self._watch.repeats_free and digest == _FREE_DIGEST
+        if (digest == previous and not is_repeated) or not self._watch.lives:
             return
         if digest == _FREE_DIGEST and self._watch.prefix:
-            del self._reported_digests[view.name]
-            self._core.watched_names -= 1
+            if self._reported_digests.pop(view.name, None) is not None:
+                self._core.watched_names -= 1
         elif view.name in self._reported_digests or self._reserve_name():
             self._reported_digests[view.name] = digest
         else:

@@ -30,6 +30,13 @@ class KeyType(enum.IntEnum):
 
 TYPE_NAMES: Final[dict[int, str]] = {KeyType.STRING: "string", KeyType.SORTED_SET: "zset"}
 """The names that Redis has for the types of keys."""
+HASH_PREFIX: Final = b"hash"
+"""The start of the value of a ``SORTED_SET`` key that holds a hash. Routers of 0.5.0 refuse to read it as a set."""
+
+
+def redis_type_name(key_type: int, value: bytes) -> str:
+    """Return the name that Redis has for the type of a key, or an empty string if the hold is not a key."""
+    return "hash" if key_type == KeyType.SORTED_SET and value.startswith(HASH_PREFIX) else TYPE_NAMES.get(key_type, "")
 
 
 class KeyView(Struct, array_like=True, frozen=True, gc=False):

@@ -69,7 +69,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID_BYTES
 from holdfast.protocol.names import check_name
 from holdfast.protocol.process_info import unpack_process
-from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
+from holdfast.protocol.redis_keys import FOREVER, redis_type_name
 from holdfast.protocol.tenants import Principal, Tenant
 from holdfast.protocol.text.metadata import metadata_fields
 
@@ -523,8 +523,8 @@ def _holder_detail(view: HolderView, tenant: Tenant) -> HolderDetail:
     return HolderDetail(
         view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.held_ms,
         view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
-        *_parse_caller(view.caller, tenant), encoded, unpack_process(view.process), TYPE_NAMES.get(view.key_type, ""),
-        view.deadline == FOREVER,
+        *_parse_caller(view.caller, tenant), encoded, unpack_process(view.process),
+        redis_type_name(view.key_type, view.metadata), view.deadline == FOREVER,
     )  # fmt: skip
 
 

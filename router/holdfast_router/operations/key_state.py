@@ -7,11 +7,13 @@ from typing import Final
 from msgspec import Struct
 
 from holdfast.errors import InvalidArgument, Rejected
-from holdfast.protocol.redis_keys import KeyType
+from holdfast.protocol.redis_keys import HASH_PREFIX, KeyType
 
 NONE: Final = int(KeyType.FREE)
 STRING: Final = int(KeyType.STRING)
 SORTED_SET: Final = int(KeyType.SORTED_SET)
+HASH: Final = -1
+"""The type that :attr:`Key.type` reports for a hash. The groups store it as a ``SORTED_SET``."""
 
 
 class Locked(Rejected):
@@ -65,6 +67,8 @@ class Key:
     @property
     def type(self) -> int:
         self.saw_value |= not self.wrote_value
+        if self.current_type == SORTED_SET and self.current_value.startswith(HASH_PREFIX):
+            return HASH
         return self.current_type
 
     @property

@@ -29,10 +29,11 @@ from ._key_holders import Allowance, KeyHolders
 from .callers import Caller
 from .deadlines import Deadlines, Timeout
 from .error_statuses import problem_of
+from .key_extension import Extension
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
 from .local_transport import ask
-from .requests import Acquire, Batch, Done, Get, GetOne, ListLocks, Release, ReleaseOne, Renew, Renewed, Watch
+from .requests import Acquire, Batch, Done, Get, GetOne, ListLocks, Release, ReleaseOne, Renew, Renewed, RenewOne, Watch
 from .streams import WatchStream
 
 T = TypeVar("T")
@@ -85,10 +86,12 @@ class KeyOperations:
         watch: Callable[[Caller, Watch], Awaitable[WatchStream]],
         quotas_of: Callable[[int], Quotas],
         run_batch: Callable[[Caller, Batch, Callable[[int], Awaitable[Any]]], Awaitable[list[Any]]],
+        admit_batch: Callable[[Caller, Batch, Callable[[list[int]], Awaitable[list[Any]]]], Awaitable[list[Any]]],
         record_usage: Callable[[Caller, Struct, object], None],
         accepts_new_work: Callable[[], bool],
     ) -> None:
         self._run_batch = run_batch
+        self._admit_batch = admit_batch
         self._record_usage = record_usage
         self._accepts_new_work = accepts_new_work
         self.holders = KeyHolders(tenant_core, quotas_of)
@@ -201,6 +204,37 @@ class KeyOperations:
             for index, effect in enumerate(effects)
         ]
 
+    async def extend(self, caller: Caller, extension: Extension[T]) -> T:
+        """Run an extension, admitted once as a batch of renewals, and return its result.
+
+        If a key cannot be read or extended, raise its error after the other keys have been extended.
+        """
+        names, tenant = extension.names, caller.tenant
+        for name in names:
+            check_permission(caller.principal, KeyRole.LOCKS, name)
+
+        def effect_on(name: str) -> object:
+            ttl_ms = extension.extended_ms.get(name)
+            return extension.errors.get(name, _NO_EFFECT if ttl_ms is None else Renewed(expires_in_ms=ttl_ms))
+
+        async def run_all(positions: list[int]) -> list[object]:
+            admitted = [names[index] for index in positions]
+            await extension.run(caller, self._core_of(tenant), self._quotas_of(tenant), admitted)
+            return list(map(effect_on, admitted))
+
+        async def attempt() -> list[object]:
+            await self.turns.wait_for_turn(tenant, len(names))
+            return await self._admit_batch(caller, Batch(operations=[RenewOne(name=name) for name in names]), run_all)
+
+        try:
+            effects = await self._run_with_deadline(caller, attempt, lambda: bool(extension.writing))
+        finally:
+            if extra_operations := extension.lua_steps // STEPS_PER_OPERATION:
+                self._charge(tenant, extra_operations)
+        if errors := [each for each in effects if isinstance(each, HoldfastError) and each is not _NO_EFFECT]:
+            raise min(errors, key=lambda error: error.definite)  # A definite error must not hide an unknown outcome.
+        return extension.reply
+
     async def _run_with_deadline(
         self, caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
     ) -> T:
@@ -244,15 +278,14 @@ class KeyOperations:
 
         return await self.run(caller, state_of, is_read=True)
 
+    async def watch(self, caller: Caller, request: Watch) -> WatchStream:
+        """Start a watch within the command's deadline."""
+        return await self._run_with_deadline(caller, partial(self._watch, caller, request))
+
     async def wait_until_free(self, caller: Caller, name: str) -> None:
         """Return as soon as the name is free. This wait has no deadline."""
-        async with aclosing(
-            await self._run_with_deadline(caller, partial(self._watch, caller, Watch(name=name)))
-        ) as states:
-            while True:
-                view = await states.next_view()
-                if isinstance(view, LockView) and key_view(view).type == KeyType.FREE:
-                    return
+        async with aclosing(await self.watch(caller, Watch(name=name))) as states:
+            await states.next_release()
 
     async def scan(self, caller: Caller, prefix: str, cursor: int, count: int) -> tuple[int, list[str]]:
         """Return the next cursor, and the names in use in the slots up to it. The first and last cursors are 0.

@@ -24,7 +24,7 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
 )
 from holdfast.protocol.process_info import ProcessInfo, unpack_process
-from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
+from holdfast.protocol.redis_keys import FOREVER, redis_type_name
 from holdfast.protocol.text.metadata import metadata_fields
 
 LONG_POLL_MS_MAX = 300_000
@@ -269,7 +269,7 @@ class Holder(BaseResult, frozen=True, kw_only=True):
         ProcessInfo | None, Meta(description="The holder's host, process id and program, or null if it has sent none.")
     ] = None
     redis_type: Annotated[
-        str, Meta(description="`string` or `zset` for a Redis client's key, whose value is the metadata. Else empty.")
+        str, Meta(description="`string`, `zset` or `hash` for a Redis key, whose value is the metadata. Else empty.")
     ] = ""
     persistent: Annotated[
         bool, Meta(description="True for a Redis key without a TTL. It never expires, whatever `remaining_ms` says.")
@@ -515,7 +515,7 @@ def _holder_from_view(view: HolderView) -> Holder:
         key=key,
         address=address,
         process=unpack_process(view.process),
-        redis_type=TYPE_NAMES.get(view.key_type, ""),
+        redis_type=redis_type_name(view.key_type, view.metadata),
         persistent=view.deadline == FOREVER,
     )
 

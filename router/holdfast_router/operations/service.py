@@ -181,6 +181,7 @@ class Operations:
             watch=self.watch,
             quotas_of=quotas_of,
             run_batch=self._run_batch,
+            admit_batch=self._admit_batch,
             record_usage=self._record_usage,
             accepts_new_work=accepts_new_work,
         )
@@ -461,11 +462,17 @@ class Operations:
         self, caller: Caller, batch: Batch, run: Callable[[int], Awaitable[R]]
     ) -> list[R | HoldfastError]:
         """Admit a batch, and call ``run`` with the position of each operation whose group is not down."""
+        return await self._admit_batch(caller, batch, lambda positions: self._gather(caller, map(run, positions)))
+
+    async def _admit_batch(
+        self, caller: Caller, batch: Batch, run_all: Callable[[list[int]], Awaitable[list[R | HoldfastError]]]
+    ) -> list[R | HoldfastError]:
+        """Admit a batch, and call ``run_all`` once with the positions of the operations whose groups are not down."""
         refused = self._bulkheads.refusals(caller.tenant, batch)
         positions = [index for index in range(len(batch.operations)) if index not in refused]
         if refused:
             batch = replace(batch, operations=[batch.operations[index] for index in positions])
-        results = await self._admit_and_run(caller, batch, lambda *_: self._gather(caller, map(run, positions)))
+        results = await self._admit_and_run(caller, batch, lambda *_: run_all(positions))
         for index, error in refused.items():
             self.count_refused(caller, error)
             results.insert(index, error)

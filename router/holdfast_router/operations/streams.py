@@ -16,6 +16,7 @@ from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import LockView
 from holdfast.protocol.names import check_name
+from holdfast.protocol.redis_keys import KeyType, key_view
 from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 from holdfast.protocol.text.metadata import metadata_fields
@@ -104,6 +105,29 @@ class WatchStream:
                     raise StopAsyncIteration  # The watch was closed in the meantime.
         self._on_event()
         return watch.pop_change()
+
+    async def skip_to_releases(self, deadline: float) -> None:
+        """Wait until the initial states have been read, at most until this time of the event loop, and drop them.
+
+        From then on, a lock is also reported if it was taken and released so quickly that only its release was seen.
+        """
+        watch, pause_s = self._watch, 0.001
+        while (
+            watch.lives and not watch.has_initial_state and (left_s := deadline - asyncio.get_running_loop().time()) > 0
+        ):
+            await asyncio.sleep(min(pause_s, left_s))
+            pause_s = min(2 * pause_s, COVERAGE_POLL_S)
+        watch.changed.clear()
+        watch.repeats_free = True
+        if not watch.lives:
+            await self.next_view()  # This raises the error that has ended the watch.
+
+    async def next_release(self) -> str:
+        """Wait until a watched lock is reported as free, and return its name."""
+        while True:
+            view = await self.next_view()
+            if isinstance(view, LockView) and key_view(view).type == KeyType.FREE:
+                return view.name
 
     def _new_coverage(self, unread_groups: list[int]) -> Coverage | None:
         """Return a notice if the set of groups that the watch lacks because of an outage has changed.

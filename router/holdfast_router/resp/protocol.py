@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from .replies import Double, Error, NilArray, Refused, Reply, Status, Verbatim
+from .replies import Double, Error, NilArray, Pushes, Refused, Reply, Status, Verbatim
 
 ANONYMOUS_BYTES_MAX: Final = 4 << 10
 """The maximum size of an encoded command before authentication."""
@@ -172,6 +172,9 @@ def encode(reply: Reply, protocol: int) -> bytes:
             return b",%b\r\n" % reply.text if protocol == 3 else encode(reply.text, protocol)
         case list():
             return b"*%d\r\n%b" % (len(reply), b"".join([encode(item, protocol) for item in reply]))
+        case Pushes():
+            mark = b">" if protocol == 3 else b"*"
+            return b"".join([mark + encode(message, protocol)[1:] for message in reply.messages])
         case dict():
             head = b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
             return head + b"".join([encode(item, protocol) for pair in reply.items() for item in pair])

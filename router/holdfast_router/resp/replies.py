@@ -33,6 +33,13 @@ class NilArray:
     """The nil of an aborted ``EXEC`` and of a ``BLPOP`` that timed out, which RESP2 encodes as an array."""
 
 
+@dataclass(frozen=True, slots=True)
+class Pushes:
+    """Confirmations and messages of subscriptions. Each is sent on its own, as a push in RESP3 and else as an array."""
+
+    messages: list[list[Reply]]
+
+
 class Error(Exception):
     """An error reply whose text starts with its code, such as ``ERR``.
 
@@ -53,7 +60,11 @@ class Refused(Rejected):
     """
 
 
-Reply: TypeAlias = "int | bytes | Status | Double | NilArray | Error | list[Reply] | dict[bytes, Reply] | None"
+class SecondKey(Refused):
+    """A script or transaction has used more than one key."""
+
+
+Reply: TypeAlias = "int | bytes | Status | Double | NilArray | Error | Pushes | list[Reply] | dict[bytes, Reply] | None"
 
 OK: Final = Status(b"OK")
 NIL_ARRAY: Final = NilArray()

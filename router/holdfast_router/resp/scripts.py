@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from ..operations.key_state import Key
 from .arguments import excerpt, integer, is_flush_mode, wrong_arity
 from .commands import Context
-from .lua import Run
+from .lua import RUN_STEPS_MAX, Run
 from .lua_parser import Node, Parser
 from .lua_values import check_string
 from .replies import OK, Error, Refused, Reply
@@ -30,6 +31,7 @@ class _Script:
     sha: bytes
     statements: list[Node]
     size: int
+    mentions_expire: bool
 
 
 @dataclass(slots=True)
@@ -51,17 +53,26 @@ class ScriptCall:
         self.parsed_tokens = 0
         """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
 
+    @property
+    def mentions_expire(self) -> bool:
+        """Whether the script contains the name of a command that sets a TTL."""
+        return isinstance(self.outcome, _Script) and self.outcome.mentions_expire
+
     def run(self, context: Context) -> Reply:
         """Return the reply, and add the steps to the context's key. Raise ``Refused`` to discard the writes."""
+        return self.run_with(context.for_script(self.keys).call, context.key, RUN_STEPS_MAX)
+
+    def run_with(self, command: Callable[[list[bytes]], Reply], charged: Key, steps_max: int) -> Reply:
+        """Run the script with a function that runs its commands, and add the steps to the key ``charged``."""
         if isinstance(self.outcome, Refused):
             raise self.outcome
         if not isinstance(self.outcome, _Script):
             return self.outcome
-        run = Run(context.for_script().call, self.keys, self.argv)
+        run = Run(command, self.keys, self.argv, steps_max)
         try:
             return run.reply(self.outcome.statements, self.outcome.sha)
         finally:
-            context.key.lua_steps += run.steps
+            charged.lua_steps += run.steps
 
 
 class ScriptCache:
@@ -127,9 +138,11 @@ class ScriptCache:
             return script
         parser = Parser(source)
         try:
-            script = _Script(sha, parser.parse(), _SCRIPT_BYTES + len(source) + parser.tokens * _TOKEN_BYTES)
+            statements = parser.parse()
         finally:
             call.parsed_tokens = parser.tokens
+        size = _SCRIPT_BYTES + len(source) + parser.tokens * _TOKEN_BYTES
+        script = _Script(sha, statements, size, b"expire" in source.lower())
         scripts = self._tenants.setdefault(tenant, _Scripts())
         scripts.by_sha[sha] = script
         scripts.size += script.size

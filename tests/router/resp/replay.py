@@ -39,10 +39,10 @@ class Connection:
         self.file.close()
         self.socket.close()
 
-    def run(self, commands):
+    def run(self, commands, replies_each=1):
         """Send commands as one pipeline, and return their replies as pairs of type and content."""
         self.socket.sendall(b"".join(packed(*command) for command in commands))
-        return [self._read() for _ in commands]
+        return [self._read() for _ in commands * replies_each]
 
     def scan(self, *options):
         """Return the keys of a complete scan, in the form of a reply to ``KEYS``."""
@@ -61,7 +61,7 @@ class Connection:
             return kind, int(content)
         if kind in b"$=" and content != b"-1":
             return kind, self.file.read(int(content) + 2)[:-2]
-        if kind in b"*~%" and content != b"-1":
+        if kind in b"*~%>" and content != b"-1":
             return kind, [self._read() for _ in range(int(content) * (2 if kind == b"%" else 1))]
         return kind, content
 

@@ -11,6 +11,8 @@ import hashlib
 import random
 import time
 
+from tests.support.reentrant_lock import channel_of, enter, leave, record_of, renew
+
 SET_KEY = "set"
 """A key that never becomes a string."""
 KEYS = ("a", "a", "a", "b", "lock:{t}:é", "a*[b]", SET_KEY)
@@ -57,10 +59,13 @@ class Sequence(random.Random):
     def commands(self, steps):
         """Return the commands of ``steps`` random steps, followed by reads of all that they have left behind."""
         self.ttls_s = [1000 * number for number in self.sample(range(20, 2000), 1980)]
+        self.longest_ms = 2_000_000_000
         self.set_share = self.choice((0.05, 0.3, 0.8))
+        self.hash_share = self.choice((0.05, 0.3, 0.8))
         kinds = (self.single, self.script, self.known_script, self.transaction, self.several_keys, self.connection)
+        kinds += (self.reentrant_lock,)
         commands = [["FLUSHALL"], ["SCRIPT", "FLUSH"], ["SELECT", 0]]
-        for kind in self.choices(kinds, (10, 3, 3, 3, 1, 1), k=steps):
+        for kind in self.choices(kinds, (10, 3, 3, 3, 1, 1, 3), k=steps):
             key = self.choice(KEYS)
             commands += kind(key)
             if self.random() < 0.3:
@@ -71,7 +76,7 @@ class Sequence(random.Random):
     # Steps.
 
     def inspect(self, key):
-        return [["MGET", key], ["PTTL", key], ["ZRANGE", key, 0, -1, "WITHSCORES"]]
+        return [["MGET", key], ["PTTL", key], ["ZRANGE", key, 0, -1, "WITHSCORES"], ["HGET", key, "m"]]
 
     def single(self, key):
         return [self.command(key)]
@@ -99,6 +104,20 @@ class Sequence(random.Random):
         arguments = [1, self.choice(KEYS[:-1]) if key == SET_KEY else key, self.choice(VALUES), self.ttl(1000)]
         by_digest = ["EVALSHA", self.choice((digest, digest.upper())), *arguments]
         return self.choice(([["EVAL", source, *arguments]], [by_digest], [["SCRIPT", "LOAD", source], by_digest]))
+
+    def reentrant_lock(self, key):
+        """Enter and leave a lock in a hash, or renew two. The renewal's TTL is longer than all earlier ones."""
+        if self.random() < 0.2:
+            self.longest_ms += 100_000_000
+            names = [f"renewed-{number}" for number in range(3)]
+            entry = enter(self.choice(names), self.choice(MEMBERS[:2]), self.ttl(1000))
+            renewal = renew({name: self.choice(MEMBERS[:2]) for name in names}, self.longest_ms)
+            return [entry, renewal, *(["PTTL", name] for name in names), ["DEL", self.choice(names)]]
+        key, owner = self.choice(KEYS[:-1]), self.choice(MEMBERS[:2])
+        entries = [enter(key, owner, self.ttl(1000)) for _ in range(self.randrange(3))]
+        request = self.getrandbits(64)
+        release = leave(key, owner, self.ttl(1000), request)
+        return [*entries, release, ["EVAL", "redis.call('del', ARGV[1])", 0, record_of(key, request)]]
 
     def transaction(self, key):
         before = []
@@ -135,12 +154,28 @@ class Sequence(random.Random):
         )
         return [self.choice(choices)]
 
+    def subscription(self):
+        """Return commands on channels without messages, each with the number of its replies."""
+        is_pattern = self.random() < 0.3
+        names = ("a-channel:*", "b-channel:*") if is_pattern else ("a-channel", channel_of("idle"), channel_of("{b}c"))
+        channels, start = self.choices(names, k=self.randint(1, 3)), "P" * is_pattern
+        choices = (
+            [([f"{start}SUBSCRIBE", *channels], len(channels))],
+            [([f"{start}UNSUBSCRIBE", *channels], len(channels))],
+            [([f"{start}UNSUBSCRIBE", *names[1:]], len(names) - 1), *[([f"{start}UNSUBSCRIBE"], 1)] * 2],
+            [(self.choice((["PING"], ["PING", "x"], ["PING", 1, 2], ["GET", "idle"], ["GET"], ["NOTHING"])), 1)],
+            [(self.choice((["SUBSCRIBE"], ["PUBLISH", channel_of("other"), 0], ["ECHO", "x"])), 1)],
+        )
+        return self.choice(choices)
+
     # Commands on one key.
 
     def command(self, key):
         """Return a command on ``key``, sometimes with an argument too few or too many."""
         if self.random() < 0.3:
             name, *arguments = self.any_type(key)
+        elif key != SET_KEY and self.random() < self.hash_share:
+            name, *arguments = self.hash()
         elif key == SET_KEY or self.random() < self.set_share:
             name, *arguments = self.sorted_set()
         else:
@@ -171,6 +206,10 @@ class Sequence(random.Random):
         others = (["SETEX", self.ttl_or_bad(1), value], ["PSETEX", self.ttl_or_bad(1000), value], ["GET"])
         parts = (["MSET", value], ["MSETNX", value], ["GETRANGE", self.rank(), self.rank()])
         return self.choice((*[with_options] * 5, *others, ["SETNX", value], ["GETSET", value], *parts))
+
+    def hash(self):
+        field, amount = self.choice(MEMBERS), self.rank()
+        return self.choice((["HINCRBY", field, amount], ["HINCRBY", field, 1], ["HGET", field], ["HEXISTS", field]))
 
     def sorted_set(self):
         pairs = [word for _ in range(self.randint(1, 3)) for word in (self.score(), self.choice(MEMBERS))]

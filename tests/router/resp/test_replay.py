@@ -28,6 +28,18 @@ def test_generated_sequences_get_the_replies_of_redis(urls, protocol, seeds):
         assert found is None, found
 
 
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_generated_subscriptions_get_the_replies_of_redis(urls, protocol):
+    sequence = Sequence(protocol)
+    commands = [command for _ in range(150) for command in sequence.subscription()]
+    replies = []
+    for url in urls:
+        with closing(Connection(url, protocol)) as connection:
+            replies.append([connection.run([command], count) for command, count in commands])
+    for command, expected, got in zip(commands, *replies, strict=True):
+        assert got == expected, command
+
+
 def test_generated_patterns_match_the_same_keys_as_in_redis(urls):
     sequence = Sequence(0)
     keys = {"".join(sequence.choices("abel[]^-*\\", k=sequence.randint(1, 4))).encode() for _ in range(150)}

@@ -232,7 +232,7 @@ def _print_locks(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: boo
         marks = [", ".join(f"{mark.kind} {mark.value}" for mark in lock.marks)] if has_marks else []
         for holder in lock.holders:
             session = [holder.session or ""] if sessions else []
-            metadata = "" if holder.redis_type == "zset" else printable(holder.metadata)
+            metadata = "" if holder.redis_type in ("zset", "hash") else printable(holder.metadata)
             owner = (*session, holder.process or "", metadata)
             rows.append((lock.name, *_holder_cells(holder, lock.capacity), lock.waiters, *owner, *marks))
         if not lock.holders:

@@ -424,7 +424,7 @@ class HolderDetail(Struct, frozen=True):
     process: ProcessInfo | None = None
     """The holder's host, process id and program, unless it has withheld them. Missing below level 5."""
     redis_type: str = ""
-    """``string`` or ``zset`` if the holder is a Redis client's key, whose value is then the metadata."""
+    """``string``, ``zset`` or ``hash`` if the holder is a Redis client's key, whose value is then the metadata."""
     persistent: bool = False
     """Whether the holder is a Redis key without a TTL. It never expires, whatever ``remaining_ms`` says."""
 
