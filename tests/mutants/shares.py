@@ -7,12 +7,15 @@ from typing import Any
 from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast_shard.machine.meta_state import quota_shares, share_rules
 from holdfast_shard.machine.meta_state.quota_shares import QuotaShares
+from holdfast_shard.machine.table.client_table import ClientTable
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
 _SHARES = Selection(("tests/shard/machine/meta_state/test_quota_shares.py",))
 _PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
 _GROWTH = Selection(("tests/shard/machine/meta_state/test_changing_groups.py",))
+_HANDOVERS = Selection(("tests/shard/machine/handlers/test_handovers.py",))
+_SIMULATED = Selection(("tests/simulation/test_quotas.py",))
 
 _RESOURCE, _REPORT = share_rules._Resource.__init__, QuotaShares.report
 _ANNOUNCE, _ROWS = QuotaShares._announce, QuotaShares.rows
@@ -97,5 +100,23 @@ MUTANTS = (
         Promise.ALIKE,
         patch(QuotaShares, "rows", _exports_live_state),
         (_GROWTH,),
+    ),
+    Mutant(
+        "quota_shares: a lowered share empties the queue",
+        Promise.IN_ORDER,
+        patch(QuotaShares, "allows_handovers", lambda *_: False),
+        (_SIMULATED,),
+    ),
+    Mutant(
+        "quota_shares: handovers continue over a lowered total",
+        Promise.COUNTED,
+        patch(share_rules, "exceeds_held_total", lambda *_: False),
+        (_SHARES,),
+    ),
+    Mutant(
+        "quota_shares: waiters get more than was released",
+        Promise.COUNTED,
+        patch(ClientTable, "has_quota_for_waiter", lambda _, tenant: tenant.held < tenant.held_max + 2),
+        (_HANDOVERS,),
     ),
 )

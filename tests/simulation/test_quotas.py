@@ -71,3 +71,19 @@ def test_tenant_that_wants_more_stays_within_totals_that_fall_and_rise() -> None
     counts = _check(occupants=(greedy,), lasts_s=4.0)
     assert counts["state: total of held reached"]
     assert counts["state: quotas changed"] == 2
+
+
+def test_waiters_keep_their_places_when_an_outdated_report_lowers_the_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    deliver = QuotaBalancer.report
+
+    def report(balancer: QuotaBalancer, report: Report) -> None:
+        if report.group != 1 or not any(usage.used[0] for usage in report.uses):
+            deliver(balancer, report)
+
+    monkeypatch.setattr(QuotaBalancer, "report", report)
+    queue = ((Step("hold", names_in(1)[0], ttl=10.0, hold=1.0, think=1.0, number=1),),) * 4
+    rivals = tuple((Step("hold", name, ttl=10.0, hold=1.0, think=1.5, number=1),) for name in names_in(2))
+    counts = _check(total=2, clients=(Client(True, queue), Client(True, rivals)), lasts_s=8.0)
+    assert counts["state: share moved"]
+    assert counts["state: waiter granted"] == 3
+    assert not counts["state: ended, refused"]

@@ -253,6 +253,10 @@ class QuotaShare(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_
     metadata_bytes: int = METADATA_BYTES_MAX
 
 
+ALLOWS_HANDOVERS: Final = 1
+"""The ``Options.mode`` of an ALLOT under which waiters still get the quota that releases free (level 6 and up)."""
+
+
 class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """The arguments that only a few operations need, which are therefore not stored as columns."""
 

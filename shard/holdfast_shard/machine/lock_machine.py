@@ -9,6 +9,7 @@ from typing import Any, Final
 from holdfast.protocol import limits
 from holdfast.protocol.batches import command_of, process_of, recall_request, tenants_of
 from holdfast.protocol.frames import (
+    ALLOWS_HANDOVERS,
     CHOSEN_CLIENT_MIN,
     NONCE_BYTES,
     REGISTRATION_INDEX,
@@ -106,6 +107,7 @@ class LockMachine(BaseMachine):
         lock_table.clock = clock_ms
         lock_table.frees_left = limits.FREED_PER_ENTRY_MAX
         lock_table.retention.begin_entry()
+        lock_table.handover_limits.clear()
         work = lock_table.work_budget
         work.begin_entry(limits.STEPS_PER_ENTRY_MAX if self.level >= HARDENED_LEVEL else UNLIMITED)
         if lock_table.timers.earliest_deadline <= clock_ms:
@@ -233,16 +235,15 @@ class LockMachine(BaseMachine):
         """Apply a batch from tenant 0, which stands for the service itself."""
         statuses = bytearray()
         for position, kind in enumerate(batch.kinds):
-            quota_share = batch.options.get(position, DEFAULT_OPTIONS).quota_share
-            if kind == Kind.ALLOT and quota_share is not None and quota_share.tenant > 0:
-                self._lock_table.set_quota_share(quota_share)
-                self._lock_table.report_promptly(quota_share.tenant)
+            options = batch.options.get(position, DEFAULT_OPTIONS)
+            if kind == Kind.ALLOT and options.quota_share is not None and options.quota_share.tenant > 0:
+                self._lock_table.apply_allotment(options.quota_share, allows_handovers=options.mode == ALLOWS_HANDOVERS)
                 statuses.append(Status.OK)
             elif kind == Kind.RECALL and self.level >= DELEGATING_LEVEL:
                 self._recall(tenants_of(batch)[position], slots[position], batch.names[position])
                 statuses.append(Status.OK)
             elif kind == Kind.MOVE and self.level >= HARDENED_LEVEL:
-                statuses.append(self._moves.apply(command_of(batch.options.get(position, DEFAULT_OPTIONS))))
+                statuses.append(self._moves.apply(command_of(options)))
                 self.stamp = self._lock_table.stamp  # An import may have raised it.
             else:
                 statuses.append(Status.INVALID)

@@ -19,7 +19,7 @@ import msgspec
 
 from holdfast.protocol.batches import command_options, internal_request
 from holdfast.protocol.errors import WrongCluster
-from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.frames import ALLOWS_HANDOVERS, Kind, Options, encode
 from holdfast.protocol.levels import COORDINATING_LEVEL, SUPPORTED_LEVELS
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
@@ -342,7 +342,11 @@ class QuotaBalancer:
         attempts.update((share.tenant, earlier[share.tenant]) for share in shares if share.tenant in earlier)
         due = [share for share in shares if _start_attempt(attempts, share.tenant, (share.version, leader), now)]
         if due:
-            self._send_to_leader(group, Kind.ALLOT, [Options(quota_share=share) for share in due])
+            options = [
+                Options(quota_share=share, mode=ALLOWS_HANDOVERS if quota_shares.allows_handovers(share.tenant) else 0)
+                for share in due
+            ]
+            self._send_to_leader(group, Kind.ALLOT, options)
         return len(shares)
 
     def _leads_here(self, group: int) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.frames import (
+    ALLOWS_HANDOVERS,
     Answers,
     Event,
     EventKind,
@@ -122,9 +123,9 @@ class Cluster:
         self.machine.restore(list(self.machine.export()))
         self.elect()
 
-    def allow(self, held: int, version: int = 2) -> None:
+    def allow(self, held: int, version: int = 2, *, handovers: bool = False) -> None:
         """Set the first tenant's share of held locks."""
-        options = Options(quota_share=QuotaShare(1, version, held, PLENTY, PLENTY))
+        options = Options(quota_share=QuotaShare(1, version, held, PLENTY, PLENTY), mode=ALLOWS_HANDOVERS * handovers)
         self.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=options)])))
 
     def granted(self) -> list[str]:

@@ -306,10 +306,11 @@ class World:
 
     def _allot(self, step: Allot) -> None:
         self.version += step.newer
-        self._tell(QuotaShare(step.tenant, self.version, step.held, step.waiters, step.sessions, *step.limits))
+        share = QuotaShare(step.tenant, self.version, step.held, step.waiters, step.sessions, *step.limits)
+        self._tell(share, step.hands_over)
 
-    def _tell(self, quota_share: QuotaShare) -> None:
-        op = Op(Kind.ALLOT, options=Options(quota_share=quota_share))
+    def _tell(self, quota_share: QuotaShare, hands_over: bool = False) -> None:
+        op = Op(Kind.ALLOT, options=Options(quota_share=quota_share, mode=int(hands_over)))
         self.pending.append(stamped(0, section(0, 0, [op])))
         self._close()
 

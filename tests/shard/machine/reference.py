@@ -176,12 +176,14 @@ class Reference(Book):
             return (self.moving.apply(decode_move_step(asked.options.change)), 0, 0, None)
         if asked.kind != Kind.ALLOT or quota_share is None or quota_share.tenant <= 0:
             return INVALID
-        self._allot(quota_share)
+        self._allot(quota_share, asked.options.mode == 1 and self.level >= 6)
         return DONE
 
-    def _allot(self, quota_share: QuotaShare) -> None:
+    def _allot(self, quota_share: QuotaShare, hands_over: bool = False) -> None:
+        held = self.held_before[quota_share.tenant] = self.held(quota_share.tenant)
         if quota_share.version > self.quota_share(quota_share.tenant).version:
-            self.allotted[quota_share.tenant] = Allotted(*msgspec.structs.astuple(quota_share)[1:])
+            limits = msgspec.structs.astuple(quota_share)[1:]
+            self.allotted[quota_share.tenant] = Allotted(*limits, hands_over and held > quota_share.held)
             if quota_share.version == DELETED_VERSION:
                 self.gone[quota_share.tenant] = self.clock
         if self.held(quota_share.tenant) > self.quota_share(quota_share.tenant).held:
@@ -619,7 +621,7 @@ class Reference(Book):
         offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
         name = next(filter(self.is_free, names or offered), None)
         if name is not None:
-            if not self.has_room_for_claim(name):
+            if not self.has_room_for_claim(name, waits=False):
                 return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
             hold = self._hold(name, self._lease_for(client, None, asked), asked, "free")
             hold.offer = self.mark(name, MarkKind.OFFER)

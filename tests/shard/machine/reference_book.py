@@ -50,6 +50,8 @@ class Book:
         self.closed: dict[Name, int] = {}
         """The end of each name's lock delay."""
         self.allotted: dict[int, Allotted] = {}
+        self.held_before: dict[int, int] = {}
+        """Each tenant's held locks when this entry began, or when the entry last changed its share."""
         self.gone: dict[int, int] = {}
         """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""
         self.over: list[Lease | Hold | Waiter] = []
@@ -191,6 +193,7 @@ class Book:
 
     def advance(self, clock: int) -> None:
         """Flag everything that has expired, and then grant the locks that it held."""
+        self.held_before = {tenant: self.held(tenant) for tenant in self.allotted}
         for hold in self.holds:
             if hold.mode != Mode.CACHE:
                 self.diaries[hold.name[0]].lock_ms += clock - self.clock
@@ -450,10 +453,14 @@ class Book:
     def is_claimable(self, name: Name) -> bool:
         return bool(self.mark(name, MarkKind.OFFER) or self.claims_for(name))
 
-    def has_room_for_claim(self, name: Name) -> bool:
+    def has_room_for_claim(self, name: Name, *, waits: bool) -> bool:
         if self.mark(name, MarkKind.OFFER):
             return name[0] not in self.gone
-        return self.held(name[0]) < self.quota_share(name[0]).held
+        return self.has_room_for_waiter(name[0]) if waits else self.held(name[0]) < self.quota_share(name[0]).held
+
+    def has_room_for_waiter(self, tenant: int) -> bool:
+        share = self.quota_share(tenant)
+        return self.held(tenant) < max(share.held, self.held_before.get(tenant, 0) if share.hands_over else 0)
 
     def free_names(self) -> list[Name]:
         """Return all names that have been used and are now free, longest free first."""
@@ -468,7 +475,7 @@ class Book:
             for claim in self.claims_for(name):
                 if self.is_void(claim):
                     self.end_ticket(claim, Reason.TIMED_OUT)
-                elif not self.has_room_for_claim(name):
+                elif not self.has_room_for_claim(name, waits=True):
                     self._refuse_ticket(claim)
                 else:
                     self._grant_ticket(claim, name).offer = self.mark(name, MarkKind.OFFER)
@@ -531,7 +538,7 @@ class Book:
                 if waiter.patient or self.holders(name)[0].mode == Mode.CACHE or self.unsettled(name):
                     return
                 self.end_ticket(waiter, Reason.TIMED_OUT)
-            elif self.held(name[0]) >= self.quota_share(name[0]).held:
+            elif not self.has_room_for_waiter(name[0]):
                 self._refuse_ticket(waiter)
             else:
                 self._grant_ticket(waiter, name)

@@ -143,6 +143,7 @@ class Moving:
         for share in map(self._book.quota_share, tenants):
             if 0 < share.version < DELETED_VERSION:
                 share.held, share.version = max(share.held + by, 0), max(share.version, version)
+        self._book.held_before.update({tenant: self._book.held(tenant) for tenant in tenants})
         return {tenant: tenants.count(tenant) for tenant in tenants}
 
     def _import(self, step: ImportSlots) -> None:

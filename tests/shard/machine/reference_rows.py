@@ -152,3 +152,4 @@ class Allotted:
     waiters_per_lock: int = WAITERS_PER_LOCK_MAX
     ttl_ms: int = TTL_MS_MAX
     metadata_bytes: int = METADATA_BYTES_MAX
+    hands_over: bool = False

@@ -79,6 +79,7 @@ class Allot:
     newer: bool = True
     limits: tuple[int, int, int] = WIDE
     """The limits on waiters per lock, TTL and metadata bytes."""
+    hands_over: bool = False
 
 
 @dataclass(frozen=True, slots=True)

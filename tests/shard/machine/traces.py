@@ -331,10 +331,11 @@ def _inspect(rng: Random, leaning: Leaning) -> Look:
 
 
 def _allot(rng: Random) -> Allot:
-    return Allot(
+    step = Allot(
         rng.choice([1, 1, 2]), rng.choice([1, 2, 3, 100]), rng.choice([1, 2, 100]), rng.choice([1, 2, 100]),
         rng.random() < 0.8, rng.choice([WIDE, WIDE, (rng.choice([0, 1, 2]), 300, 3), (2, 2000, 4)]),
     )  # fmt: skip
+    return replace(step, hands_over=step.waiters != 2)  # Another random number would change the trace of every seed.
 
 
 def _stray(rng: Random) -> Stray:

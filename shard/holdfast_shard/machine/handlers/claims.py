@@ -120,7 +120,7 @@ class Claims:
         self, client: Client, seq: int, slot: int, name: str, ttl: int, options: Options, sdk_held: bool
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
-        if not _has_quota(tenant, lock_table.find(tenant, slot, name)):
+        if tenant.held >= tenant.held_max and not _uses_offer_quota(lock_table.find(tenant, slot, name)):
             lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
         lease = lock_table.open_lease(client, seq, ttl)
@@ -163,7 +163,7 @@ class Claims:
         pools = tenant.pools_waiting_for(name)
         if offer is not None and tenant.claim_pools:
             pools += [tenant.claim_pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.claim_pools]
-        has_quota = _has_quota(tenant, lock)
+        has_quota = _uses_offer_quota(lock) or lock_table.has_quota_for_waiter(tenant)
         is_too_costly = len(pools) > work.CROWD_MAX and work_budget.steps_left <= 0
         # Deadlines that have passed but are not processed yet may be about to free quota.
         if is_too_costly or (pools and not has_quota and tenant.timers.has_due(lock_table.clock)):
@@ -207,11 +207,9 @@ def _first_waiter(pool: Lock) -> Waiter:
     return next(iter(pool.queue.values()))
 
 
-def _has_quota(tenant: Tenant, lock: Lock | None) -> bool:
-    """Return whether a claim may take the lock. An offered name needs no quota beyond that of its offer."""
-    if lock is not None and lock.mark(OFFER) is not None:
-        return not tenant.is_deleted
-    return tenant.held < tenant.held_max
+def _uses_offer_quota(lock: Lock | None) -> bool:
+    """Return whether a claim may take the lock without quota beyond that of its offer."""
+    return lock is not None and lock.mark(OFFER) is not None and not lock.tenant.is_deleted
 
 
 def _claim_names_error(prefix: str, names: list[str], options: Options) -> Answer | None:

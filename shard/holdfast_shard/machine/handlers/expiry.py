@@ -118,7 +118,7 @@ class Expiry:
         lease, tenant = hold.lease, hold.lock.tenant
         tenant.rows_processed += 1
         if hold.needs_quota and not lease.end_reason:
-            tenant.held -= 1
+            self._lock_table.return_held_quota(tenant, 1)
             if isinstance(lease, Session):
                 lease.uncounted_holds += 1
         self._lock_table.schedule_free(hold)

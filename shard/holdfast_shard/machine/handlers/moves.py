@@ -326,6 +326,7 @@ class Moves:
             ):  # Without a version there is no share that a snapshot would keep.
                 tenant.held_max = max(tenant.held_max + sign * count, 0)
                 tenant.version = max(tenant.version, version)
+            self._lock_table.handover_limits.pop(tenant_number, None)  # Exported rows take their quota with them.
             self._lock_table.report_promptly(tenant_number)
 
     # IMPORT.

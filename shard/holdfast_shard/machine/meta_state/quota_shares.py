@@ -32,6 +32,7 @@ from .share_rules import (
     after_new_quotas,
     after_report,
     even_shares,
+    exceeds_held_total,
     make_share,
 )
 
@@ -298,6 +299,11 @@ class QuotaShares:
             ttl_ms=quotas.ttl_ms,
             metadata_bytes=quotas.metadata_bytes,
         )
+
+    def allows_handovers(self, tenant: int) -> bool:
+        """Return whether the tenant's locks may pass to waiters beyond a share. They may while its total is kept."""
+        state = self._tenants.get(tenant)
+        return state is not None and not exceeds_held_total(state.shares, _totals(state.quotas))
 
     def would_change(self, group: int, usage: Usage) -> bool:
         """Return whether reporting this usage would change the state."""

@@ -209,6 +209,7 @@ def after_report(
     """Return the shares after the group at ``position`` has reported its usage under ``version`` of its share."""
     before = shares[position]
     after = _with_usage(before, version, used, wanted)
+    was_over_total = exceeds_held_total(shares, totals)
     shares = (*shares[:position], after, *shares[position + 1 :])
     confirms = after.is_confirmed and not before.is_confirmed
     is_drained = position in empty.drained
@@ -225,7 +226,14 @@ def after_report(
             resource.move_towards(resource.ideal(use_floors=use_floors), move_all=True)
         elif not (may_spread and resource.spread_if_due(empty.awaiting, is_forced=has_returned_quota)):
             resource.follow_demand(use_floors=use_floors, is_usage_unchanged=is_usage_unchanged)
-    return _outcome(shares, resources)
+    # The groups learn that the tenant is over its total only with a new version of their shares.
+    is_newly_over_total = level >= DISTRIBUTED_LEVEL and not was_over_total and exceeds_held_total(shares, totals)
+    return _outcome(shares, resources, renew_all=is_newly_over_total)
+
+
+def exceeds_held_total(shares: Shares, totals: Amounts) -> bool:
+    """Return whether the groups have reported more held locks than the total. Only a lowered total causes that."""
+    return sum([min(share.used[HELD], share.reserved[HELD]) for share in shares]) > totals[HELD]
 
 
 def _with_usage(share: Share, version: int, used: Amounts, wanted: Amounts) -> Share:

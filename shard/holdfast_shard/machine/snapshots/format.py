@@ -67,6 +67,7 @@ class TenantRow(Row):
     failures: Failures | None = None
     # From level 6 on:
     forgotten_ms: int = 0
+    allows_handovers: bool = False
 
 
 class UnfreedRow(Row):

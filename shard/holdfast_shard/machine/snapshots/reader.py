@@ -251,6 +251,7 @@ class _SnapshotReader:
         tenant.set_quota_share(row.quota_share)
         tenant.last_token, tenant.last_client = row.last_token, row.last_client
         tenant.last_arrival, tenant.registration_floor_ms = row.last_order, row.forgotten_ms
+        tenant.allows_handovers = row.allows_handovers
         if tenant.is_deleted:
             self._lock_table.schedule_removal(tenant, row.seen)
 

@@ -261,6 +261,8 @@ def _tenant_state(tenant: Tenant, lock_table: LockTable) -> _Fields:
         row = (*row, tenant.last_arrival, tenant.stats.totals(lock_table.clock))
     if lock_table.level >= HARDENED_LEVEL:
         row = (*row, tenant.stats.copy_failures())
+    if tenant.allows_handovers:
+        return (*row, tenant.registration_floor_ms, True)
     return (*row, tenant.registration_floor_ms) if tenant.registration_floor_ms else row
 
 

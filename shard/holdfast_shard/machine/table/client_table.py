@@ -73,6 +73,8 @@ class ClientTable:
         ``LockMachine.tenants_to_report``."""
         self.changed_tenants: set[int] = set()
         """The tenants whose usage or quota share may have changed. Not replicated."""
+        self.handover_limits: dict[int, int] = {}
+        """The held locks of each tenant that exceeded its share when it began to release some in the current entry."""
 
     # Tenants.
 
@@ -123,6 +125,19 @@ class ClientTable:
             # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
             # counters.
             self.schedule_removal(tenant, self.clock)
+
+    def return_held_quota(self, tenant: Tenant, count: int) -> None:
+        if tenant.allows_handovers and tenant.held > tenant.held_max:
+            self.handover_limits.setdefault(tenant.number, tenant.held)
+        tenant.held -= count
+
+    def has_quota_for_waiter(self, tenant: Tenant) -> bool:
+        """Return whether the tenant's quota allows a grant to a waiter.
+
+        In a handover, the waiter gets quota that the same log entry has freed. Usage then does not rise from one entry
+        to the next, so it stays within what the meta group has reserved, even if it exceeds a lowered share.
+        """
+        return tenant.held < tenant.held_max or tenant.held < self.handover_limits.get(tenant.number, 0)
 
     def report_promptly(self, number: int) -> None:
         self.tenants_to_report.add(number)

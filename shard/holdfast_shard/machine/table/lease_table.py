@@ -116,9 +116,9 @@ class LeaseTable(RowTable):
         tenant = lease.client.tenant
         tenant.rows_processed += 1
         if isinstance(lease, Session):
-            tenant.held -= len(lease.held) - lease.uncounted_holds
+            self.return_held_quota(tenant, len(lease.held) - lease.uncounted_holds)
         elif isinstance(lease.sole_item, Hold) and lease.sole_item.uses_quota:
-            tenant.held -= 1
+            self.return_held_quota(tenant, 1)
         if not lease.revoke_reason:
             self._release_waiter_quota(lease)
         lease.end_reason = reason

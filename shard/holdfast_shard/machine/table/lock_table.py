@@ -22,6 +22,7 @@ from holdfast.protocol.frames import PROCESS_SEPARATOR, SDK_HELD, EventKind, Quo
 from holdfast.protocol.levels import (
     COORDINATING_LEVEL,
     DELEGATING_LEVEL,
+    DISTRIBUTED_LEVEL,
     HARDENED_LEVEL,
     NEWEST,
     REVOKING_LEVEL,
@@ -160,6 +161,16 @@ class LockTable(LeaseTable):
         tenant = self.tenants.get(quota_share.tenant)
         if tenant is not None and tenant.held > tenant.held_max:
             self.recall_all(tenant)
+
+    def apply_allotment(self, quota_share: QuotaShare, *, allows_handovers: bool) -> None:
+        """Apply a quota share from the balancer, and report the usage under it promptly."""
+        is_newer = quota_share.version > self.quota_share(quota_share.tenant).version
+        self.set_quota_share(quota_share)
+        self.report_promptly(quota_share.tenant)
+        self.handover_limits.pop(quota_share.tenant, None)
+        tenant = self.tenants.get(quota_share.tenant)
+        if tenant is not None and is_newer and self.level >= DISTRIBUTED_LEVEL:
+            tenant.allows_handovers = allows_handovers and tenant.held > tenant.held_max
 
     def count_quota_refusal(self, tenant: Tenant, resource: int) -> None:
         super().count_quota_refusal(tenant, resource)
@@ -318,7 +329,7 @@ class LockTable(LeaseTable):
         if isinstance(hold, DelegatedHold):
             self._end_delegation(hold)
         if hold.uses_quota:
-            lock.tenant.held -= 1
+            self.return_held_quota(lock.tenant, 1)
         elif isinstance(lease, Session):
             lease.uncounted_holds -= 1
         if hold.timer_bucket is not None:
@@ -612,7 +623,7 @@ class LockTable(LeaseTable):
                 waiter.is_blocking or lock.holders[0].mode == CACHE or self.unsettled_hold(lock) is not None
             ):
                 return
-            is_full = fits and tenant.held >= tenant.held_max
+            is_full = fits and not self.has_quota_for_waiter(tenant)
             # Deadlines that have passed but are not processed yet may be about to free quota.
             if (not is_first and self.work_budget.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
                 self.work_budget.defer(tenant.number, (GRANT_NEXT, lock.slot, lock.name))

@@ -211,7 +211,7 @@ class RowTable(ClientTable):
             lapsed = lock.tenant.recipes.lapsed
             del lapsed[bisect_left(lapsed, (mark.expires_at, lock.name))]
             return
-        lock.tenant.held -= 1
+        self.return_held_quota(lock.tenant, 1)
         # A hold that shared the offer's quota now needs its own. Such a hold comes from a claim, so it is the only
         # holder.
         for hold in lock.holders[:1] if mark.kind == OFFER else []:

@@ -81,11 +81,11 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "_recipes", "_redis_key_client", "_tree", "awaited_locks", "claim_pools", "claim_pools_by_name", "client_count",
-        "delegated_holds", "held", "held_max", "last_active", "last_arrival", "last_client", "last_token",
-        "metadata_max", "needs_slow_path", "number", "offer_index", "offers", "refusal_counts", "registration_floor_ms",
-        "request_ids", "rows_processed", "scan_steps", "sessions", "sessions_max", "stats", "timers", "ttl_max",
-        "version", "waiters", "waiters_max", "waiters_per_lock",
+        "_recipes", "_redis_key_client", "_tree", "allows_handovers", "awaited_locks", "claim_pools",
+        "claim_pools_by_name", "client_count", "delegated_holds", "held", "held_max", "last_active", "last_arrival",
+        "last_client", "last_token", "metadata_max", "needs_slow_path", "number", "offer_index", "offers",
+        "refusal_counts", "registration_floor_ms", "request_ids", "rows_processed", "scan_steps", "sessions",
+        "sessions_max", "stats", "timers", "ttl_max", "version", "waiters", "waiters_max", "waiters_per_lock",
     )  # fmt: skip
 
     def __init__(
@@ -120,6 +120,8 @@ class Tenant(Timed):
         """The tenant's timer bucket. Only a deleted tenant has a timer."""
         self.version = 0
         self.held_max = self.waiters_max = self.sessions_max = 0
+        self.allows_handovers = False
+        """Whether ``held_max`` was lowered below the usage only to move quota to other groups."""
         self.waiters_per_lock = WAITERS_PER_LOCK_MAX
         self.ttl_max = TTL_MS_MAX
         """The maximum TTL in milliseconds. Like ``waiters_per_lock`` and ``metadata_max``, it never exceeds the

@@ -366,3 +366,21 @@ def test_shares_come_to_rest_while_usage_does_not_change(total: int, groups: int
         before = world.meta.export()
         world.settle()
         assert world.meta.export() == before, f"seed {seed}"
+
+
+def test_groups_get_new_shares_without_handovers_when_a_late_report_exceeds_the_lowered_total() -> None:
+    world = World(Random(1), 20, (1, 2), lossy=0.0)
+    for _ in range(8):
+        assert world.take(1)
+    world.set_total(4)
+    assert world.meta.allows_handovers(TENANT)
+    world.carry(1)
+    world.deliver()
+    version = world.groups[1].quota_share.version
+    world.settle()
+    assert not world.meta.allows_handovers(TENANT)
+    assert world.groups[1].quota_share.version > version
+    for _ in range(4):
+        world.groups[1].release()
+    world.settle()
+    assert world.meta.allows_handovers(TENANT)
