@@ -32,6 +32,7 @@ from ..operations.request_limits import CallLimit, CallSlot
 from ..operations.requests import BATCH_OPERATIONS_MAX
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_fields, log_response
+from ._gathering import Gatherer
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
 
 READ_RPC_PREFIXES: Final = ("Get", "List", "Check", "Watch", "Observe")
@@ -96,6 +97,7 @@ class CallRunner:
         self._operations = operations
         self._tracer = tracer or Tracer()
         self._proxies = proxies
+        self._gatherer = Gatherer()
         self._turns = Turns()
         self._call_limit = call_limit
         self._rejected_calls = address_limit
@@ -153,7 +155,7 @@ class CallRunner:
                 trace = self._start_trace(method, context, caller)
                 with self._track_call(caller, method) as (_, slot):
                     is_admitted = True
-                    message = await read_message(context, MESSAGE_S)
+                    message = await self._gatherer.gather(read_message(context, MESSAGE_S))
                     if names_field:
                         name_count = len(getattr(message, names_field))
                         await self._turns.wait_for_turn(caller.tenant, min(name_count, BATCH_OPERATIONS_MAX))
