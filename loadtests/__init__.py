@@ -11,9 +11,11 @@ from typing import Final
 
 OLD_COMMANDS: Final = {
     "loadtests.extent": "loadtests.scale",
-    "loadtests.http_cost": "loadtests.compare.http_cost",
+    "loadtests.http_cost": "loadtests.interfaces",
+    "loadtests.compare.http_cost": "loadtests.interfaces",
+    "loadtests.compare.resp_cost": "loadtests.interfaces",
 }
-"""The names for ``python -m`` in release 0.4.0, mapped to the current names."""
+"""The names for ``python -m`` in earlier releases, mapped to the current names."""
 
 
 class _OldCommands(MetaPathFinder, InspectLoader):

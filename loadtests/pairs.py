@@ -35,13 +35,13 @@ from holdfast.address import parse_url  # type: ignore[import-not-found]  # the 
 import holdfast
 from holdfast.cluster import LocalCluster, fetch_status
 from loadtests.harness.cpu import cpu_s
+from loadtests.harness.spread import INTERVAL_SAMPLES_MIN, interval
 from loadtests.harness.tables import numbers, show, table_of
 
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
 """The length of a turn. It is well below the election timeout, so a stopped cluster keeps its leaders."""
 WARM_UP_S = 0.6
-ROUNDS_MIN = 5
 STARTS_MAX = 20
 END_S = 30.0
 CPU = "CPU µs per cycle"
@@ -330,14 +330,6 @@ def one_round(sides: list[Side], concurrency: list[int], pairs: int) -> dict[tup
     return found
 
 
-def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """Return the geometric mean of the ratios, and the bounds of its 95 % confidence interval."""
-    logs, freedom = [math.log(ratio) for ratio in ratios], len(ratios) - 1
-    student = 1.96 + 2.37 / freedom + 3.6 / freedom**2  # Student's t, within 0.3 % from 4 degrees of freedom.
-    mean, half = statistics.fmean(logs), student * statistics.stdev(logs) / math.sqrt(len(logs))
-    return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
-
-
 def width(rounds: list[list[float]]) -> float:
     """Return the width of the confidence interval of the ratio new / old."""
     _, low, high = interval([new / old for old, new in rounds])
@@ -394,8 +386,8 @@ def main() -> None:
         parser.error(
             f"--telemetry must be 0 to 1, --width must be above 0, and --turn must be above 0 and at most {TURN_S}"
         )
-    if options.rounds < ROUNDS_MIN or min(options.pairs, *options.concurrency) < 1:
-        parser.error(f"--rounds must be at least {ROUNDS_MIN}, and --pairs and --concurrency must be at least 1")
+    if options.rounds < INTERVAL_SAMPLES_MIN or min(options.pairs, *options.concurrency) < 1:
+        parser.error(f"--rounds must be at least {INTERVAL_SAMPLES_MIN}, and --pairs and --concurrency at least 1")
     for path, package in itertools.product((options.old, options.new), PACKAGES):
         # Python would silently fall back to the installed package.
         if not any(os.path.isdir(f"{folder}/{package}") for folder in path.split(os.pathsep)):

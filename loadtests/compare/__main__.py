@@ -124,7 +124,7 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
 def measured(options: Options, keep: Path | None) -> Comparison:
     """Run the comparison. Save the results after every repetition, so that they survive an interrupted run."""
     with tempfile.TemporaryDirectory(prefix="holdfast-compare-") as directory:
-        run = Run(options, Path(directory) / "rawload")
+        run = Run(options, Path(directory) / "lean")
         for _ in run.steps():
             if keep is not None:
                 keep.parent.mkdir(parents=True, exist_ok=True)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
-import struct
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -18,13 +18,13 @@ import msgspec
 
 from holdfast.cluster import Guardian
 
+from . import lean_client
 from .messages import Part, Timings
 
 RESPONSE_TIMEOUT_S = 60.0
 LOAD_S_MAX = 600.0
 """The time after which a hanging load process is killed, so that the rest of the comparison can continue."""
 CHECKOUT = Path(__file__).parents[2]
-_COUNT = struct.Struct("=Q")
 
 
 class LoadFailed(Exception):
@@ -35,27 +35,26 @@ class LoadFailed(Exception):
 class Loader:
     """The command for one load process, and the first line of its input.
 
-    ``program`` is true for the C client `rawload`, which returns its results as binary arrays.
+    ``program`` is true for the lean client, which returns its results as binary arrays.
     """
 
     command: Sequence[str]
     first_line: bytes
     program: bool
+    environment: Mapping[str, str] | None = None
 
     @classmethod
     def of(cls, part: Part) -> Loader:
         return cls([sys.executable, "-m", "loadtests.compare.load"], msgspec.json.encode(part) + b"\n", program=False)
 
     @classmethod
-    def of_program(cls, command: Sequence[str]) -> Loader:
-        return cls(command, b"", program=True)
+    def of_program(cls, command: Sequence[str], api_key: str) -> Loader:
+        return cls(command, lean_client.START, program=True, environment={"HOLDFAST_API_KEY": api_key})
 
     def decode(self, output: bytes) -> Timings:
-        if not self.program:
-            return msgspec.msgpack.decode(output, type=Timings)
-        (count,) = _COUNT.unpack_from(output)
-        values = struct.unpack_from(f"={2 * count}d", output, _COUNT.size)
-        return Timings(sorted(values[:count]), sorted(values[count:]))
+        if self.program:
+            return lean_client.read_turn(io.BytesIO(output))
+        return msgspec.msgpack.decode(output, type=Timings)
 
 
 class Loaders:
@@ -79,6 +78,7 @@ class Loaders:
                     stdout=subprocess.PIPE,
                     bufsize=0,  # A write to a dead process fails at once, and not again on close.
                     cwd=CHECKOUT,
+                    env=loader.environment,
                     process_group=0,
                     preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
                 )
@@ -99,6 +99,7 @@ class Loaders:
         """Send the window, in seconds of CLOCK_MONOTONIC, and return the results. Raises :class:`LoadFailed`."""
         for process in self._processes:
             _send(process, b"%r %r\n" % (since, until))
+            _pipe(process.stdin).close()
         return [self._result(number) for number in range(len(self._processes))]
 
     def collect_single(self) -> Timings:

@@ -16,13 +16,14 @@ import psutil
 from holdfast.bench.report import Quantiles, quantiles
 from loadtests.harness.cpu import cpu_s
 
+from . import lean_client
 from .load_processes import Loader, Loaders, LoadFailed
 from .messages import NAMES_EACH, Mode, Part, Timings
 from .peers.base import Fault, Kind, Peer, PeerFailed, Shape
 
 FAIL_OVER_WORKERS = 16
 BEFORE_FAULT_S = 1.0
-AFTER_FAULT_S = {Fault.KILL: 5.0, Fault.STOP: 10.0}
+AFTER_FAULT_S = {Fault.KILL: 4.0, Fault.STOP: 6.0}
 """The seconds for which the load continues after a fault. A wait that has not ended by then counts up to that time."""
 
 
@@ -79,23 +80,24 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 class Bench:
-    """The measurements of one peer. ``rawload`` is the compiled C client, or None if there is no compiler."""
+    """The measurements of one peer. ``lean`` is the program of the lean client, or None if it was not built."""
 
-    def __init__(self, peer: Peer, rawload: Path | None, warm_up_s: float = 1.0) -> None:
+    def __init__(self, peer: Peer, lean: Path | None, warm_up_s: float = 1.0) -> None:
         self._peer = peer
-        self._rawload = rawload
+        self._lean = lean
         self._warm_up_s = warm_up_s
 
     def prove(self, kind: Kind) -> None:
         """Check that a grant excludes other clients and that a release frees the lock. Raises :class:`LoadFailed`.
 
-        The C client runs this check itself whenever it starts.
+        The lean client runs this check itself whenever it starts.
         """
         if kind.shape is not Shape.PROGRAM:
             self._alone(self._part(kind, Mode.PROOF))
 
     def warm_up(self, kind: Kind, seconds: float) -> None:
-        cell = Cell(8, 8, alone=True) if kind.alone else Cell(min(64, kind.workers_max))
+        is_lean = kind.shape is Shape.PROGRAM  # Its separate connections reach every server of the peer.
+        cell = Cell(8, 8, alone=True) if kind.alone else Cell(min(64, kind.workers_max), apart=is_lean)
         with self._loaders(kind, cell) as loaders:
             time.sleep(seconds)
             loaders.collect(0.0, 0.0)
@@ -143,11 +145,11 @@ class Bench:
     def _loaders(self, kind: Kind, cell: Cell) -> Loaders:
         names_each = 0 if cell.once else NAMES_EACH
         if kind.shape is Shape.PROGRAM:
-            assert self._rawload is not None, "the C client must be skipped if it is not compiled"
-            ports = ",".join(map(str, self._peer.target(kind)["ports"]))
-            lines = min(kind.clients_max, cell.concurrency)
-            words = [kind.module, ports, str(cell.concurrency), str(lines), str(names_each)]
-            return Loaders([Loader.of_program([str(self._rawload), *words])])
+            assert self._lean is not None, "the lean client must be skipped if it is not built"
+            target, connections = self._peer.target(kind), cell.concurrency if cell.apart else 1
+            addresses = [f"127.0.0.1:{port}" for port in target["ports"]]
+            command = lean_client.command(self._lean, kind.module, addresses, cell.concurrency, connections)
+            return Loaders([Loader.of_program([*command, f"-names={names_each}"], target.get("api_key", ""))])
         part = msgspec.structs.replace(self._part(kind, Mode.CYCLE), names_each=names_each)
         if cell.alone:
             part = msgspec.structs.replace(part, mode=Mode.FORKED, workers=cell.processes, hold_s=cell.work_ms / 1000)

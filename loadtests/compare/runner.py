@@ -20,11 +20,11 @@ from holdfast.bench import report
 from holdfast.errors import HoldfastError
 from loadtests.harness.servers import PeerFailed
 
+from . import lean_client
 from .load_processes import LoadFailed
 from .measuring import Bench, Cell
 from .peers import PEERS
 from .peers.base import Fault, Kind, Peer, Shape
-from .rawload import compiled
 from .results import Comparison
 
 WORKERS_OF_A_PROCESS_MIN = 32
@@ -66,7 +66,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
     """Yield the loads to measure with this kind of client.
 
-    The C client always runs in one process. Other clients also run in several if each process gets enough workers.
+    The lean client always runs in one process. Other clients also run in several if each process gets enough workers.
     Clients that share a connection also run once with a connection for each caller.
     """
     for concurrency in options.concurrency:
@@ -77,7 +77,7 @@ def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
             if not enough or (kind.shape is Shape.PROGRAM and processes > 1):
                 continue
             yield Cell(concurrency, processes)
-            if concurrency == APART and kind.shape is Shape.TASKS and kind.clients_max == 1:
+            if concurrency == APART and kind.shape is not Shape.THREADS and kind.clients_max == 1:
                 yield Cell(concurrency, processes, apart=True)
 
 
@@ -90,9 +90,9 @@ def single_caller_cells(options: Options) -> Iterator[Cell]:
 class Run:
     """A comparison in progress. ``found`` holds the results so far."""
 
-    def __init__(self, options: Options, rawload: Path) -> None:
+    def __init__(self, options: Options, lean: Path) -> None:
         self._options = options
-        self._rawload = None if options.only_alone else compiled(rawload)
+        self._lean = None if options.only_alone or lean_client.missing() else lean_client.build(lean)
         self.found = Comparison(report.machine(), report.commit(), report.now(), options.seconds, options.repetitions)
         self._present = [peer for name in options.peers if self._is_there(peer := PEERS[name])]
 
@@ -150,7 +150,7 @@ class Run:
 
     def _measure(self, peer: Peer, number: int) -> None:
         kinds = [kind for kind in peer.kinds if not kind.alone and not kind.missing()]
-        bench = Bench(peer, self._rawload, self._options.warm_up_s)
+        bench = Bench(peer, self._lean, self._options.warm_up_s)
         for kind in kinds:
             if self._prepare(bench, peer, kind, kinds):
                 for cell in cells_of(kind, self._options):
@@ -164,7 +164,7 @@ class Run:
         self.found.servers[peer.name] = peer.version()
         if kind.library:
             self.found.libraries[kind.library] = version(kind.library)
-        warm_up_s = peer.warm_up_s / len(kinds) if self._options.warm_servers else 0.0
+        warm_up_s = peer.warm_up_s if self._options.warm_servers and kind is kinds[0] else 0.0
         try:
             bench.prove(kind)
             bench.warm_up(kind, max(self._options.warm_up_s, warm_up_s))

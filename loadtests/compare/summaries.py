@@ -11,7 +11,8 @@ from loadtests.harness.spread import Spread
 from loadtests.harness.tables import facts, figure, integer_median, numbers, table_of, with_span
 
 from .measuring import Sample
-from .peers.etcd import LOCK_SERVICE, Etcd
+from .peers.base import LEAN_NAME
+from .peers.etcd import TRANSACTION, Etcd
 from .peers.holdfast_cluster import ALONE, BY_AGENT, SDK
 from .peers.redis import REDIS_PY, RedisInMemory
 from .peers.zookeeper import KAZOO_LOCK, ZooKeeper
@@ -19,12 +20,13 @@ from .results import OURS, Comparison, Cycles, acquire_p50_ms, best_of, cpu_us, 
 
 BEST = "Lock cycles per second at the best concurrency of each client"
 """The title of the table from which the chart is drawn."""
-RIVALS = {
-    "etcd, 3 members": (Etcd.name, LOCK_SERVICE.name),
-    "ZooKeeper, 3 servers (kazoo)": (ZooKeeper.name, KAZOO_LOCK.name),
-    "Redis, 1 server in memory (redis-py)": (RedisInMemory.name, REDIS_PY.name),
+HEADLINE = {
+    OURS: ("Holdfast, 3 nodes", SDK.name, "Python SDK"),
+    Etcd.name: (Etcd.title, TRANSACTION.name, "grpcio"),
+    ZooKeeper.name: (ZooKeeper.title, KAZOO_LOCK.name, "kazoo"),
+    RedisInMemory.name: ("Redis, 1 server in memory", REDIS_PY.name, "redis-py"),
 }
-"""The peer and the kind of client in each column of the headline table, besides Holdfast."""
+"""The peers of the headline table, each with its title, and the kind and the title of its Python client."""
 
 Load = tuple[int, bool]
 """A number of callers, and whether each has its own connection."""
@@ -76,17 +78,17 @@ def best_table(found: Comparison, titles: Mapping[str, str]) -> Table:
 
 
 def headline_table(found: Comparison) -> Table:
-    """Return Holdfast's rates and its gap after a kill, beside those of the best-known services."""
-    columns, clients = {"Holdfast, 3 nodes": (OURS, SDK.name), **RIVALS}, _by_client(found)
-    table = table_of("Lock cycles (acquire and release) per second, and failover", [""])
-    numbers(table, columns)
-    for callers, apart in _loads(found):
-        connections = "each with its own connection" if apart else "sharing connections"
-        rates = (integer_median(_best(clients.get(key, []), (callers, apart), throughput)) for key in columns.values())
-        table.add_row("1 caller" if callers == 1 else f"{callers:,} callers, {connections}", *rates)
-    if kills := {each.peer: each.gaps for each in found.fail_overs if each.fault is Fault.KILL}:
-        gaps = (Spread.of(1000 * gap.longest_s for gap in kills.get(peer, [])) for peer, _ in columns.values())
-        table.add_row("a client's longest wait after a leader is killed, ms", *map(integer_median, gaps))
+    """Return the rates of the best-known services with the lean client and with a Python one, and their failovers."""
+    loads, clients = _loads(found), _by_client(found)
+    gaps = {(each.peer, each.fault): Spread.of(1000 * gap.longest_s for gap in each.gaps) for each in found.fail_overs}
+    table = table_of("Lock cycles (acquire and release) per second, and failover", ["service", "client"])
+    numbers(table, map(_load_title, loads), ("leader killed: wait, ms", "leader hangs: wait, ms"))
+    for peer, (title, python_kind, python_title) in HEADLINE.items():
+        for kind, client in ((LEAN_NAME, LEAN_NAME), (python_kind, python_title)):
+            if cells := clients.get((peer, kind)):
+                rates = (_best(cells, load, throughput) for load in loads)
+                waits = (gaps.get((peer, fault)) if kind == python_kind else None for fault in (Fault.KILL, Fault.STOP))
+                table.add_row(title, client, *map(integer_median, (*rates, *waits)))
     return table
 
 
@@ -94,12 +96,17 @@ def process_table(found: Comparison) -> Table:
     """Return the rates of single-caller processes that do no work under the lock."""
     columns = {"Holdfast through an agent": (OURS, BY_AGENT.name), "Holdfast direct": (OURS, ALONE.name)}
     table = table_of("Lock cycles per second with one process per caller", ["names"])
-    numbers(table, ["processes"], columns, RIVALS)
     every = [cycles for cycles in found.cycles if cycles.cell.alone and not cycles.cell.work_ms]
+    others = {
+        f"{title} ({client})": peer
+        for peer, (title, _, client) in HEADLINE.items()
+        if peer != OURS and any(cycles.peer == peer for cycles in every)
+    }
+    numbers(table, ["processes"], columns, others)
     for cell in sorted({cycles.cell for cycles in every}, key=lambda cell: (cell.once, cell.processes)):
         cells = [cycles for cycles in every if cycles.cell == cell]
         sides = [[each for each in cells if (each.peer, each.kind) == key] for key in columns.values()]
-        sides += [[each for each in cells if each.peer == peer] for peer, _ in RIVALS.values()]
+        sides += [[each for each in cells if each.peer == peer] for peer in others.values()]
         rates = (integer_median(Spread.of(best_of(side, throughput))) for side in sides)
         table.add_row("used once" if cell.once else "reused", str(cell.processes), *rates)
     return table
@@ -131,6 +138,11 @@ def _by_client(found: Comparison) -> dict[tuple[str, str], list[Cycles]]:
 
 def _loads(found: Comparison) -> list[Load]:
     return sorted({(each.cell.concurrency, each.cell.apart) for each in found.cycles if not each.cell.alone})
+
+
+def _load_title(load: Load) -> str:
+    callers, apart = load
+    return "1 caller" if callers == 1 else f"{callers:,} callers, {'own' if apart else 'shared'} connections"
 
 
 def _best(

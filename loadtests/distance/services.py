@@ -7,7 +7,7 @@ import json
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import holdfast
 import holdfast.admin
@@ -15,7 +15,6 @@ from holdfast.locust._http import HttpClient
 from holdfast.protocol.errors import Conflict
 from holdfast.protocol.text.addresses import split_address
 from loadtests.compare.clients import module_of
-from loadtests.compare.http_cost import AcquireAndRelease
 from loadtests.compare.peers.etcd import TRANSACTION, Etcd
 from loadtests.harness.cycles import SdkLocks, TaskClient
 from loadtests.harness.relays import Relays
@@ -51,6 +50,17 @@ async def wait_until(condition: Callable[[], bool], what: str, interval_s: float
         await asyncio.sleep(interval_s)
 
 
+class HttpLocks:
+    def __init__(self, http: HttpClient) -> None:
+        self._http = http
+
+    async def acquire(self, name: str) -> Any:
+        return await self._http.acquire(name)
+
+    async def release(self, held: Any) -> None:
+        await self._http.release(held.name, held.token, held.lock_id)
+
+
 class DistantHoldfast:
     title = "Holdfast"
 
@@ -65,7 +75,7 @@ class DistantHoldfast:
     async def _http(self, stack: AsyncExitStack) -> TaskClient:
         client = HttpClient(split_address(self._cluster.direct[HOME]["http"]), self._cluster.api_key)
         stack.push_async_callback(client.close)
-        return AcquireAndRelease(client)
+        return HttpLocks(client)
 
     async def settle(self) -> None:
         cluster = self._cluster

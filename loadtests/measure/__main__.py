@@ -1,4 +1,4 @@
-"""Run the benchmarks that loadtests/results.json lacks, and update the tables of the manual.
+"""Run the benchmarks that have no result for this source and machine, and update the tables of the manual.
 
 The results are saved after each benchmark, so the same command continues an interrupted run.
 """
@@ -15,7 +15,7 @@ from loadtests.capacity import BENCHMARK
 from loadtests.harness.workers import RunFailed
 
 from . import pages
-from .benchmarks import BENCHMARKS
+from .benchmarks import BENCHMARKS, ROUTINE
 from .results import FILE, ROOT, Results, Setup
 from .runner import results_for, run_all, unmeasured
 
@@ -37,6 +37,12 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         metavar="CORES",
         help="start a benchmark only if other programs use at most this many cores (default: %(default)s)",
     )
+    parser.add_argument(
+        "--baseline",
+        nargs=2,
+        metavar=("PACKAGES", "COMMIT"),
+        help="pass this option to the benchmark interfaces, whose log then ends with the gain over that build",
+    )
     options = parser.parse_args(words)
     if unknown := [name for name in options.names if name not in BENCHMARKS]:
         parser.error(f"NAME must be one of {', '.join(BENCHMARKS)}, got {unknown[0]}")
@@ -48,11 +54,16 @@ def measure(options: argparse.Namespace) -> list[str]:
     if uncompiled_advice():
         raise RunFailed("the benchmarks must run compiled modules: use make measure")
     results = results_for(Setup.current(), FILE, replace=options.replace)
-    names = options.names or unmeasured(BENCHMARKS, results)
+    names = options.names or unmeasured(ROUTINE, results)
     if BENCHMARK not in results.benchmarks:
         names = [BENCHMARK, *names]  # The capacity model cannot work without it.
+    chosen = {name: BENCHMARKS[name] for name in names}
+    if options.baseline and "interfaces" in chosen:
+        chosen["interfaces"] = chosen["interfaces"]._replace(
+            minutes=7, more_arguments=("--baseline", *options.baseline)
+        )
     try:
-        return run_all({name: BENCHMARKS[name] for name in names}, results, FILE, LOGS, options.busy)
+        return run_all(chosen, results, FILE, LOGS, options.busy)
     finally:
         pages.update(Results.load())
 

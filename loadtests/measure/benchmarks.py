@@ -23,11 +23,13 @@ class Benchmark(NamedTuple):
         minutes: Its estimated duration on two idle cores.
         command: The arguments of ``python -m``. The command prints its tables with ``harness.tables.show``.
         prepare: A function that provides what the command needs, or raises :class:`RunFailed`.
+        more_arguments: Arguments that only add tables which the manual does not show. They are not recorded.
     """
 
     minutes: float
     command: str
     prepare: Callable[[], None] | None = None
+    more_arguments: tuple[str, ...] = ()
 
 
 def require_peers() -> None:
@@ -42,55 +44,37 @@ def unpack_releases() -> None:
         check_out(revision, ROOT / folder)
 
 
-BENCHMARKS = {
+ROUTINE = {
     "bench": Benchmark(1.5, "loadtests.bench --seconds 2.5 --repetitions 3"),
+    "interfaces": Benchmark(4, "loadtests.interfaces", require_peers),
     "compare": Benchmark(
-        14,
-        "loadtests.compare --peers holdfast holdfast-resp redis redis-aof redlock-3 etcd zookeeper postgresql "
-        "--concurrency 1 64 256 --alone --seconds 1.5 --warm-up 0.5 --repetitions 2",
+        9,
+        "loadtests.compare --peers holdfast redis etcd zookeeper postgresql --concurrency 1 64 --processes 1 --alone "
+        "--seconds 1.25 --warm-up 0.5 --repetitions 2 --kills 2 --stops 2",
         require_peers,
     ),
     "processes": Benchmark(
-        11,
-        "loadtests.compare --only-alone --peers holdfast redis etcd zookeeper --work-ms 0 --seconds 1 --warm-up 0.5",
+        2.5,
+        "loadtests.compare --only-alone --peers holdfast redis etcd --alone 1 64 --turns 3 --work-ms 0 --seconds 1 "
+        "--warm-up 0.5",
         require_peers,
     ),
-    "resp": Benchmark(1, "loadtests.compare.resp_cost --repetitions 3"),
     "failover": Benchmark(1.5, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
-    "distance": Benchmark(4, "loadtests.distance"),
-    "nodes": Benchmark(2.5, "loadtests.scale nodes --seconds 8"),
-    "elastic": Benchmark(3, f"loadtests.elastic replace grow remove replicas groups {RELEASED_SDKS}", unpack_releases),
-    "pool": Benchmark(0.7, f"loadtests.elastic pool {RELEASED_SDKS}", unpack_releases),
-    "pools": Benchmark(4, "loadtests.scale pools"),
-    "links": Benchmark(3.5, "loadtests.scale links"),
-    "memory": Benchmark(6, "loadtests.scale tenants"),
-    "balance": Benchmark(1, f"loadtests.balance {RELEASED_SDKS}", unpack_releases),
-    "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDKS}", unpack_releases),
-    "agent": Benchmark(1, "loadtests.scale agent --seconds 10 --kills 15"),
-    "reuse": Benchmark(0.5, "loadtests.scale reuse"),
-    "sharding": Benchmark(0.7, "loadtests.scale sharding"),
-    "million": Benchmark(3, "loadtests.scale million"),
+    "distance": Benchmark(2.5, "loadtests.distance --round-trips 30 150", require_peers),
+    "nodes": Benchmark(2, "loadtests.scale nodes --seconds 4"),
+    "pools": Benchmark(2, "loadtests.scale pools --levels 1 4 --seconds 5"),
+    "links": Benchmark(2, "loadtests.scale links --routers 1 16 --seconds 8"),
+    "memory": Benchmark(4, "loadtests.scale tenants --rounds 4 --seconds 4"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
-    "sessions": Benchmark(0.7, "loadtests.scale sessions --seconds 20"),
-    "expiring": Benchmark(0.5, "loadtests.scale expiring --rounds 3"),
-    "waiters": Benchmark(0.5, "loadtests.scale waiters --repetitions 3 --seconds 2 --long-seconds 5"),
-    "outage": Benchmark(0.6, "loadtests.outage --seconds 10"),
-    "overload": Benchmark(1.5, "loadtests.tenants.overload --rounds 1 --seconds 20 --peak-seconds 3"),
-    "tenants": Benchmark(2, "loadtests.tenants --seconds 6"),
-    "rates": Benchmark(1.1, "loadtests.tenants.rates --window 10"),
+}
+ON_REQUEST = {
+    "elastic": Benchmark(3, f"loadtests.elastic replace grow remove replicas groups {RELEASED_SDKS}", unpack_releases),
+    "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDKS}", unpack_releases),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),
-    "claims": Benchmark(1.5, "loadtests.recipes claims --processes 1 100", require_peers),
-    "sets": Benchmark(0.4, "loadtests.recipes all --pools 5 100 --seconds 5"),
-    "tree": Benchmark(0.2, "loadtests.recipes tree"),
-    "leader": Benchmark(0.5, "loadtests.recipes leader --terminations 10 --kills 2"),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
-    "kills": Benchmark(
-        5,
-        "loadtests.elastic kill-controller kill-source kill-target kill-move-controller kill-move-source "
-        f"kill-move-target --seconds 5 {RELEASED_SDKS}",
-        unpack_releases,
-    ),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
 }
+"""The benchmarks that run only if they are named, because they take long or their results rarely change."""
+BENCHMARKS = ROUTINE | ON_REQUEST

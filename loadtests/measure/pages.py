@@ -42,7 +42,6 @@ OMITTED_COLUMNS = {
     "nodes": {"nodes for a million operations/s"},  # The capacity model gives the figure to plan with.
     "restore": {"the last old holder has stopped"},  # This is the input of a check, not a cost.
     "telemetry": {"old", "new"},  # The two sides take short turns, so only their ratio is meaningful.
-    "tenants": {"ratio of p99"},  # The baseline varies too much on a shared machine.
 }
 """The columns that only the result file has, by benchmark."""
 SELECTED_ROWS = {"telemetry": {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}}
@@ -58,9 +57,9 @@ def setup_text(results: Results) -> str:
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
     table = Recorded("", 2, ["part", "description"], rows).markdown()
-    if results.benchmarks.keys() >= BENCHMARKS.keys():
+    if results.current.keys() >= BENCHMARKS.keys():
         return f"{table}\n\nAll benchmarks ran with this source on this machine."
-    names = ", ".join(f"`{name}`" for name in results.benchmarks)
+    names = ", ".join(f"`{name}`" for name in results.current)
     return (
         f"{table}\n\nOnly these benchmarks ran with this source on this machine: {names}.\n"
         "The others name their own release and machine. Do not compare results of different releases or machines."
@@ -68,11 +67,11 @@ def setup_text(results: Results) -> str:
 
 
 def capacity_text(table: Callable[[list[capacity.Point]], str]) -> Callable[[Results], str]:
-    return lambda results: f"{table(capacity.points_of(results))}\n\n*{results.setup.label}*"
+    return lambda results: f"{table(capacity.points_of(results))}\n\n*{results.label(capacity.BENCHMARK)}*"
 
 
-def extrapolated_text(table: Callable[[Results], str]) -> Callable[[Results], str]:
-    return lambda results: f"{table(results)}\n\n*Extrapolated. {results.setup.label}*"
+def extrapolated(table: Callable[[Results], str], *needed: str) -> tuple[Collection[str], Callable[[Results], str]]:
+    return needed, lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(*needed)}*"
 
 
 def layouts_table(results: Results) -> str:
@@ -89,9 +88,9 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "fleet": ([capacity.BENCHMARK], extrapolated_text(layouts_table)),
-    "unbatched": (["pools"], extrapolated_text(capacity.unbatched_table)),
-    "idle": ([capacity.BENCHMARK, "links"], extrapolated_text(capacity.idle_table)),
+    "fleet": extrapolated(layouts_table, capacity.BENCHMARK),
+    "unbatched": extrapolated(capacity.unbatched_table, "pools"),
+    "idle": extrapolated(capacity.idle_table, capacity.BENCHMARK, "links"),
     "costs": ([capacity.BENCHMARK], capacity_text(capacity.cost_table)),
     "cores": ([capacity.BENCHMARK], capacity_text(capacity.core_table)),
 }
@@ -112,7 +111,7 @@ def tables_text(results: Results, name: str, titles: str | None) -> str:
     tables = [result.table(title) for title in titles.split("; ")] if titles else result.tables
     parts = [f"**{table.title}**\n\n{excerpt(name, table).markdown()}" for table in tables]
     failed = " **This run failed one of the benchmark's checks.**" if result.exit_code else ""
-    return "\n\n".join([*parts, f"*Benchmark `{name}`. {results.setup.label}*{failed}"])
+    return "\n\n".join([*parts, f"*Benchmark `{name}`. {results.label(name)}*{failed}"])
 
 
 def page_with(page: str, results: Results) -> str:
@@ -130,7 +129,7 @@ def page_with(page: str, results: Results) -> str:
 
 def chart_stamp(results: Results) -> str:
     """Return a comment that identifies the chart's data, so that the chart can be checked without matplotlib."""
-    data = msgspec.json.encode([results.benchmarks[CHARTED].table(BEST), results.setup.label])
+    data = msgspec.json.encode([results.benchmarks[CHARTED].table(BEST), results.label(CHARTED)])
     return f"<!-- data: {hashlib.sha256(data).hexdigest()[:16]} -->\n"
 
 
@@ -145,7 +144,7 @@ def outdated(results: Results) -> list[Path]:
 def update(results: Results) -> None:
     for path in outdated(results):
         if path == CHART:
-            path.write_text(svg(results.benchmarks[CHARTED].table(BEST), results.setup.label) + chart_stamp(results))
+            path.write_text(svg(results.benchmarks[CHARTED].table(BEST), results.label(CHARTED)) + chart_stamp(results))
         else:
             path.write_text(page_with(path.read_text(), results))
         print(f"updated {path}")

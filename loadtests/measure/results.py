@@ -1,4 +1,4 @@
-"""The result file, which holds the tables of all benchmarks for one source on one machine."""
+"""The result file, which holds the tables of all benchmarks and the setups that they ran with."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Setup(msgspec.Struct, frozen=True):
         return cls(version("holdfast-locks"), report.commit(), source_digest(folders), report.machine())
 
     def differences(self, other: Setup) -> list[str]:
-        """Return the reasons why results from the two setups must not be mixed.
+        """Return the reasons why results from the two setups are not comparable.
 
         The commit may differ, because a commit that changes only tests or docs does not change the results.
         """
@@ -51,12 +51,18 @@ class Setup(msgspec.Struct, frozen=True):
         return f"Release {self.version}, commit {self.commit}, {self.machine.cores} cores of {self.machine.processor}."
 
 
-class Result(msgspec.Struct, frozen=True):
-    """One run of a benchmark. ``command`` holds the arguments of ``python -m``."""
+class Result(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One run of a benchmark.
+
+    Attributes:
+        command: The arguments of ``python -m``.
+        earlier_setup: The setup of the run, if it is not that of the file.
+    """
 
     command: str
     exit_code: int
     tables: list[Recorded]
+    earlier_setup: Setup | None = None
 
     def table(self, title: str) -> Recorded:
         """Return the first table whose title starts with ``title``. Raise ``LookupError`` if there is none."""
@@ -73,6 +79,20 @@ class Results(msgspec.Struct):
     @classmethod
     def load(cls, path: Path = FILE) -> Results:
         return msgspec.json.decode(path.read_bytes(), type=cls)
+
+    @property
+    def current(self) -> dict[str, Result]:
+        """The results that have the setup of the file."""
+        return {name: result for name, result in self.benchmarks.items() if result.earlier_setup is None}
+
+    def label(self, *names: str) -> str:
+        """Return the release and the machine of these benchmarks."""
+        return " ".join(dict.fromkeys((self.benchmarks[name].earlier_setup or self.setup).label for name in names))
+
+    def continued_with(self, setup: Setup) -> Results:
+        """Return these results in a file with another setup. Each keeps the setup that it ran with."""
+        marked = {name: msgspec.structs.replace(each, earlier_setup=self.setup) for name, each in self.current.items()}
+        return Results(setup, self.benchmarks | marked)
 
     def save(self, path: Path = FILE) -> None:
         """Replace the file in one step, so that an interruption cannot damage it."""

@@ -27,18 +27,16 @@ STOP_S = 60.0
 
 
 def results_for(setup: Setup, path: Path, *, replace: bool) -> Results:
-    """Return the saved results if they have this setup. Otherwise start anew with ``replace``, or raise."""
+    """Return the saved results, ready for new ones with this setup. ``replace`` discards those of another setup."""
     saved = Results.load(path) if path.exists() else Results(setup)
-    if not (differences := saved.setup.differences(setup)):
+    if not saved.setup.differences(setup):
         return saved
-    if replace:
-        return Results(setup)
-    raise RunFailed(f"to add to {path.name}, {', and '.join(differences)}. To discard its results, add --replace.")
+    return Results(setup) if replace else saved.continued_with(setup)
 
 
 def unmeasured(benchmarks: Mapping[str, Benchmark], results: Results) -> list[str]:
-    """Return the benchmarks that have no result, or the result of another command."""
-    commands = {name: result.command for name, result in results.benchmarks.items()}
+    """Return the benchmarks that have no result with the current setup, or the result of another command."""
+    commands = {name: result.command for name, result in results.current.items()}
     return [name for name, benchmark in benchmarks.items() if commands.get(name) != benchmark.command]
 
 
@@ -78,7 +76,7 @@ def run(benchmark: Benchmark, log: Path) -> Result:
     """Run a benchmark with its output in ``log``, and return the tables that it has shown."""
     record = log.with_suffix(".jsonl")
     record.write_bytes(b"")
-    command = [sys.executable, "-m", *shlex.split(benchmark.command)]
+    command = [sys.executable, "-m", *shlex.split(benchmark.command), *benchmark.more_arguments]
     environment = {**os.environ, RECORD_VARIABLE: str(record)}
     with log.open("wb") as output:
         process = subprocess.Popen(

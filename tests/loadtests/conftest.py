@@ -13,7 +13,6 @@ def cold(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Shorten the warm-ups, because no test checks speed. Restore the SIGTERM handler that a load test installs."""
     monkeypatch.setattr("holdfast.bench.harness.WARM_UP_S", 0.1)
     monkeypatch.setattr("loadtests.scale.expiring.WARM_UP_S", 0.3)
-    monkeypatch.setattr("loadtests.compare.http_cost.WARM_UP_S", 0.05)
     before = signal.getsignal(signal.SIGTERM)
     yield
     signal.signal(signal.SIGTERM, before)

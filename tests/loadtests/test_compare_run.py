@@ -33,6 +33,7 @@ LIMIT_S = 100.0
 
 
 @needs_redis
+@needs("go")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
 @pytest.mark.long
 def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_path: Path) -> None:
@@ -52,7 +53,7 @@ def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_pa
     assert found.left_out == []
     assert found.servers.keys() == {"holdfast", "redis"}
     assert found.libraries == {"redis": version("redis")}
-    kinds = {("holdfast", "SDK"), ("redis", "lean C"), ("redis", "redis-py Lock")}
+    kinds = {("holdfast", "SDK"), ("holdfast", "lean Go"), ("redis", "lean Go"), ("redis", "redis-py Lock")}
     kinds |= {("holdfast", "holdfast.sync, a process each"), ("redis", "redis-py Lock, a process each")}
     kinds |= {("holdfast", f"holdfast.sync {how}, a process each") for how in ("through an agent", "with lazy release")}
     assert {(cycles.peer, cycles.kind) for cycles in found.cycles} == kinds
@@ -74,7 +75,7 @@ def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_pa
 def test_again_option_prints_and_charts_saved_results(tmp_path: Path) -> None:
     saved, chart = tmp_path / "saved.json", tmp_path / "chart.svg"
     found = Comparison(machine(), "abc", "2026-01-01T00:00:00", 4.0, 1)
-    found.cycles_of("redis", "lean C", Cell(1)).samples.append(Sample(100.0, None, None, 1.0, 1.0, 0.0, 0.0, {}))
+    found.cycles_of("redis", "lean Go", Cell(1)).samples.append(Sample(100.0, None, None, 1.0, 1.0, 0.0, 0.0, {}))
     saved.write_bytes(msgspec.json.encode(found))
     command = [*COMPARE, "--again", str(saved), "--chart", str(chart)]
     done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, timeout=LIMIT_S, check=True)

@@ -137,7 +137,7 @@ def test_loads_respect_the_worker_limit_and_the_minimum_per_process() -> None:
         Cell(256, 2),
     ]
     program = Kind("any", "any", shape=Shape.PROGRAM)
-    assert list(cells_of(program, options)) == [Cell(1), Cell(64), Cell(256), Cell(1024)]
+    assert list(cells_of(program, options)) == [Cell(1), Cell(64), Cell(64, apart=True), Cell(256), Cell(1024)]
 
 
 def test_processes_with_a_single_caller_are_compared_only_with_each_other(found: Comparison) -> None:
@@ -174,17 +174,22 @@ def test_summaries_take_the_better_number_of_processes_in_each_repetition(found:
     ]
 
 
-def test_headline_shows_the_longest_wait_of_one_client_after_a_kill(found: Comparison) -> None:
+def test_headline_shows_both_clients_of_a_service_and_the_waits_after_a_kill_and_a_hang(found: Comparison) -> None:
+    found.cycles_of("etcd", "lean Go", Cell(64)).samples.append(sample(3000))
     found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.KILL, [Gap(0.01, 0.2)]))
     found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.STOP, [Gap(0.7, 0.8)]))
-    rows = [row[1:] for row in Recorded.of(headline_table(found)).rows]
-    assert rows == [["450", "100", "", ""], ["12,000", "1,250", "", ""], ["200", "", "", ""]]
+    found.cycles_of("holdfast", "lean Go", Cell(1)).samples.append(sample(600))
+    assert Recorded.of(headline_table(found)).rows == [
+        ["Holdfast, 3 nodes", "lean Go", "600", "", "", ""],
+        ["Holdfast, 3 nodes", "Python SDK", "450", "12,000", "200", "800"],
+        ["etcd, 3 members", "lean Go", "", "3,000", "", ""],
+    ]
 
 
 def test_rates_of_single_caller_processes_are_shown_side_by_side(found: Comparison) -> None:
     for peer, kind, rate in (("holdfast", ALONE.name, 1), ("holdfast", BY_AGENT.name, 2), ("redis", "blocking", 3)):
         found.cycles_of(peer, kind, Cell(8, 8, alone=True)).samples.append(sample(rate))
-    assert Recorded.of(process_table(found)).rows == [["reused", "8", "2", "1", "", "", "3"]]
+    assert Recorded.of(process_table(found)).rows == [["reused", "8", "2", "1", "3"]]
 
 
 @needs(module("matplotlib"))

@@ -35,11 +35,11 @@ def test_every_benchmark_has_a_block_in_the_manual() -> None:
 
 
 def test_block_is_generated_only_if_its_benchmark_has_a_result() -> None:
-    results = Results(SETUP, {"tree": Result("command", 0, [RATES, COSTS])})
-    kept = "<!-- results: leader -->\nearlier\n<!-- end -->\n"
-    assert pages.page_with(f"{kept}<!-- results: tree: Cost -->\nearlier\n<!-- end -->\nafter", results) == (
-        f"{kept}<!-- results: tree: Cost -->\n**Costs**\n\n| client | value |\n|---|---:|\n| SDK | 1,000 |\n\n"
-        "*Benchmark `tree`. Release 1.0, commit abc, 2 cores of a processor.*\n<!-- end -->\nafter"
+    results = Results(SETUP, {"rows": Result("command", 0, [RATES, COSTS])})
+    kept = "<!-- results: nodes -->\nearlier\n<!-- end -->\n"
+    assert pages.page_with(f"{kept}<!-- results: rows: Cost -->\nearlier\n<!-- end -->\nafter", results) == (
+        f"{kept}<!-- results: rows: Cost -->\n**Costs**\n\n| client | value |\n|---|---:|\n| SDK | 1,000 |\n\n"
+        "*Benchmark `rows`. Release 1.0, commit abc, 2 cores of a processor.*\n<!-- end -->\nafter"
     )
 
 
@@ -57,25 +57,25 @@ def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
     )
     page = pages.page_with(page, results)
     assert "All benchmarks ran" in page
-    del results.benchmarks["tree"]
+    del results.benchmarks["rows"]
     assert "All benchmarks ran" not in pages.page_with(page, results)
 
 
 def test_commands_are_those_that_ran_and_include_benchmarks_without_a_result() -> None:
-    text = pages.commands_text(Results(SETUP, {"tree": Result("another command", 0, [])}))
-    assert "| `tree` | `python -m another command` |" in text
-    assert f"| `leader` | `python -m {BENCHMARKS['leader'].command}` |" in text
+    text = pages.commands_text(Results(SETUP, {"rows": Result("another command", 0, [])}))
+    assert "| `rows` | `python -m another command` |" in text
+    assert f"| `nodes` | `python -m {BENCHMARKS['nodes'].command}` |" in text
 
 
 def test_page_says_that_a_run_has_failed_a_check() -> None:
-    results = Results(SETUP, {"tree": Result("command", 1, [RATES])})
-    assert "failed one of" in pages.page_with("<!-- results: tree -->\n<!-- end -->", results)
+    results = Results(SETUP, {"rows": Result("command", 1, [RATES])})
+    assert "failed one of" in pages.page_with("<!-- results: rows -->\n<!-- end -->", results)
 
 
-@pytest.mark.parametrize("block", ["trees", "tree: Latency"])
+@pytest.mark.parametrize("block", ["unknown", "rows: Latency"])
 def test_block_with_an_unknown_name_or_title_is_rejected(block: str) -> None:
     with pytest.raises(LookupError, match="one of"):
-        pages.page_with(f"<!-- results: {block} -->\n<!-- end -->", Results(SETUP, {"tree": Result("", 0, [RATES])}))
+        pages.page_with(f"<!-- results: {block} -->\n<!-- end -->", Results(SETUP, {"rows": Result("", 0, [RATES])}))
 
 
 def test_changed_figure_makes_the_pages_and_the_chart_outdated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -108,20 +108,24 @@ def test_digest_depends_on_the_python_files_but_not_on_their_place(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("other", "reason"),
-    [
-        (replace(SETUP, source="other"), "source must be digest, got other"),
-        (replace(SETUP, version="2.0"), "version must be 1.0, got 2.0"),
-        (replace(SETUP, machine=replace(SETUP.machine, cores=4)), "cores must be 2, got 4"),
-    ],
+    "change", [{"source": "other"}, {"version": "2.0"}, {"machine": replace(SETUP.machine, cores=4)}]
 )
-def test_results_of_another_source_or_machine_are_never_mixed(other: Setup, reason: str, tmp_path: Path) -> None:
-    path, saved = tmp_path / "results.json", Results(SETUP, {"tree": Result("command", 0, [RATES])})
+def test_results_of_another_source_or_machine_keep_their_own_label(change: dict[str, object], tmp_path: Path) -> None:
+    path, saved = tmp_path / "results.json", Results(SETUP, {"bench": Result("command", 0, [RATES])})
+    other = replace(SETUP, commit="later", **change)
     saved.save(path)
-    with pytest.raises(RunFailed, match=reason):
-        runner.results_for(other, path, replace=False)
-    assert runner.results_for(other, path, replace=True) == Results(other)
     assert runner.results_for(replace(SETUP, commit="later"), path, replace=True) == saved
+    assert runner.results_for(other, path, replace=True) == Results(other)
+
+    continued = runner.results_for(other, path, replace=False)
+    continued.benchmarks["compare"] = Result("command", 0, [COSTS])
+    continued.save(path)
+    results, block = Results.load(path), "<!-- results: bench -->\n<!-- end -->"
+    assert pages.page_with(block, results) == pages.page_with(block, saved)
+    assert results.label("compare") == other.label
+    assert "this machine: `compare`." in pages.setup_text(results)
+    assert runner.unmeasured(dict.fromkeys(("bench", "compare"), Benchmark(1, "command")), results) == ["bench"]
+    assert results.continued_with(replace(other, source="third")).label("bench") == SETUP.label
 
 
 def test_run_continues_with_the_benchmarks_that_lack_a_result_of_their_command() -> None:

@@ -1,4 +1,4 @@
-"""The ``python -m`` commands of release 0.4.0 still work after their modules have moved."""
+"""The ``python -m`` commands of earlier releases still work after their modules have moved or were replaced."""
 
 import subprocess
 import sys
@@ -8,7 +8,13 @@ import pytest
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("command", "option"), [("loadtests.extent", "expiring"), ("loadtests.http_cost", "--connections")]
+    ("command", "option"),
+    [
+        ("loadtests.extent", "expiring"),
+        ("loadtests.http_cost", "--connections"),
+        ("loadtests.compare.http_cost", "--batches"),
+        ("loadtests.compare.resp_cost", "--repetitions"),
+    ],
 )
 def test_old_command_runs_the_moved_module(command, option):
     done = subprocess.run(

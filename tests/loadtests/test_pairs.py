@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from loadtests.pairs import CPU, Side, Turn, figures, interval, one_round
+from loadtests.harness.spread import interval
+from loadtests.pairs import CPU, Side, Turn, figures, one_round
 
 SOURCES = "clientsdk:router:shard"
 

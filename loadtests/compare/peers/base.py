@@ -10,13 +10,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 from holdfast.cluster import Guardian
+from loadtests.compare import lean_client
 from loadtests.harness.servers import Fault, PeerFailed, Server
 
 Target = Mapping[str, Any]
 """The addresses and keys that a client needs to reach a peer. It must be serialisable as JSON."""
+LEAN_NAME = "lean Go"
 
 
 class Shape(enum.StrEnum):
@@ -25,7 +27,7 @@ class Shape(enum.StrEnum):
     THREADS = "threads"
     """Each worker is a thread, and the client's calls block."""
     PROGRAM = "program"
-    """The workers run in the C client, `rawload.c`. ``Kind.module`` names the protocol that it uses."""
+    """The workers run in the lean client, `lean/`. ``Kind.module`` names the protocol that it uses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +57,13 @@ class Kind:
     def missing(self) -> str:
         """Return a message that says what to install, or an empty string if nothing is missing."""
         if self.shape is Shape.PROGRAM:
-            return "" if shutil.which("cc") else "a C compiler is missing: apt install gcc libc6-dev"
+            return lean_client.missing()
         absent = [name for name in self.needs if importlib.util.find_spec(name) is None]
         return f"{', '.join(absent)} missing: pip install -c constraints.txt -e '.[load]'" if absent else ""
+
+
+def lean_kind(protocol: str) -> Kind:
+    return Kind(LEAN_NAME, protocol, shape=Shape.PROGRAM, waits=False)
 
 
 class Peer(ABC):
@@ -69,7 +75,7 @@ class Peer(ABC):
     needs: ClassVar[Mapping[str, str]] = {}
     """The programs or files that the servers require, each mapped to the Debian package that provides it."""
     warm_up_s: ClassVar[float] = 1.0
-    """The seconds of load after each start before measuring begins, divided equally among the kinds of client."""
+    """The seconds of load after each start before measuring begins. The first kind of client provides that load."""
     fails_over: ClassVar[Kind | None] = None
     """The kind of client for the failover test, or None if the service has no leader."""
 
@@ -128,7 +134,7 @@ class Peer(ABC):
         self.guardian.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def __enter__(self) -> Peer:
+    def __enter__(self) -> Self:
         try:
             self.start()
         except BaseException:
@@ -144,4 +150,4 @@ def _found(program: str) -> bool:
     return shutil.which(program) is not None or Path(program).exists()
 
 
-__all__ = ["Fault", "Kind", "Peer", "PeerFailed", "Shape", "Target"]
+__all__ = ["Fault", "Kind", "Peer", "PeerFailed", "Shape", "Target", "lean_kind"]

@@ -7,12 +7,12 @@ import shutil
 import urllib.request
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from holdfast.cluster.forming import free_ports
 from loadtests.harness.servers import Server
 
-from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
+from .base import Fault, Kind, Peer, PeerFailed, Shape, Target, lean_kind
 
 MEMBERS = 3
 CALL_TIMEOUT_S = 30.0
@@ -22,14 +22,19 @@ NEEDS = ("grpc", "grpc_tools")
 TRANSACTION = Kind("transaction", "etcd_transaction", needs=NEEDS, waits=False, library="grpcio")
 ALONE = replace(TRANSACTION, name="transaction, a process each", module="etcd_sync", shape=Shape.THREADS, alone=True)
 LOCK_SERVICE = Kind("lock service", "etcd_lock_service", needs=NEEDS, workers_max=256, library="grpcio")
+LEAN = lean_kind("etcd")
 
 
 class Etcd(Peer):
     name = "etcd"
     title = "etcd, 3 members"
-    kinds = (TRANSACTION, LOCK_SERVICE, ALONE)
-    needs: ClassVar = {"etcd": "etcd-server"}
+    kinds = (LEAN, TRANSACTION, LOCK_SERVICE, ALONE)
     fails_over = Kind("transaction, any member", "etcd_transaction", needs=NEEDS, waits=False)
+
+    @classmethod
+    def missing(cls) -> str:
+        advice = "servers missing: micromamba create -p DIR -c conda-forge etcd, and add DIR/bin to PATH"
+        return "" if shutil.which("etcd") else advice
 
     def start(self) -> None:
         ports = free_ports(2 * MEMBERS, reserve=True)
@@ -68,6 +73,15 @@ class Etcd(Peer):
 
     def fail_leader(self, number: int, fault: Fault) -> None:
         self.servers[self._leader()].inject(fault)
+
+    def log_entries(self) -> int:
+        return int(_status(self._clients[self._leader()])["raftIndex"])
+
+    def stop(self) -> None:
+        """Kill the members, because a leader that is stopped cleanly waits for seconds to hand over."""
+        for server in self.servers:
+            server.kill()
+        super().stop()
 
     def version(self) -> str:
         return str(_status(self._clients[0])["version"])

@@ -13,9 +13,10 @@ from holdfast.cluster import ClusterError, LocalCluster
 from loadtests.harness.leaders import leader_of, log_entries
 from loadtests.harness.local_agent import local_agent
 
-from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
+from .base import Fault, Kind, Peer, PeerFailed, Shape, Target, lean_kind
 from .redis import REDIS_PY, REDIS_PY_ALONE
 
+LEAN = lean_kind("sdk")
 SDK = Kind("SDK", "holdfast_sdk")
 ALONE = Kind("holdfast.sync, a process each", "holdfast_sync", shape=Shape.THREADS, waits=False, alone=True)
 BY_AGENT = replace(ALONE, name="holdfast.sync through an agent, a process each")
@@ -25,7 +26,7 @@ LAZY = replace(ALONE, name="holdfast.sync with lazy release, a process each")
 class Holdfast(Peer):
     name = "holdfast"
     title = "Holdfast, 3 nodes, 2 groups"
-    kinds = (SDK, ALONE, LAZY, BY_AGENT)
+    kinds = (LEAN, SDK, ALONE, LAZY, BY_AGENT)
     fails_over = SDK
 
     def start(self) -> None:
@@ -41,6 +42,8 @@ class Holdfast(Peer):
         self._do(lambda: self._cluster.ready(all_nodes=True))
 
     def target(self, kind: Kind) -> Target:
+        if kind is LEAN:
+            return {"ports": [self._cluster.address[1]], "api_key": self._cluster.api_key}
         url = self._agent_url if kind is BY_AGENT else self._cluster.url
         return {"url": url, "api_key": self._cluster.api_key, "lazy": kind is LAZY}
 

@@ -8,14 +8,14 @@ from typing import ClassVar
 from holdfast.cluster.forming import free_ports
 from loadtests.harness.servers import Server, query
 
-from .base import Kind, Peer, Shape, Target
+from .base import Kind, Peer, Shape, Target, lean_kind
 
 REDIS_PY = Kind("redis-py Lock", "redis_py", needs=("redis",), library="redis")
 REDIS_PY_ALONE = Kind(
     "redis-py Lock, a process each", "redis_py_sync", needs=("redis",), shape=Shape.THREADS, waits=False, alone=True,
     library="redis",
 )  # fmt: skip
-LEAN = Kind("lean C", "redis", shape=Shape.PROGRAM, clients_max=1 << 20, waits=False)
+LEAN = lean_kind("redis")
 
 
 def redis_server(peer: Peer, port: int, persistence: list[str]) -> Server:

@@ -10,7 +10,7 @@ from typing import ClassVar
 from holdfast.cluster.forming import free_ports
 from loadtests.harness.servers import Server, query
 
-from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
+from .base import Fault, Kind, Peer, PeerFailed, Shape, Target, lean_kind
 
 SERVERS = 3
 JAR = "/usr/share/java/zookeeper.jar"
@@ -27,7 +27,7 @@ KAZOO_LOCK = Kind(
     library="kazoo",
 )
 KAZOO_ALONE = replace(KAZOO_LOCK, name="kazoo Lock, a process each", waits=False, alone=True)
-LEAN = Kind("lean C", "zookeeper", shape=Shape.PROGRAM, clients_max=SESSIONS_MAX, waits=False)
+LEAN = lean_kind("zookeeper")
 
 
 class ZooKeeper(Peer):
@@ -35,7 +35,7 @@ class ZooKeeper(Peer):
     title = "ZooKeeper, 3 servers"
     kinds = (LEAN, KAZOO_LOCK, KAZOO_ALONE)
     needs: ClassVar = {JAR: "zookeeper", "java": "default-jre-headless"}
-    warm_up_s = 80.0  # The JIT compiler needs this long. A cold server has half the throughput.
+    warm_up_s = 60.0  # The JIT compiler needs this long. A cold server has half the throughput.
     fails_over = replace(KAZOO_LOCK, name="kazoo Lock, at followers")
 
     def start(self) -> None:
@@ -66,11 +66,10 @@ class ZooKeeper(Peer):
             server.wait_until(partial(_is_in_a_mode, port))
 
     def target(self, kind: Kind) -> Target:
-        """Return all servers. For the failover test, return the followers, which stay up."""
-        if kind is not self.fails_over:
-            return {"ports": self._clients}
-        leader = self._leader()
-        return {"ports": [port for number, port in enumerate(self._clients) if number != leader]}
+        """Return all servers, with the leader first. For the failover test, return the followers, which stay up."""
+        leader = self._clients[self._leader()]
+        followers = [port for port in self._clients if port != leader]
+        return {"ports": followers if kind is self.fails_over else [leader, *followers]}
 
     def fail_leader(self, number: int, fault: Fault) -> None:
         self.servers[self._leader()].inject(fault)

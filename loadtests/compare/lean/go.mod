@@ -1,0 +1,7 @@
+module lean
+
+go 1.19
+
+require holdfast v0.0.0
+
+replace holdfast => ../../../clientsdk/languages/go

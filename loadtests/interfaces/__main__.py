@@ -1,0 +1,137 @@
+"""Measure what a lock cycle and a read cost over each of Holdfast's interfaces, beside etcd.
+
+One lean client, written in Go, calls all of them. Each round starts new servers and measures every load once. For a
+short run, pass ``--connections 8 --repetitions 1 --seconds 0.2``. If a measurement fails, the others continue and the
+exit code is 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
+
+from loadtests.compare import lean_client
+from loadtests.compare.peers.etcd import Etcd
+from loadtests.harness.servers import PeerFailed
+from loadtests.harness.tables import facts, show
+from loadtests.harness.workers import RunFailed
+
+from .loads import BATCH_SIZE, ETCD, HOLDFAST, loads_of
+from .services import Build, etcd_cluster, holdfast_cluster
+from .tables import Series, cost_table, gain_table
+from .turns import measure
+
+
+def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m loadtests.interfaces", description=__doc__)
+    parser.add_argument("--connections", nargs="*", type=int, default=[1, 64], help="numbers of concurrent callers")
+    parser.add_argument(
+        "--batches", nargs="*", type=int, default=[], help=f"numbers of callers that send HTTP batches of {BATCH_SIZE}"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=0.8, help="duration of a measurement of cycles; reads get half of it"
+    )
+    parser.add_argument("--repetitions", type=int, default=5, help="number of rounds")
+    parser.add_argument(
+        "--baseline",
+        nargs=2,
+        metavar=("PACKAGES", "COMMIT"),
+        help="also measure the build in the directory PACKAGES with the Go client of COMMIT, and show the gain over it",
+    )
+    parser.add_argument("--json", type=Path, help="save every measurement in this JSON file")
+    options = parser.parse_args(words)
+    if min(*options.connections, *options.batches, options.repetitions, options.seconds) <= 0:
+        parser.error("--connections, --batches, --seconds and --repetitions must be above 0")
+    if options.baseline and not Path(options.baseline[0], "holdfast_router").is_dir():
+        parser.error(f"PACKAGES must be a directory with Holdfast's packages, got {options.baseline[0]}")
+    if sys.platform != "linux":
+        parser.error("the benchmark runs only on Linux, because it reads the CPU time of other processes")
+    return options
+
+
+class Run:
+    """A benchmark in progress. The second of two ``builds`` is the baseline."""
+
+    def __init__(self, options: argparse.Namespace, builds: Sequence[Build]) -> None:
+        self._seconds: float = options.seconds
+        self._builds = builds
+        self._has_etcd = not Etcd.missing()
+        if not self._has_etcd:
+            print(f"skipped etcd: {Etcd.missing()}", file=sys.stderr)
+        loads = loads_of(options.connections, options.batches)
+        self.results = [Series(load) for load in loads if self._has_etcd or load.interface.service != ETCD]
+        self.servers: dict[str, str] = {}
+        self.failures = 0
+
+    def round(self, number: int) -> None:
+        """Measure every load on new servers, because no two processes are equally fast. Odd rounds run backwards."""
+        with ExitStack() as stack:
+            services = {
+                (HOLDFAST, tls): [stack.enter_context(holdfast_cluster(build, tls=tls)) for build in self._builds]
+                for tls in (False, True)
+            }
+            kinds = [service.description for service in services[HOLDFAST, False]]
+            if len(set(kinds)) > 1:
+                raise RunFailed(f"the baseline must be {kinds[0]} like this build, got one that is {kinds[1]}")
+            if self._has_etcd:
+                services[ETCD, False] = [stack.enter_context(etcd_cluster(self._builds[0].program))]
+            self.servers = {name: sides[0].description for (name, _), sides in services.items()}
+            for series in reversed(self.results) if number % 2 else self.results:
+                load = series.load
+                sides, seconds = services[load.interface.service, load.interface.tls], self._seconds
+                if load.reads:
+                    sides, seconds = sides[:1], seconds / 2
+                elif len(sides) > 1 and load.callers > 1:
+                    seconds *= 2  # Many callers need long turns, and a steady ratio needs many of them.
+                try:
+                    samples = measure(load, sides, seconds)
+                except RunFailed as error:
+                    print(f"{load}: {error}", file=sys.stderr)
+                    self.failures += 1
+                    continue
+                for side, sample in zip((series.samples, series.baseline), samples, strict=False):
+                    side[number] = sample
+
+
+def builds_in(directory: Path, baseline: Sequence[str] | None) -> list[Build]:
+    if missing := lean_client.missing():
+        raise RunFailed(missing)
+    builds = [Build(None, lean_client.build(directory / "lean"))]
+    if baseline:
+        builds.append(Build(Path(baseline[0]).resolve(), lean_client.build(directory / "baseline", baseline[1])))
+    return builds
+
+
+def main(words: Sequence[str] | None = None) -> None:
+    options = parse_options(words)
+    # Turn SIGTERM into SystemExit, so that the servers are stopped.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    try:
+        with tempfile.TemporaryDirectory(prefix="holdfast-interfaces-") as directory:
+            run = Run(options, builds_in(Path(directory), options.baseline))
+            for number in range(options.repetitions):
+                print(f"round {number + 1} of {options.repetitions}", file=sys.stderr, flush=True)
+                run.round(number)
+                if options.json:
+                    options.json.parent.mkdir(parents=True, exist_ok=True)
+                    options.json.write_bytes(msgspec.json.format(msgspec.json.encode(run.results), indent=1))
+    except (RunFailed, PeerFailed, subprocess.CalledProcessError) as error:
+        sys.exit(f"error: {error}")
+    show(cost_table(run.results, reads=False), cost_table(run.results, reads=True))
+    show(facts("Servers and conditions", {**run.servers, "failed measurements": str(run.failures)}))
+    if options.baseline:
+        show(gain_table(run.results, options.baseline[1]))
+    if run.failures:
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()

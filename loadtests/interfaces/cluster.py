@@ -1,0 +1,45 @@
+"""Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster [--tls]``.
+
+The process prints a line of JSON with the cluster's addresses and processes. It then prints the number of log entries
+for each line of standard input, and stops the cluster at the end of the input. It uses only what release 0.5.0 offers.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import holdfast
+from holdfast.cluster import LocalCluster
+from loadtests.harness.leaders import log_entries
+
+STARTS_MAX = 20
+
+
+class SteadyCluster(LocalCluster):
+    def node_arguments(self, number: int) -> list[str]:
+        return ["--keep-leaders"]
+
+
+def serve(cluster: LocalCluster) -> None:
+    is_compiled = "__mypyc" in Path(f"/proc/{cluster.router.pid}/maps").read_text()
+    facts = {"environment": cluster.environment, "pids": cluster.pids, "is_compiled": is_compiled}
+    print(json.dumps(facts | {"build": str(Path(holdfast.__file__).parents[1])}), flush=True)
+    for _ in sys.stdin:
+        print(log_entries(cluster), flush=True)
+
+
+def main() -> None:
+    """Start clusters until the two groups have different leaders. One node would share its syncs between them."""
+    for _ in range(STARTS_MAX):
+        with SteadyCluster(tls="--tls" in sys.argv) as cluster:
+            leaders = cluster.status().leaders()
+            if leaders[1] != leaders[2]:
+                serve(cluster)
+                return
+    sys.exit(f"one node led both groups in all {STARTS_MAX} clusters that were started")
+
+
+if __name__ == "__main__":
+    main()

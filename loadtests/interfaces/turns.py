@@ -1,0 +1,113 @@
+"""Measure one load on one or more services, which take short turns."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import struct
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from holdfast.bench.report import quantiles
+from loadtests.compare import lean_client
+from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.workers import RunFailed
+
+from .loads import Load
+from .services import Service
+
+WARM_UP_S = 0.15
+TURN_S_MIN = 0.05
+CYCLES_PER_TURN = 8
+"""The cycles that each caller should complete in a turn, so that its start and its end hardly change the batches."""
+
+
+class Sample(msgspec.Struct, frozen=True):
+    """One measurement of a load. CPU times and log entries are per cycle, or per read."""
+
+    per_s: float
+    p99_ms: float
+    router_us: float
+    servers_us: float
+    client_us: float
+    entries: float
+
+
+class Callers:
+    """The callers of one load on one service, in a process of the lean client."""
+
+    def __init__(self, service: Service, process: subprocess.Popen[bytes]) -> None:
+        self.service = service
+        self.process = process
+
+    def turn(self, seconds: float) -> list[float]:
+        """Run the callers until each has finished the cycle that it is in after ``seconds``. Return the cycle times."""
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        try:
+            self.process.stdin.write(lean_client.START)
+            self.process.stdin.flush()
+            time.sleep(seconds)
+            self.process.stdin.write(b"0 inf\n")
+            self.process.stdin.flush()
+            return lean_client.read_turn(self.process.stdout).cycles
+        except (BrokenPipeError, struct.error):
+            raise RunFailed("the lean client has failed; see above") from None
+
+
+class Measurement:
+    """The turns of some callers. CPU time also counts between turns, because followers postpone some of their work."""
+
+    def __init__(self, callers: Callers) -> None:
+        self._callers, self._service = callers, callers.service
+        self._first_entry = self._service.log_entries()
+        self._meters = [CpuMeter(pids) for pids in (self._service.routers, self._service.nodes, [callers.process.pid])]
+        self._cycles_s: list[float] = []
+        self._seconds = 0.0
+
+    def take_turn(self, seconds: float) -> None:
+        began = time.monotonic()
+        self._cycles_s += self._callers.turn(seconds)
+        self._seconds += time.monotonic() - began
+
+    def result(self, locks_per_cycle: int) -> Sample:
+        count = locks_per_cycle * len(self._cycles_s)
+        router_us, nodes_us, client_us = (1e6 * meter.seconds() / count for meter in self._meters)
+        entries, latency = self._service.log_entries() - self._first_entry, quantiles(sorted(self._cycles_s))
+        assert latency is not None, "every caller completes a cycle in each turn"
+        return Sample(count / self._seconds, latency.p99, router_us, router_us + nodes_us, client_us, entries / count)
+
+
+@contextlib.contextmanager
+def connected(load: Load, service: Service) -> Iterator[Callers]:
+    protocol, connections = load.interface.protocol, 1 if load.interface.shared else load.callers
+    command = lean_client.command(service.program, protocol, [service.address(protocol)], load.callers, connections)
+    command.append(f"-reads={load.reads}")
+    process = subprocess.Popen(command, env=service.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    try:
+        assert process.stdout is not None
+        if not process.stdout.readline():
+            raise RunFailed("the lean client has failed; see above")
+        yield Callers(service, process)
+    finally:
+        process.kill()
+        process.communicate()
+
+
+def measure(load: Load, services: Sequence[Service], seconds: float) -> list[Sample]:
+    """Measure each service for about ``seconds``, in the order A B B A, so that drift favours none.
+
+    Raises :class:`RunFailed` if a call fails.
+    """
+    with contextlib.ExitStack() as stack:
+        sides = [stack.enter_context(connected(load, service)) for service in services]
+        cycle_s = max(statistics.median(side.turn(min(WARM_UP_S, seconds))) for side in sides)
+        count = max(1, round(seconds / max(TURN_S_MIN, CYCLES_PER_TURN * cycle_s)))
+        measurements = [Measurement(side) for side in sides]
+        for number in range(count):
+            for measurement in reversed(measurements) if number % 2 else measurements:
+                measurement.take_turn(seconds / count)
+        return [measurement.result(load.interface.locks) for measurement in measurements]
