@@ -146,7 +146,8 @@ class Bench:
         names_each = 0 if cell.once else NAMES_EACH
         if kind.shape is Shape.PROGRAM:
             assert self._lean is not None, "the lean client must be skipped if it is not built"
-            target, connections = self._peer.target(kind), cell.concurrency if cell.apart else 1
+            target = self._peer.target(kind)
+            connections = cell.concurrency if cell.apart else min(kind.clients_max, cell.concurrency)
             addresses = [f"127.0.0.1:{port}" for port in target["ports"]]
             command = lean_client.command(self._lean, kind.module, addresses, cell.concurrency, connections)
             return Loaders([Loader.of_program([*command, f"-names={names_each}"], target.get("api_key", ""))])

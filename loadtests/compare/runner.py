@@ -77,7 +77,7 @@ def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
             if not enough or (kind.shape is Shape.PROGRAM and processes > 1):
                 continue
             yield Cell(concurrency, processes)
-            if concurrency == APART and kind.shape is not Shape.THREADS and kind.clients_max == 1:
+            if concurrency == APART and kind.shape is not Shape.THREADS and kind.clients_max < APART:
                 yield Cell(concurrency, processes, apart=True)
 
 

@@ -33,7 +33,7 @@ class Setup(msgspec.Struct, frozen=True):
     @classmethod
     def current(cls) -> Setup:
         folders = [Path(import_module(package).__path__[0]) for package in PACKAGES]
-        return cls(version("holdfast-locks"), report.commit(), source_digest(folders), report.machine())
+        return cls(release_name(), report.commit(), source_digest(folders), report.machine())
 
     def differences(self, other: Setup) -> list[str]:
         """Return the reasons why results from the two setups are not comparable.
@@ -99,6 +99,12 @@ class Results(msgspec.Struct):
         new = path.with_suffix(".new")
         new.write_bytes(msgspec.json.format(msgspec.json.encode(self), indent=1) + b"\n")
         new.replace(path)
+
+
+def release_name() -> str:
+    """Return the version of the checkout, and say so if the changelog has changes that are not released."""
+    is_ahead = "\n## Unreleased" in (ROOT / "CHANGELOG.md").read_text()
+    return version("holdfast-locks") + (" with unreleased changes" if is_ahead else "")
 
 
 def source_digest(packages: list[Path]) -> str:

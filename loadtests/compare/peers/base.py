@@ -62,8 +62,8 @@ class Kind:
         return f"{', '.join(absent)} missing: pip install -c constraints.txt -e '.[load]'" if absent else ""
 
 
-def lean_kind(protocol: str) -> Kind:
-    return Kind(LEAN_NAME, protocol, shape=Shape.PROGRAM, waits=False)
+def lean_kind(protocol: str, clients_max: int = 1) -> Kind:
+    return Kind(LEAN_NAME, protocol, shape=Shape.PROGRAM, clients_max=clients_max, waits=False)
 
 
 class Peer(ABC):

@@ -6,12 +6,12 @@ import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
-from importlib.metadata import version
 from urllib.parse import urlsplit
 
 from holdfast.cluster import ClusterError, LocalCluster
 from loadtests.harness.leaders import leader_of, log_entries
 from loadtests.harness.local_agent import local_agent
+from loadtests.measure.results import release_name
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target, lean_kind
 from .redis import REDIS_PY, REDIS_PY_ALONE
@@ -66,7 +66,7 @@ class Holdfast(Peer):
         self.await_serving()
 
     def version(self) -> str:
-        return version("holdfast-locks")
+        return release_name()
 
     def stop(self) -> None:
         self._running.close()

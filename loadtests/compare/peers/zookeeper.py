@@ -27,7 +27,7 @@ KAZOO_LOCK = Kind(
     library="kazoo",
 )
 KAZOO_ALONE = replace(KAZOO_LOCK, name="kazoo Lock, a process each", waits=False, alone=True)
-LEAN = lean_kind("zookeeper")
+LEAN = lean_kind("zookeeper", SESSIONS_MAX)
 
 
 class ZooKeeper(Peer):
