@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.core import base_channel, call
 from holdfast.protocol.frames import Kind
-from holdfast_router.operations import key_procedure, keys
+from holdfast_router.operations import _key_batches, key_procedure, keys
 from holdfast_router.operations.key_state import Key
 from holdfast_router.operations.requests import Get
 
@@ -17,11 +17,21 @@ def _caught_by(test: str) -> tuple[Selection]:
     return (Selection((f"tests/router/operations/test_keys.py::{test}",)),)
 
 
+def _caught_in_batch(test: str) -> tuple[Selection]:
+    return (Selection((f"tests/router/resp/test_semaphores.py::{test}",)),)
+
+
 def _shows_revoked(self, state, name):
     self._run(state.revoked or state, name)
 
 
 MUTANTS = (
+    Mutant(
+        "key procedure: the commands of a batch do not see each other's changes",
+        Promise.SHARING,
+        patch(_key_batches, "replace", lambda state, **_: state),
+        _caught_in_batch("test_concurrent_callers_get_exactly_the_permits_of_a_semaphore"),
+    ),
     Mutant(
         "key procedure: a write does not depend on the value that was compared",
         Promise.ONE_HOLDER,

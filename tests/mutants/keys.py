@@ -60,6 +60,7 @@ MUTANTS = (
     _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(RedisKeys, "_change", _keeps_its_token)),
     _mutant("a set's clock runs slow", Promise.NOTHING_LEFT, patch(RedisKeys, "_next_deadline", _ignores_the_read)),
     _mutant("a set's clock runs fast", Promise.FULL_TIME, patch(RedisKeys, "_next_deadline", _subtracts_twice)),
+    _mutant("a set grows beyond the quota", Promise.COUNTED, patch(redis_keys, "_outgrows_quota", lambda *_: False)),
     _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(redis_keys, "_may_replace", lambda *_: True)),
     _mutant("a release by token frees a key", Promise.ONE_HOLDER, patch(release.Release, "release", _frees_at_once)),
     _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_REDIS_KEY", DONE)),

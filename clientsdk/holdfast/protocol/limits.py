@@ -52,6 +52,10 @@ MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a mark that expires. It allows for a window of one year."""
 KEY_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a Redis client's key that expires."""
+SORTED_SET_BYTES_MAX: Final = 16 << 10
+"""The largest sorted set of a Redis client (level 6 and later). It fits 100 members of 150 bytes."""
+SORTED_SET_BYTES_PER_METADATA_BYTE: Final = 64
+"""The factor by which a sorted set may exceed the tenant's quota ``metadata_bytes``."""
 KEY_VALUE_SHOWN_MAX: Final = 200
 """The longest value of a Redis client's key that the response to a failed write includes."""
 CLAIM_NAMES_MAX: Final = 256

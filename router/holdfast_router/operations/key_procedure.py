@@ -7,10 +7,10 @@ state, on which the function runs again. No result or error that depends on the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
@@ -21,7 +21,7 @@ from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, Unavailable, VersionMismatch
 from holdfast.protocol.frames import Kind, LockView, Options, Status
-from holdfast.protocol.levels import HARDENED_LEVEL
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.names import check_name
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, key_view
@@ -32,6 +32,9 @@ from .callers import Caller
 from .key_state import NONE, SORTED_SET, STRING, Key, KeyState
 from .local_transport import ask, trace_context
 from .locks import acquire_for_caller, add_attribution
+
+if TYPE_CHECKING:
+    from ._key_batches import KeyBatches
 
 T = TypeVar("T")
 
@@ -46,6 +49,9 @@ RECALL_TTL_MS: Final = 1000
 RECALL_METADATA: Final = b"holdfast: creating a Redis key"
 """The metadata of that hold, which tells an operator what it is. It is cut to the tenant's quota."""
 
+BYTES_PER_WRITE: Final = 4096
+"""The number of a value's bytes that count as one more write."""
+
 FREE: Final = KeyState()
 _GUESSED_TTL_MS: Final = 1000
 _GUESSED_DEADLINE: Final = -1
@@ -59,7 +65,7 @@ class Procedure(Generic[T]):
     """
 
     def __init__(self, caller: Caller, program: Callable[[Key], T]) -> None:
-        self._caller = caller
+        self.caller = caller
         self._program = program
         self.lua_steps = 0
         """The number of Lua steps in all runs."""
@@ -67,6 +73,10 @@ class Procedure(Generic[T]):
         """The number of writes that were sent."""
         self.is_writing = False
         """Whether a write has been sent and has no response yet."""
+        self.writes_alone = False
+        """Whether a batch has left the command out, so that it must send its next write itself."""
+        self._as_holder = False
+        self._batches: KeyBatches | None = None
         self._run(FREE, None)
 
     def _run(self, state: KeyState, name: str | None) -> None:
@@ -120,31 +130,44 @@ class Procedure(Generic[T]):
         is_updated = key.saw_value and len(key.current_value) <= len(before.value)
         return not key.exists or key.current_value == before.value or is_updated
 
+    @property
+    def may_join_batch(self) -> bool:
+        """Whether the last run changes a sorted set that remains one, as far as the command's admission allows."""
+        is_change = self.has_write and self.key.initial.type == self.key.current_type == SORTED_SET
+        return is_change and (self.is_holders_write or not self._as_holder)
+
     def checked_name(self) -> str:
         """Return the key's name. Raise an error if it is invalid, or if the caller may not read it."""
         name = self.key.name or ""
         check_name(name)
-        check_permission(self._caller.principal, KeyRole.READ, name)
+        check_permission(self.caller.principal, KeyRole.READ, name)
         return name
 
-    async def finish(self, core: ClientCore, quotas: Quotas, *, as_holder: bool = False) -> None:
+    async def finish(
+        self, core: ClientCore, quotas: Quotas, batches: KeyBatches | None = None, *, as_holder: bool = False
+    ) -> None:
         """Repeat the function until its write succeeds, or until it writes nothing to the real state.
 
         With ``as_holder``, raise ``Unavailable`` instead of sending any other write than a holder's.
         """
         if self.key.name is None:
             return
-        name = self.checked_name()
+        name, self._batches, self._as_holder = self.checked_name(), batches, as_holder
         if not self.has_write:
-            self._run_on_real_state(await read_state(core, name), name)
+            self._run_on_real_state(await self._read(core, name), name)
         while self.has_write:
             if as_holder and not self.is_holders_write:
                 raise Unavailable(f"key {name!r} changed while it was being extended: send the command again")
+            check_permission(self.caller.principal, KeyRole.LOCKS, name)
             try:
-                state = await self._write(core, name, quotas)
+                if self.key.initial.type == SORTED_SET and batches and self.may_join_batch and not self.writes_alone:
+                    state = await batches.write(self, core, name, quotas)
+                else:
+                    self.writes_alone = False
+                    state = await self.write(core, name, quotas)
             except (InvalidArgument, QuotaExceeded):
                 # The function may write something else, or nothing, to the real state.
-                state = await read_state(core, name)
+                state = await self._read(core, name)
                 if (state.revoked or state).version == self.key.initial.version:
                     raise
             if state is None:
@@ -157,15 +180,17 @@ class Procedure(Generic[T]):
             raise self._error
         return self._reply
 
-    async def _write(self, core: ClientCore, name: str, quotas: Quotas) -> KeyState | None:
+    def _read(self, core: ClientCore, name: str) -> Awaitable[KeyState]:
+        return read_state(core, name) if self._batches is None else self._batches.read(self, core, name)
+
+    async def write(self, core: ClientCore, name: str, quotas: Quotas) -> KeyState | None:
         """Send the write of the last run. Return None if it succeeded, and otherwise the real state."""
-        check_permission(self._caller.principal, KeyRole.LOCKS, name)
         key, initial = self.key, self.key.initial
         options, ttl_ms = _write_arguments(key)
         while (group := core.group_of(name)).level < HARDENED_LEVEL:
             await _wait_for_level(group)
         if key.wrote_value and key.exists:
-            add_attribution(options, self._caller, group)
+            add_attribution(options, self.caller, group)
         if initial.type != NONE:
             if key.saw_value:
                 options.request = key_digest(initial.type, initial.value)
@@ -179,16 +204,18 @@ class Procedure(Generic[T]):
         if status == Status.OK:
             return None
         if status not in (Status.BUSY, Status.CHANGED):
+            if options.mode == SORTED_SET and group.level < DISTRIBUTED_LEVEL:
+                _check_size_below_level_6(len(options.metadata), quotas)
             raise refusal(status, detail, name, None)
         view = None if detail is None else msgspec.convert(detail, KeyView)
-        return await read_state(core, name) if view is None or view.value is None else _state_from_view(core, view)
+        return await self._read(core, name) if view is None or view.value is None else _state_from_view(core, view)
 
     async def _recall_and_create(
         self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas
     ) -> Answer:
         """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
         recall_options = Options(metadata=RECALL_METADATA[: quotas.metadata_bytes])
-        add_attribution(recall_options, self._caller, core.group_of(name))
+        add_attribution(recall_options, self.caller, core.group_of(name))
         hold = Hold(core, name, min(RECALL_TTL_MS, quotas.ttl_ms), 0, recall_options, None, True)
         hold.trace = trace_context()
         try:
@@ -211,7 +238,7 @@ class Procedure(Generic[T]):
         ``is_writing`` stays set if no response arrives. For an UPDATE, ``token`` is the key's expected deadline and
         ``lease`` is its expected fencing token.
         """
-        self.writes += 1
+        self.writes += 1 + len(options.metadata) // BYTES_PER_WRITE
         self.is_writing = True
         answer = await write(core, kind, name, options, ttl_ms, token, lease)
         self.is_writing = False
@@ -233,7 +260,7 @@ def _write_arguments(key: Key) -> tuple[Options, int]:
     if not key.exists:
         return Options(mode=NONE), 0
     value, ttl_ms = key.current_value, key.current_ttl_ms
-    if len(value) > METADATA_BYTES_MAX:
+    if len(value) > METADATA_BYTES_MAX and key.current_type == STRING:
         raise InvalidArgument(f"a key's value must be at most {METADATA_BYTES_MAX} bytes, got {len(value)}")
     if ttl_ms is not None and ttl_ms > KEY_TTL_MS_MAX:
         raise InvalidArgument(f"a key's TTL must be at most 400 days ({KEY_TTL_MS_MAX} ms), got {ttl_ms} ms")
@@ -243,6 +270,15 @@ def _write_arguments(key: Key) -> tuple[Options, int]:
     if key.wrote_ttl or key.initial.type == NONE:
         return options, FOREVER if ttl_ms is None else ttl_ms
     return options, 0
+
+
+def _check_size_below_level_6(size: int, quotas: Quotas) -> None:
+    """Explain why a group has refused a sorted set that it would accept after the upgrade."""
+    if size > quotas.metadata_bytes:
+        raise InvalidArgument(
+            f"a sorted set must take at most {quotas.metadata_bytes} bytes below cluster level {DISTRIBUTED_LEVEL}, "
+            f"got {size}: run 'holdfast upgrade'"
+        )
 
 
 async def _wait_for_level(group: GroupClient) -> None:

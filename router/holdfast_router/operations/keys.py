@@ -25,6 +25,7 @@ from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .._turns import Turns
+from ._key_batches import KeyBatches
 from ._key_holders import Allowance, KeyHolders
 from .callers import Caller
 from .deadlines import Deadlines, Timeout
@@ -103,6 +104,7 @@ class KeyOperations:
         self._watch = watch
         self._quotas_of = quotas_of
         self._deadlines = Deadlines()
+        self._batches = KeyBatches()
 
     async def run(
         self,
@@ -262,7 +264,8 @@ class KeyOperations:
         self, procedure: Procedure[T], caller: Caller, _: object = None, *, as_holder: bool = False
     ) -> object:
         """Finish an admitted command, and return its effect in the form that the priority budget understands."""
-        await procedure.finish(self._core_of(caller.tenant), self._quotas_of(caller.tenant), as_holder=as_holder)
+        tenant = caller.tenant
+        await procedure.finish(self._core_of(tenant), self._quotas_of(tenant), self._batches, as_holder=as_holder)
         if not procedure.has_write:
             return _NO_EFFECT
         if procedure.key.exists and procedure.key.wrote_ttl:

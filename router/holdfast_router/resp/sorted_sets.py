@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.limits import METADATA_BYTES_MAX
+from holdfast.protocol.limits import SORTED_SET_BYTES_MAX
 
 from ..operations.key_state import SORTED_SET, Key
 from .arguments import SYNTAX, double, integer, strtod
@@ -21,6 +21,9 @@ from .replies import WRONG_TYPE, Double, Error, Refused, Reply
 
 Rows = list[tuple[float, bytes]]
 """Pairs of a score and a member. A stored set has them in ascending order."""
+
+ROWS_PER_STEP: Final = 8
+"""The number of rows that cost as much as a step of a script. Every command handles the whole set."""
 
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[int | None, Rows])
 
@@ -35,9 +38,7 @@ def load(key: Key) -> tuple[int | None, Rows]:
         expires_ms, rows = _DECODER.decode(key.value)
     except msgspec.DecodeError:
         raise Refused(f"UNSUPPORTED key {key.name!r} does not contain a valid sorted set: delete it") from None
-    key.lua_steps += (
-        len(rows) // 2
-    )  # Every command handles the whole set, so a large one is charged like a longer script.
+    key.lua_steps += len(rows) // ROWS_PER_STEP
     return expires_ms, rows
 
 
@@ -48,8 +49,8 @@ def store(key: Key, expires_ms: int | None, rows: Rows) -> None:
         return
     # The size is checked with room for an expiry time, so that a full set can still be given a TTL.
     size = len(msgspec.msgpack.encode((1 << 62, rows)))
-    if size > METADATA_BYTES_MAX:
-        raise Refused(f"LIMIT a sorted set must take at most {METADATA_BYTES_MAX} bytes, got {size}")
+    if size > SORTED_SET_BYTES_MAX:
+        raise Refused(f"LIMIT a sorted set must take at most {SORTED_SET_BYTES_MAX} bytes, got {size}")
     key.store(SORTED_SET, msgspec.msgpack.encode((expires_ms, rows)))
 
 

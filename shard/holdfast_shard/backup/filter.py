@@ -14,7 +14,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from holdfast.protocol.frames import QuotaShare, encode
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
 from holdfast_shard.machine.snapshots.format import GLOBALS, LOCKS, GlobalsRow, Head, LockRow, MarkRow, TenantRow
-from holdfast_shard.machine.table.rows import OFFER
+from holdfast_shard.machine.table.rows import OFFER, held_units
 from holdfast_shard.machine.table.timers import NEVER
 
 from .contents import BackupContents
@@ -43,8 +43,9 @@ class RestoredGroup:
         """The number of each tenant's rows that get a new arrival number."""
         for _, rows in self._marks:
             for row in rows:
-                self.held[row.tenant] += sum(not mark.is_lapsed for mark in row.marks) + len(row.holders)
+                self.held[row.tenant] += sum(not mark.is_lapsed for mark in row.marks)
                 for key in row.holders:
+                    self.held[row.tenant] += held_units(key.metadata)
                     self._unnumbered_row_counts[row.tenant] += 1
                     if deadline_of(key) == NEVER:
                         self.without_ttl.append((row.tenant, row.name))

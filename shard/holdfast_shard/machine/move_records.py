@@ -15,11 +15,11 @@ from holdfast.protocol.frames import MarkKind, Reason, decoder
 from holdfast.protocol.levels import STAMP_MAX
 from holdfast.protocol.limits import (
     MARK_TTL_MS_MAX,
-    METADATA_BYTES_MAX,
     MOVE_PAUSE_MS_MAX,
     MOVE_SLOTS_MAX,
     REQUEST_ID_MS,
     SLOTS,
+    SORTED_SET_BYTES_MAX,
     TOKEN_MAX,
 )
 from holdfast.protocol.redis_keys import FOREVER, KeyType
@@ -83,7 +83,7 @@ class MovedKey(_Tagged, frozen=True, tag=3):
     slot: Slot
     name: str
     key_type: Annotated[int, Meta(ge=int(KeyType.STRING), le=int(KeyType.SORTED_SET))]
-    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]
+    value: Annotated[bytes, Meta(max_length=SORTED_SET_BYTES_MAX)]
     token: Annotated[int, Meta(ge=1, le=TOKEN_MAX)]
     remaining_ms: Annotated[int, Meta(ge=1, le=FOREVER)]
     held_ms: Annotated[int, Meta(ge=0)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.protocol.limits import METADATA_BYTES_MAX, NAME_BYTES_MAX
+from holdfast.protocol.limits import NAME_BYTES_MAX, SORTED_SET_BYTES_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, KeyState, Locked
 from holdfast_router.resp.commands import UNCHARGED_ARGUMENTS, Context
 from holdfast_router.resp.names import key_of, lock_key_for_signal, lock_name
@@ -175,10 +175,10 @@ def test_time_of_other_names_is_the_wall_clock():
 
 
 def test_largest_sorted_set_can_get_a_ttl_but_not_another_member():
-    context, member = context_of(), "m" * (METADATA_BYTES_MAX - 24)
+    context, member = context_of(), "m" * (SORTED_SET_BYTES_MAX - 24)
     assert call(context, f"ZADD k 1 {member}") == call(context, "PEXPIRE k 1000") == 1
-    assert len(context.key.current_value) == METADATA_BYTES_MAX
-    with pytest.raises(Refused, match="sorted set must take at most 1024 bytes, got 1025"):
+    assert len(context.key.current_value) == SORTED_SET_BYTES_MAX
+    with pytest.raises(Refused, match="sorted set must take at most 16384 bytes, got 16385"):
         call(context_of(), f"ZADD k 1 {member}m")
 
 
@@ -189,7 +189,7 @@ def test_many_arguments_and_large_sets_are_charged_as_steps():
     call(context, "ZADD k" + "".join(f" 1 {member}" for member in range(40)))
     assert context.key.lua_steps == 82 - UNCHARGED_ARGUMENTS
     call(context, "ZCARD k")
-    assert context.key.lua_steps == 82 - UNCHARGED_ARGUMENTS + 20
+    assert context.key.lua_steps == 82 - UNCHARGED_ARGUMENTS + 5
 
 
 def test_damaged_sorted_set_is_refused_and_can_be_deleted():

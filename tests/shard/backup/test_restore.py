@@ -144,6 +144,13 @@ def test_restore_keeps_the_expiry_of_api_keys(cluster: Machines) -> None:
     assert ends == {old.id: 1000, rotation.id: 9000}
 
 
+def test_restored_share_covers_a_large_sorted_set(cluster: Machines) -> None:
+    create(cluster.first.client(), "readers", bytes(5000), key_type=KeyType.SORTED_SET)
+    cluster.restore(opened=False)
+    invariants.check(cluster.first.machine)
+    assert cluster.first.machine.usage_of(1)[0] == 5
+
+
 def test_restore_keeps_redis_keys_revoked_and_lists_those_without_a_ttl(cluster: Machines) -> None:
     old = cluster.first.client()
     for name, ttl in (("ended", 1000), ("orders/1", 9000), ("forever", FOREVER)):

@@ -23,6 +23,7 @@ from holdfast_shard.machine.table.rows import (
 from holdfast_shard.machine.table.timers import NEVER
 from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 from tests.shard.machine.reference_book import are_nested
+from tests.shard.machine.reference_rows import kibibytes
 
 
 def check(machine: LockMachine) -> None:
@@ -102,7 +103,7 @@ def check_rows(machine: LockMachine) -> None:
                     assert hold.uses_quota == (hold.needs_quota and not hold.lease.end_reason and hold not in marked)
                     assert not (hold.uses_quota and lock_table.has_ended(hold)) or is_behind(lock_table, lock.tenant)
                     if hold.uses_quota:
-                        held[tenant] = held.get(tenant, 0) + 1
+                        held[tenant] = held.get(tenant, 0) + kibibytes(hold.metadata)
                 queue = list(lock.queue.values()) if lock.queue is not None else []
                 for waiter in queue:
                     assert waiter in waiter.lease.waiters()

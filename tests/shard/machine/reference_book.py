@@ -15,7 +15,18 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
 from holdfast_shard.machine.handlers.expiry import FREED_PER_TURN
 from tests.shard.machine.reference_jobs import Jobs
-from tests.shard.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
+from tests.shard.machine.reference_rows import (
+    Allotted,
+    Client,
+    Diary,
+    Ended,
+    Hold,
+    Lease,
+    Mark,
+    Name,
+    Waiter,
+    kibibytes,
+)
 
 
 def _tenant_of(item: Lease | Hold | Waiter) -> int:
@@ -122,7 +133,7 @@ class Book:
 
     def held(self, tenant: int) -> int:
         holds = [hold for hold in self.holds if hold.name[0] == tenant and self.counts(hold)]
-        return len(holds) + sum(mark.name[0] == tenant for mark in self.marks)
+        return sum(kibibytes(hold.metadata) for hold in holds) + sum(mark.name[0] == tenant for mark in self.marks)
 
     def counts(self, hold: Hold) -> bool:
         """Return whether the hold uses quota. A claimed name and its offer use one unit together."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from math import inf
 
 from holdfast.protocol.frames import Mode, Reason, Status
-from holdfast.protocol.limits import KEY_TTL_MS_MAX, TTL_MS_MAX
+from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, TTL_MS_MAX
 from holdfast.protocol.redis_keys import FOREVER, KeyType, key_digest
 from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_requests import Asked, good_name, good_texts
-from tests.shard.machine.reference_rows import Client, Hold, Name
+from tests.shard.machine.reference_rows import Client, Hold, Name, kibibytes
 
 
 class Keys:
@@ -23,13 +23,15 @@ class Keys:
         book.free_dead(name)
         holders, held_max = book.holders(name), book.quota_share(client.tenant).held
         if holders and holders[0].token == asked.token and self._is_plain(holders[0], client):
+            if self._lacks_room(client, asked, 1):
+                return book.refuse(client.tenant, Status.QUOTA_HELD, held_max)
             book.free(holders[0], Reason.RELEASED)
         elif not book.queue(name) and (book.unsettled(name) or any(hold.mode == Mode.CACHE for hold in holders)):
             return (Status.CHANGED, 0, 0, None)
         elif not book.is_free(name):
             book.diaries[client.tenant].contention.append((book.clock, asked.name, None))
             return self._busy(name)
-        elif book.held(client.tenant) >= held_max:
+        elif self._lacks_room(client, asked, 0):
             return book.refuse(client.tenant, Status.QUOTA_HELD, held_max)
         return self._grant(name, asked, self._deadline(asked.ttl))
 
@@ -52,6 +54,8 @@ class Keys:
             return (Status.OK, 0, 0, None)
         if key.revocation:
             return self._busy(name)
+        if self._lacks_room(client, asked, kibibytes(key.metadata)):
+            return book.refuse(client.tenant, Status.QUOTA_HELD, book.quota_share(client.tenant).held)
         if asked.ttl:
             counts_from_read = options.limit and book.level >= 6
             read_at = min(book.ends(key) - options.limit, book.clock) if counts_from_read else book.clock
@@ -63,6 +67,10 @@ class Keys:
             return self._grant(name, asked, key.lease.deadline)
         return (Status.OK, key.token, 0, None)
 
+    def _lacks_room(self, client: Client, asked: Asked, reused: int) -> bool:
+        spare = self._book.quota_share(client.tenant).held - self._book.held(client.tenant)
+        return kibibytes(asked.options.metadata) > reused + max(spare, 0)
+
     def _wrong(self, client: Client, asked: Asked, types: tuple[int, ...]) -> tuple | None:
         share, keeps_ttl = self._book.quota_share(client.tenant), asked.ttl == 0 and KeyType.FREE in types
         is_ttl = keeps_ttl or 1 <= asked.ttl <= KEY_TTL_MS_MAX or asked.ttl == FOREVER
@@ -70,9 +78,10 @@ class Keys:
             return (Status.INVALID, 0, 0, None)
         if share.ttl_ms < TTL_MS_MAX and asked.ttl > share.ttl_ms:
             return (Status.QUOTA_TTL, 0, 0, share.ttl_ms)
-        if not good_texts(asked.options):
+        size, is_roomy = len(asked.options.metadata), asked.options.mode == KeyType.SORTED_SET and self._book.level >= 6
+        if size > 16_384 if is_roomy else not good_texts(asked.options):
             return (Status.INVALID, 0, 0, None)
-        is_too_long = len(asked.options.metadata) > share.metadata_bytes
+        is_too_long = size > share.metadata_bytes * (64 if is_roomy else 1)
         return (Status.QUOTA_METADATA, 0, 0, share.metadata_bytes) if is_too_long else None
 
     def _is_plain(self, hold: Hold, client: Client) -> bool:
@@ -99,8 +108,8 @@ class Keys:
         elif hold is None:
             view = [KeyType.FREE, b"", 0, 0, 0]
         elif hold.key_type and not hold.revocation:
-            ends = book.ends(hold)
-            view = [hold.key_type, hold.metadata, min(ends - book.clock, FOREVER), min(ends, FOREVER), hold.token]
+            ends, value = book.ends(hold), hold.metadata if len(hold.metadata) <= KEY_VALUE_SHOWN_MAX else None
+            view = [hold.key_type, value, min(ends - book.clock, FOREVER), min(ends, FOREVER), hold.token]
         else:
             view = [KeyType.FOREIGN, b"", min(book.ends(hold) - book.clock, FOREVER), 0, 0]
         return (Status.BUSY, 0, 0, view)

@@ -14,7 +14,7 @@ from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
 from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_jobs import Record
-from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter
+from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter, kibibytes
 
 
 @dataclass(slots=True)
@@ -139,7 +139,7 @@ class Moving:
         return {key: times.pop(key) - self._book.clock for key in keys}
 
     def _shift(self, rows: list[Mark | Hold], by: int, version: int = 0) -> dict[int, int]:
-        tenants = [row.name[0] for row in rows]
+        tenants = [row.name[0] for row in rows for _ in range(kibibytes(row.metadata) if isinstance(row, Hold) else 1)]
         for share in map(self._book.quota_share, tenants):
             if 0 < share.version < DELETED_VERSION:
                 share.held, share.version = max(share.held + by, 0), max(share.version, version)

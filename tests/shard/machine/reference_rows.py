@@ -153,3 +153,8 @@ class Allotted:
     ttl_ms: int = TTL_MS_MAX
     metadata_bytes: int = METADATA_BYTES_MAX
     hands_over: bool = False
+
+
+def kibibytes(metadata: bytes) -> int:
+    """Return the quota that a hold with this metadata uses."""
+    return max(len(range(0, len(metadata), 1024)), 1)

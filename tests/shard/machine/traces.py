@@ -157,6 +157,9 @@ def _key_write(rng: Random, near: Do, ttls: list[int]) -> Do:
     if rng.random() < 0.05:
         types, ttls = [*types, -1, 4], [*ttls, -1, 0, FOREVER - 1]
     options = Options(mode=int(rng.choice(types)), metadata=rng.choice(values), request=request)
+    options.limit = rng.choice([0, 0, 200, 1000, 60_000])
+    if options.mode == KeyType.SORTED_SET:
+        options.metadata = rng.choice([options.metadata, options.metadata, bytes(1025), bytes(3000), bytes(16_385)])
     lease = rng.choice([0, 0, 1, 1, 2]) if kind == Kind.UPDATE else 0
     back = rng.choice([0, 0, 1, 1, 2])
     return replace(near, kind=kind, lease=lease, back=back, ttl=rng.choice(ttls), options=options)

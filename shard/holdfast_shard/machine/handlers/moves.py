@@ -36,7 +36,7 @@ from holdfast_shard.machine.move_records import (
 from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
-from holdfast_shard.machine.table.rows import CACHE, OFFER, WINDOW, Lock, Mark
+from holdfast_shard.machine.table.rows import CACHE, OFFER, WINDOW, Lock, Mark, held_units
 from holdfast_shard.machine.table.work import END_CLAIMS, GRANT_TO_CLAIM
 
 from .backlog import Backlog
@@ -428,5 +428,10 @@ def _moved_mark(mark: Mark, clock: int) -> MovedMark:
 
 def _held_by_tenant(rows: Iterable[MovedRow]) -> dict[int, int]:
     """Return the quota of held locks that the rows use."""
-    counted = (row for row in rows if isinstance(row, MovedKey) or (isinstance(row, MovedMark) and row.kind != LAPSED))
-    return dict(sorted(Counter(row.tenant for row in counted).items()))
+    held: Counter[int] = Counter()
+    for row in rows:
+        if isinstance(row, MovedKey):
+            held[row.tenant] += held_units(row.value)
+        elif isinstance(row, MovedMark) and row.kind != LAPSED:
+            held[row.tenant] += 1
+    return dict(sorted(held.items()))

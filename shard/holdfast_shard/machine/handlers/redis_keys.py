@@ -10,7 +10,13 @@ from typing import Final
 
 from holdfast.protocol.frames import Options, Status
 from holdfast.protocol.levels import DISTRIBUTED_LEVEL
-from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, TTL_MS_MAX
+from holdfast.protocol.limits import (
+    KEY_TTL_MS_MAX,
+    KEY_VALUE_SHOWN_MAX,
+    SORTED_SET_BYTES_MAX,
+    SORTED_SET_BYTES_PER_METADATA_BYTE,
+    TTL_MS_MAX,
+)
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest
 from holdfast_shard.machine.move_records import MovedKey
 from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
@@ -28,6 +34,7 @@ from holdfast_shard.machine.table.rows import (
     Lock,
     Revocation,
     Tenant,
+    held_units,
 )
 from holdfast_shard.machine.table.timers import NEVER
 
@@ -52,19 +59,20 @@ class RedisKeys:
         lock_table, tenant = self._lock_table, client.tenant
         if options.mode != _STRING and options.mode != _SORTED_SET:
             return invalid(f"the type of a new key must be {_STRING} or {_SORTED_SET}, got {options.mode}")
-        refusal = name_error(name) or _key_ttl_error(ttl, tenant) or length_error(options, tenant)
+        refusal = name_error(name) or _key_ttl_error(ttl, tenant) or self._size_error(options, tenant)
         if refusal is not None:
             return refusal
         lock = self._find(tenant, slot, name)
         if lock is None or lock_table.is_free(lock):
-            if tenant.held >= tenant.held_max:
-                lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
-                return refused(Status.QUOTA_HELD, tenant.held_max)
+            if tenant.held + held_units(options.metadata) > tenant.held_max:
+                return self._refuse_for_quota(tenant)
             return self._grant(lock_table.ensure_lock(tenant, slot, name), self._deadline(ttl), options)
         if self._has_ended_holder(lock):
             return RETRY
         hold = lock.find_hold(replaced_token)
         if hold is not None and _may_replace(client, hold):
+            if _outgrows_quota(hold, options.metadata):
+                return self._refuse_for_quota(tenant)
             lock_table.free(hold, RELEASED)
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
@@ -81,7 +89,8 @@ class RedisKeys:
         lock_table, tenant, new_type = self._lock_table, client.tenant, options.mode
         if not 0 <= new_type <= _FREE:
             return invalid(f"the type of a key must be 0 to {_FREE}, got {new_type}")
-        refusal = name_error(name) or (_key_ttl_error(ttl, tenant) if ttl else None) or length_error(options, tenant)
+        ttl_error = _key_ttl_error(ttl, tenant) if ttl else None
+        refusal = name_error(name) or ttl_error or self._size_error(options, tenant)
         if refusal is not None:
             return refusal
         lock = self._find(tenant, slot, name)
@@ -101,7 +110,23 @@ class RedisKeys:
             return DONE
         if key.revocation is not None:
             return (BUSY, 0, 0, self._view(lock))
+        if _outgrows_quota(key, options.metadata):
+            return self._refuse_for_quota(tenant)
         return self._change(key, self._next_deadline(key, ttl, seen_ttl=options.limit), options)
+
+    def _size_error(self, options: Options, tenant: Tenant) -> Answer | None:
+        if options.mode != _SORTED_SET or self._lock_table.level < DISTRIBUTED_LEVEL:
+            return length_error(options, tenant)
+        size = len(options.metadata)
+        if size > SORTED_SET_BYTES_MAX:
+            return invalid(f"a sorted set must take at most {SORTED_SET_BYTES_MAX} bytes, got {size}")
+        if size > tenant.metadata_max * SORTED_SET_BYTES_PER_METADATA_BYTE:
+            return refused(Status.QUOTA_METADATA, tenant.metadata_max)
+        return None
+
+    def _refuse_for_quota(self, tenant: Tenant) -> Answer:
+        self._lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
+        return refused(Status.QUOTA_HELD, tenant.held_max)
 
     def _next_deadline(self, key: Hold, ttl: int, seen_ttl: int) -> int:
         """Return a key's deadline after an UPDATE.
@@ -124,7 +149,7 @@ class RedisKeys:
             return self._grant(lock, deadline, options)
         lock_table.before_lock_change(lock)
         if new_type and options.metadata != key.metadata:
-            key.metadata = options.metadata
+            _set_value(key, options.metadata)
             lock_table.notify_changed(lock)
         # The deadline may fall, so the timer must be taken out before it changes.
         lock.tenant.timers.discard(key.lease)
@@ -158,7 +183,8 @@ class RedisKeys:
     def _grant(self, lock: Lock, deadline: int, options: Options) -> Answer:
         """Create a Redis key, whose type is in ``options.mode`` and whose value is in ``options.metadata``."""
         key = self._lock_table.grant(lock, self._open_lease(lock.tenant, deadline), 0, EXCLUSIVE, 1)
-        key.flags, key.metadata = options.mode << KEY_TYPE_SHIFT, options.metadata
+        key.flags = options.mode << KEY_TYPE_SHIFT
+        _set_value(key, options.metadata)
         return (OK, key.token, 0, None)
 
     def _view(self, lock: Lock) -> KeyView:
@@ -190,7 +216,7 @@ class RedisKeys:
         lock.remove(key)
         key.lease.detach(key)
         lock_table.remove_lease(key.lease)
-        self._adjust_usage(lock.tenant, -1)
+        self._adjust_usage(key, -1)
         lock_table.drop_if_free(lock)
 
     def import_key(self, tenant: Tenant, row: MovedKey) -> None:
@@ -203,12 +229,13 @@ class RedisKeys:
             key.revocation = Revocation(row.revocation[0], lease.deadline, row.revocation[1])
         lock.add(key)
         lease.attach(key)
-        self._adjust_usage(tenant, 1)
+        self._adjust_usage(key, 1)
         lock_table.notify_changed(lock)
 
-    def _adjust_usage(self, tenant: Tenant, delta: int) -> None:
+    def _adjust_usage(self, key: Hold, delta: int) -> None:
         """Count a key that moves in (1) or out (-1) in the tenant's quota and total time of holding locks."""
-        tenant.held += delta
+        tenant = key.lock.tenant
+        tenant.held += delta * held_units(key.metadata)
         tenant.rows_processed += 1
         tenant.stats.active_holds += delta
         tenant.stats.lock_ms -= delta * self._lock_table.clock
@@ -217,6 +244,17 @@ class RedisKeys:
 def visible_deadline(key: Hold) -> int:
     """Return a key's deadline as callers see it and name it in their conditions."""
     return FOREVER if key.lease.deadline == NEVER else key.lease.deadline
+
+
+def _set_value(key: Hold, value: bytes) -> None:
+    key.lock.tenant.held += held_units(value) - held_units(key.metadata)
+    key.metadata = value
+
+
+def _outgrows_quota(hold: Hold, value: bytes) -> bool:
+    """Return whether the value would need more quota than the hold has, and more than its tenant has left."""
+    tenant, growth = hold.lock.tenant, held_units(value) - held_units(hold.metadata)
+    return growth > 0 and tenant.held + growth > tenant.held_max
 
 
 def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:

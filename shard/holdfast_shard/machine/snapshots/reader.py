@@ -39,6 +39,7 @@ from holdfast_shard.machine.table.rows import (
     Session,
     Tenant,
     Waiter,
+    held_units,
     token_of,
 )
 
@@ -369,7 +370,7 @@ class _SnapshotReader:
             if not is_unfreed and not hold.key_type:
                 lock.tenant.timers.add(hold, hold.revocation.until)
         if hold.uses_quota:
-            lock.tenant.held += 1
+            lock.tenant.held += held_units(hold.metadata)
         elif isinstance(lease, Session):
             lease.uncounted_holds += 1
 

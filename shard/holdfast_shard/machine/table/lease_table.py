@@ -17,6 +17,7 @@ from .rows import (
     Lease,
     Session,
     Waiter,
+    held_units,
 )
 from .sorted_keys import KeyOrder
 
@@ -118,7 +119,7 @@ class LeaseTable(RowTable):
         if isinstance(lease, Session):
             self.return_held_quota(tenant, len(lease.held) - lease.uncounted_holds)
         elif isinstance(lease.sole_item, Hold) and lease.sole_item.uses_quota:
-            self.return_held_quota(tenant, 1)
+            self.return_held_quota(tenant, held_units(lease.sole_item.metadata))
         if not lease.revoke_reason:
             self._release_waiter_quota(lease)
         lease.end_reason = reason

@@ -54,6 +54,7 @@ from .rows import (
     Session,
     Tenant,
     Waiter,
+    held_units,
 )
 from .work import GRANT_NEXT, RECALL, ArrivalRange, WorkBudget, merge_spans
 
@@ -329,7 +330,7 @@ class LockTable(LeaseTable):
         if isinstance(hold, DelegatedHold):
             self._end_delegation(hold)
         if hold.uses_quota:
-            self.return_held_quota(lock.tenant, 1)
+            self.return_held_quota(lock.tenant, held_units(hold.metadata))
         elif isinstance(lease, Session):
             lease.uncounted_holds -= 1
         if hold.timer_bucket is not None:

@@ -705,6 +705,11 @@ class Revocation:
         self.text = text
 
 
+def held_units(metadata: bytes) -> int:
+    """Return how often a hold counts in ``Tenant.held``. Only a sorted set can be large enough to count repeatedly."""
+    return (len(metadata) + METADATA_BYTES_MAX - 1) // METADATA_BYTES_MAX or 1
+
+
 class Hold(Timed):
     __slots__ = (
         "acquire_count",

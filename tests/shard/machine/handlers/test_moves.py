@@ -541,6 +541,14 @@ def test_keys_move_with_their_value_token_revocation_quota_and_remaining_time(a,
     assert create(b.one, "{t}/c").status == Status.OK
 
 
+def test_largest_sorted_set_moves_with_all_its_quota(a, b) -> None:
+    value = bytes(limits.SORTED_SET_BYTES_MAX)
+    create(a.one, NAME, value, key_type=KeyType.SORTED_SET)
+    move(a, b)
+    assert (a.machine.usage_of(1)[0], b.machine.usage_of(1)[0], b.machine.share_of(1)[0]) == (0, 16, PLENTY + 16)
+    assert state(b.one, NAME).value == value
+
+
 @pytest.mark.parametrize("is_claim", [False, True])
 def test_waiter_behind_a_key_pins_the_slot(a, is_claim) -> None:
     create(a.one, NAME)

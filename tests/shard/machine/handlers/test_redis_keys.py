@@ -22,7 +22,13 @@ from holdfast.protocol.frames import (
     Status,
 )
 from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
-from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, METADATA_BYTES_MAX, TTL_MS_MAX
+from holdfast.protocol.limits import (
+    KEY_TTL_MS_MAX,
+    KEY_VALUE_SHOWN_MAX,
+    METADATA_BYTES_MAX,
+    SORTED_SET_BYTES_MAX,
+    TTL_MS_MAX,
+)
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.machine import LockMachine
 from tests.shard.machine import invariants
@@ -227,6 +233,38 @@ def test_quotas_refuse_and_never_clamp(cluster, one) -> None:
     cluster.allow(1, version=3)
     assert create(one, "b").status == Status.QUOTA_HELD
     assert update(one, "a", STRING, b"w").status == delete(one, "a").status == create(one, "b").status == Status.OK
+
+
+def test_limits_of_sorted_sets(cluster, one) -> None:
+    allot(cluster, metadata_bytes=256)
+    assert create(one, "a", bytes(SORTED_SET_BYTES_MAX), key_type=SORTED_SET).status == Status.OK
+    assert update(one, "a", SORTED_SET, bytes(SORTED_SET_BYTES_MAX + 1)).status == Status.INVALID
+    allot(cluster, 3, metadata_bytes=2)
+    assert update(one, "a", SORTED_SET, bytes(129)).status == Status.QUOTA_METADATA
+    assert update(one, "a", SORTED_SET, bytes(128)).status == Status.OK
+
+
+def test_sorted_set_has_the_limit_of_a_string_at_level_5() -> None:
+    client = Cluster(LockMachine(replace(GENESIS, level=HARDENED_LEVEL))).client()
+    assert create(client, "a", bytes(METADATA_BYTES_MAX + 1), key_type=SORTED_SET).status == Status.INVALID
+
+
+@pytest.mark.parametrize("end", ["delete", "expire", "replace"])
+def test_each_kibibyte_of_a_sorted_set_counts_as_a_held_lock(cluster, one, end) -> None:
+    cluster.allow(3)
+    assert create(one, "a", bytes(3073), key_type=SORTED_SET).status == Status.QUOTA_HELD
+    assert create(one, "a", bytes(1025), key_type=SORTED_SET).status == Status.OK
+    assert update(one, "a", SORTED_SET, bytes(3073)).status == Status.QUOTA_HELD
+    assert update(one, "a", SORTED_SET, bytes(3072)).status == Status.OK
+    cluster.restart()
+    assert create(one, "b").status == Status.QUOTA_HELD
+    cluster.allow(1, version=3)
+    assert update(one, "a", SORTED_SET, b"renewed".ljust(3072)).status == Status.OK
+    if end == "expire":
+        cluster.pass_time(10_000)
+    else:
+        update(one, "a", STRING if end == "replace" else KeyType.FREE)
+    assert cluster.machine.usage_of(1)[0] == (end == "replace")
 
 
 def test_expired_key_is_free_before_its_deadline_is_processed(cluster, one, monkeypatch) -> None:
