@@ -34,11 +34,10 @@ const (
 	attemptFar = 2 * time.Second        // the same if the TTL allows it: a distant router needs six round trips
 	waitMax    = 100 * 365 * 24 * time.Hour
 
-	shortHold   = 50 * time.Millisecond // a hold that ends within this time needs no stream
-	shortTTL    = 5 * time.Second       // a shorter TTL leaves no time to open the stream later
-	idleMax     = 30 * time.Second      // how long an unused connection is kept
-	holdHead    = 2 * time.Second       // a reused connection counts as dead if a response takes longer to start
-	releaseHead = time.Second
+	shortHold = 50 * time.Millisecond // a hold that ends within this time needs no stream
+	shortTTL  = 5 * time.Second       // a shorter TTL leaves no time to open the stream later
+	idleMax   = 30 * time.Second      // how long an unused connection is kept
+	headMax   = 2 * time.Second       // a reused connection counts as dead if a response takes longer to start
 
 	eventsType = "text/event-stream; heartbeat=1"
 	grantType  = "application/vnd.holdfast.grant+json"
@@ -213,7 +212,7 @@ func (l *Lock) Release() {
 		// If no attempt succeeds, the lock expires.
 		release, limit := request{path: "/v1/release", body: body}, releasing
 		if pool := l.client.pool(); pool.isReusable() && l.secret != "" {
-			release.pool, release.headLimit, limit = pool, releaseHead, limit+releaseHead
+			release.pool, release.headLimit, limit = pool, headMax, limit+headMax
 		}
 		ctx, stop := context.WithTimeout(context.Background(), limit)
 		defer stop()
@@ -264,7 +263,7 @@ func (l *Lock) acquire(ctx context.Context, wait time.Duration) (*stream, error)
 		hold := request{path: "/v1/hold", body: body, key: key, accept: eventsType}
 		if isFirst { // A retry gets a new connection, and a stream that renews a grant that may be old.
 			if hold.pool = l.client.pool(); hold.pool.isReusable() {
-				hold.headLimit = holdHead
+				hold.headLimit = headMax
 			}
 			if l.ttl >= shortTTL {
 				hold.accept = grantType + ", " + eventsType

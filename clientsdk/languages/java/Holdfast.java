@@ -39,6 +39,16 @@ public final class Holdfast {
     private static final long ATTEMPT_MIN = 500;
     /** The same if the TTL allows it: a distant router needs six round trips. */
     private static final long ATTEMPT_FAR = 2_000;
+    /** A hold that ends within this time needs no stream. */
+    private static final long SHORT_HOLD = 50;
+    /** A shorter TTL leaves no time to open the stream later. */
+    private static final long SHORT_TTL = 5_000;
+    /** A reused connection counts as dead if a response takes longer to start. */
+    private static final long HEAD_MAX = 2_000;
+    /** A younger pool is not replaced, so that many locks can report one fault. */
+    private static final long POOL_AGE_MIN = 1_000;
+    private static final String EVENTS_TYPE = "text/event-stream; heartbeat=1";
+    private static final String GRANT_TYPE = "application/vnd.holdfast.grant+json";
     private static final Duration WAIT_MAX = Duration.ofDays(36_500);
     private static final AtomicLong CLOCK_OFFSET = new AtomicLong(Long.MIN_VALUE);
 
@@ -88,8 +98,16 @@ public final class Holdfast {
         Pattern.compile("(?i)" + AROUND + "(https?://)(?:[^/@]*@)?([^\\s\"/?#,@][^\\s\"?#,]*?)/*" + AROUND);
     private static final Pattern TYPED_KEY = Pattern.compile(AROUND + "(?:[Bb]earer " + AROUND + ")?([\\w-]+)" + AROUND);
 
-    // With HTTP/2, a hold would be resumed over the connection that has just failed.
-    private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    /** An HTTP client with its idle connections. */
+    private record Pool(HttpClient http, long created) {
+        Pool() { // With HTTP/2, a hold would be resumed over the connection that has just failed.
+            this(HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build(), now());
+        }
+    }
+
+    private volatile Pool pool = new Pool();
+    /** Whether the router sends heartbeats. Without them, a wait looks like a dead connection. */
+    private volatile boolean hasHeartbeats;
     private final String url;
     private final String key;
     private final String process = describeProcess();
@@ -111,6 +129,11 @@ public final class Holdfast {
         }
         this.url = typedUrl.group(1) + typedUrl.group(2);
         this.key = typedKey.group(1);
+    }
+
+    /** Makes later requests use new connections. */
+    private synchronized void discardConnections() {
+        if (now() - pool.created >= POOL_AGE_MIN) pool = new Pool();
     }
 
     /** Returns what others see of this process. HOLDFAST_PROCESS replaces fields, or is "none". */
@@ -139,14 +162,21 @@ public final class Holdfast {
     public Lock hold(String name, Duration ttl, Duration wait) throws IOException, InterruptedException {
         long free = now() + (wait.compareTo(WAIT_MAX) < 0 ? wait : WAIT_MAX).toMillis(), end = free + PATIENCE;
         String mode = ", \"resumable\": true", request = UUID.randomUUID().toString();
-        for (long pause = 100, least = 0; ; ) {
+        for (long attempt = 1, pause = 100, least = 0; ; attempt++) {
             long left = Math.min(Math.max(free - now(), least), ROUND), after = withJitter(pause);
             String body = "{\"name\": " + quoted(name) + ", \"ttl_ms\": " + ttl.toMillis() + ", \"wait_ms\": " + left + mode + "}";
-            var stream = new Stream("/v1/hold", body, request);
+            // A retry gets a stream, which renews a grant that may be old.
+            String accept = attempt == 1 && ttl.toMillis() >= SHORT_TTL ? GRANT_TYPE + ", " + EVENTS_TYPE : EVENTS_TYPE;
+            boolean expectsHeartbeat = attempt == 1 && hasHeartbeats;
+            var stream = new Stream("/v1/hold", body, "Idempotency-Key", request, "Accept", accept);
             Lock lock = null;
             IOException failure;
             try {
-                Event first = stream.next(Math.min(left + UNHEARD, end - now()));
+                Event first = stream.next(Math.min(HEAD_MAX, end - now()));
+                if (first == null && (stream.head != null || !expectsHeartbeat)) {
+                    first = stream.next(Math.min(stream.sent + left + UNHEARD, end) - now());
+                }
+                if (stream.head != null) hasHeartbeats = stream.head.headers().firstValue("Holdfast-Heartbeat").isPresent();
                 if (first == null) throw new IOException("no answer from " + url);
                 if (!first.kind.equals("granted")) throw first.failure();
                 var granted = new Lock(name, ttl.toMillis(), stream, first.data);
@@ -175,6 +205,7 @@ public final class Holdfast {
             }
             if (now() + after >= end) throw failure;
             Thread.sleep(after);
+            if (!(failure instanceof Problem problem) || problem.status >= 500) discardConnections();
             pause = Math.min(2 * pause, PAUSE_MAX);
             least = GHOST;
         }
@@ -222,8 +253,8 @@ public final class Holdfast {
 
         /**
          * Completes when the lock is lost, with the reason: stolen, forced, released, expired, silent (no router answered
-         * in time), or the code of a problem. If the service cannot resume holds, also left (the router stops) or
-         * disconnected.
+         * in time), or the code of a problem, such as not-held if {@link #close} found the lock taken. If the service
+         * cannot resume holds, also left (the router stops) or disconnected.
          */
         public CompletableFuture<String> lost() {
             var loss = new Loss();
@@ -285,26 +316,37 @@ public final class Holdfast {
             if (isValid()) ended.compareAndSet(null, "");
             stream.close();
             String reason = ended.get();
-            if (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) release();
+            boolean wasTaken = (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) && release();
+            if (wasTaken && reason.isEmpty()) {
+                reason = "not-held";
+                lost.complete(reason);
+            }
             if (!reason.isEmpty() && !isLossObserved) throw new LockLost(name, reason);
         }
 
-        /** If no attempt succeeds, the lock expires. */
-        private void release() {
+        /** Returns whether another client had taken the lock. If no attempt succeeds, the lock expires. */
+        private boolean release() {
             boolean interrupted = Thread.interrupted(); // A thread that was told to stop still releases.
             try {
-                for (long end = now() + RELEASING; now() < end; Thread.sleep(200)) {
-                    try (var release = new Stream("/v1/release", "{" + grant() + "}", null)) {
-                        Event answer = release.next(end - now());
-                        if (answer == null || secret.isEmpty()) return;
-                        if (answer.status > 0 && answer.status < 500 && answer.status != 429) return;
+                for (long attempt = 1, end = now() + HEAD_MAX + RELEASING; now() < end; attempt++) {
+                    try (var release = new Stream("/v1/release", "{" + grant() + "}")) {
+                        Event answer = release.next(attempt == 1 ? HEAD_MAX : end - now());
+                        if (secret.isEmpty()) return false;
+                        int status = answer == null ? 0 : answer.status;
+                        if (status > 0 && status < 500 && status != 429) {
+                            // An earlier attempt or the TTL may also have ended the hold.
+                            return attempt == 1 && now() < until && field(answer.data, "code", "").equals("not-held");
+                        }
+                        if (status != 429) discardConnections();
                     }
+                    Thread.sleep(200);
                 }
             } catch (InterruptedException error) {
                 interrupted = true;
             } finally {
                 if (interrupted) Thread.currentThread().interrupt();
             }
+            return false;
         }
 
         private String grant() {
@@ -332,12 +374,16 @@ public final class Holdfast {
         /** Follows the events while the lock is held. Resumes the hold when a stream ends or falls behind. */
         private void follow() throws InterruptedException {
             long due = (now() + until) / 2; // when to replace the stream
+            Stream first = stream;
+            boolean isGrantOnly = false;
             while (isValid()) {
                 if (!secret.isEmpty() && now() >= due) {
                     stream.close();
-                    stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}", null);
+                    if (stream != first || !isGrantOnly) discardConnections();
+                    stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}");
                     long least = Math.max(Math.min(ttl / 5, ATTEMPT_FAR), ATTEMPT_MIN);
                     due = now() + Math.max(Math.min((until - now()) / 2, UNHEARD), least);
+                    if (until - due < ttl / 20) due = until; // Another attempt would have no time.
                 }
                 long wait = (secret.isEmpty() ? until : Math.min(due, until)) - now();
                 Event event = stream.next(Math.min(wait, 1_000)); // Timers stand still while the machine sleeps.
@@ -349,6 +395,9 @@ public final class Holdfast {
                 } else if (secret.isEmpty() || event.status == 401 || event.status == 403
                     || (event.kind.equals("lost") && !reason.equals("left"))) {
                     ended.compareAndSet(null, reason);
+                } else if (stream == first && event.kind.equals("end") && event.status == 200) {
+                    isGrantOnly = true;
+                    due = Math.min(due, now() + SHORT_HOLD);
                 } else {
                     due = Math.min(due, stream.sent + withJitter(Math.min(ttl / 20, 500)));
                 }
@@ -368,28 +417,34 @@ public final class Holdfast {
         private volatile ResponseInfo head;
         private String kind = "";
 
-        Stream(String path, String json, String idempotencyKey) {
+        Stream(String path, String json, String... headers) {
             // No timeout of the request: since Java 26 it would end the events, too.
             var request = HttpRequest.newBuilder(URI.create(url + path)).header("Authorization", "Bearer " + key)
                 .header("Holdfast-Process", process).header("Content-Type", "application/json")
                 .POST(BodyPublishers.ofString(json));
-            if (idempotencyKey != null) request.header("Idempotency-Key", idempotencyKey);
+            if (headers.length > 0) request.headers(headers);
             reader = start(() -> events.add(send(request.build())));
         }
 
         /** Blocks, because the futures of {@code sendAsync} complete in the common pool. */
         private Event send(HttpRequest request) {
             try {
-                int status = http.send(request, info -> {
+                int status = pool.http.send(request, info -> {
                     head = info;
                     return BodySubscribers.fromLineSubscriber(this);
                 }).statusCode();
+                // The grant comes after the response has ended, so that closing the stream spares the connection.
+                if (isGrant()) events.add(new Event("granted", text.toString(), status, null));
                 if (status == 200) return new Event("end", "", status, new IOException("the response ended early"));
                 String after = head.headers().firstValue("Retry-After").filter(it -> it.matches("\\d{1,9}")).orElse("0");
                 return new Event("end", text.toString(), status, new Problem(status, text.toString(), Long.parseLong(after)));
             } catch (IOException | InterruptedException | RuntimeException error) {
                 return new Event("end", "", 0, new IOException(error));
             }
+        }
+
+        private boolean isGrant() {
+            return head.headers().firstValue("Content-Type").orElse("").startsWith(GRANT_TYPE);
         }
 
         /** Returns null if no event came in time. */
@@ -409,7 +464,7 @@ public final class Holdfast {
 
         @Override
         public void onNext(String line) {
-            if (head.statusCode() != 200) text.append(line);
+            if (head.statusCode() != 200 || isGrant()) text.append(line);
             else if (line.startsWith("event: ")) kind = line.substring(7);
             else if (line.startsWith("data: ")) {
                 int status = Integer.parseInt(field(line, "status", "200"));

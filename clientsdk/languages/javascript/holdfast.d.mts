@@ -55,6 +55,9 @@ export interface LockOptions extends WaitOptions {
   now?: boolean
   /** The explanation that the previous holder of a stolen lock receives. */
   reason?: string
+  /** Whether the lock must survive a synchronous step that outlasts the TTL. With `false`, a hold of up to 50 ms needs no
+   * stream. The default is `true`. */
+  mayBlock?: boolean
 }
 
 export interface OnceOptions extends WaitOptions {

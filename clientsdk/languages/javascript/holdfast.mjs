@@ -8,6 +8,11 @@ const ATTEMPT_FAR_MS = 2000 // the same if the TTL allows it: a distant router n
 const TURN_MS = 3 // long enough for a turn of the event loop
 const DRIFT = 0.01 // the share by which the router shortens the times that it sends
 const RELEASE_MS = 2000
+const SHORT_HOLD_MS = 50 // a hold that ends within this time needs no stream
+const SHORT_TTL_MS = 5000 // a shorter TTL leaves no time to open the stream later
+const HEAD_MAX_MS = 2000 // a reused connection counts as dead if a response takes longer to start
+const EVENTS_TYPE = 'text/event-stream; heartbeat=1'
+const GRANT_TYPE = 'application/vnd.holdfast.grant+json'
 const PULSE_MS = 40_000 // a watch receives something every 15 s, even without news
 
 // What env files and editors leave around a value: whitespace, quotes and a byte-order mark.
@@ -18,7 +23,7 @@ const TYPED_KEY = new RegExp(`^${AROUND}(?:[Bb]earer ${AROUND})?([\\w-]+)${AROUN
 // The options of each method, and the defaults of those that the client itself needs. The router checks the others.
 const WAITING = { ttlMs: 30_000, waitMs: 0, patienceMs: 15_000 }
 const optional = (names) => Object.fromEntries(names.split(' ').map((name) => [name, undefined]))
-const LOCK = { ...WAITING, ...optional('mode permits capacity metadata lockDelayMs tree steal now reason') }
+const LOCK = { ...WAITING, ...optional('mode permits capacity metadata lockDelayMs tree steal now mayBlock reason') }
 const ONCE = { ...WAITING, ...optional('everyMs timezone offsetMs toleranceMs retry metadata') }
 const CLAIM = { ...WAITING, ...optional('prefix names metadata lockDelayMs') }
 const CAMPAIGN = { ...WAITING, ttlMs: 10_000, waitMs: Infinity, ...optional('value') }
@@ -75,13 +80,15 @@ function ordered(options, work) {
 
 /** Runs `work(lock)` and releases the lock. If the work succeeds, a run or a claim is also recorded as done. */
 async function during(lock, work) {
+  let result
   try {
-    const result = await work(lock)
+    result = await work(lock)
     await (lock instanceof Job ? lock.done() : lock.confirm())
-    return result
   } finally {
     await lock.release()
   }
+  lock.signal.throwIfAborted() // The release may reveal a loss.
+  return result
 }
 
 /** Returns what others see of this process, or nothing in a browser. HOLDFAST_PROCESS replaces fields, or is "none". */
@@ -119,8 +126,9 @@ export class HoldfastError extends Error {
   }
 }
 
-/** `reason`: stolen, forced, released, expired, silent (no router answered in time), or the code of a problem. If the
- * service cannot resume holds, also left (the router stops) or disconnected. */
+/** `reason`: stolen, forced, released, expired, silent (no router answered in time), or the code of a problem, such as
+ * not-held if the release found the lock taken. If the service cannot resume holds, also left (the router stops) or
+ * disconnected. */
 export class LockLost extends HoldfastError {
   constructor(name, reason, text = '') {
     super({ name: 'LockLost', code: 'lock-lost', reason, detail: `${name} is lost: ${reason}${text && `, ${text}`}` })
@@ -130,6 +138,7 @@ export class LockLost extends HoldfastError {
 export class Holdfast {
   #url
   #headers
+  #hasHeartbeats = false // Without them, a wait looks like a dead connection.
 
   constructor(options) {
     let { url, key } = fieldsOf(options, optional('url key'), { mayBeSettings: true })
@@ -236,21 +245,29 @@ export class Holdfast {
   }
 
   /** Requests a grant until the wait and the patience are over, and returns it as an instance of `Kind`. */
-  async #take(Kind, path, { wait_ms: waitMs, patience_ms: patienceMs, ...fields }) {
+  async #take(Kind, path, { wait_ms: waitMs, patience_ms: patienceMs, may_block: mayBlock, ...fields }) {
     const send = this.#send.bind(this)
     const ttlMs = fields.ttl_ms
     const free = now() + waitMs
     const retries = new Retries(free + patienceMs)
     let [resumable, key] = [true, await randomKey()]
     // A recipe's request must be repeated unchanged, wait included, for as long as it may have been carried out.
-    for (let least = 0, unchanged, late; ; ) {
+    for (let attempt = 1, least = 0, unchanged, late; ; attempt++) {
       const wait = unchanged ?? Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
       const body = { ...fields, wait_ms: wait, resumable }
-      const request = (signal) => send(path, body, signal, key)
+      // Only a stream renews the lock of a blocked program. A retry also gets one, because its grant may be old.
+      const isShort = mayBlock === false && attempt === 1 && ttlMs >= SHORT_TTL_MS
+      const accept = Kind === Lock && (isShort ? `${GRANT_TYPE}, ${EVENTS_TYPE}` : EVENTS_TYPE)
+      // fetch chooses the connection, so the first retry may get a dead one too. Node reuses none after 4 s.
+      const expectsHeartbeat = accept && attempt <= 2 && this.#hasHeartbeats
+      const request = (signal) => send(path, body, signal, key, accept)
       const stream = late
         ? resumed(send, late.lock_id, late.secret, ttlMs)
         : new Stream(request, Kind === Lock ? undefined : recipeEvents(send, ttlMs))
-      let { event, data, error = this.#unheard() } = await stream.next(Math.min(wait + UNHEARD_MS, retries.end - now()))
+      const end = Math.min(stream.sent + wait + UNHEARD_MS, retries.end)
+      let next = await stream.next(Math.min(expectsHeartbeat ? HEAD_MAX_MS : Infinity, end - now()))
+      while (next.event === 'pulse') next = await stream.next(end - now())
+      let { event, data, error = this.#unheard() } = next
       if (late && event === 'kept') [event, data] = ['granted', { ...late, ...data }]
       late = event === 'granted' && Kind !== Lock ? data : undefined
       if (event === 'granted' && (!data.secret || stream.sent + data.expires_in_ms - now() > ttlMs / 3)) {
@@ -295,10 +312,12 @@ export class Holdfast {
     return new Error(`no answer from ${this.#url}`)
   }
 
-  async #send(path, body, signal, key) {
+  async #send(path, body, signal, key, accept) {
     const headers = new Headers(this.#headers)
     if (key) headers.set('idempotency-key', key)
+    if (accept) headers.set('accept', accept)
     const answer = await fetch(this.#url + path, { method: body ? 'POST' : 'GET', headers, body: JSON.stringify(body), signal })
+    if (accept) this.#hasHeartbeats = answer.headers.has('holdfast-heartbeat')
     if (answer.ok) return answer
     const problem = await answer.json().catch(() => ({ detail: `HTTP ${answer.status}` })) // of a proxy, perhaps
     const after = 1000 * answer.headers.get('retry-after') || 0
@@ -395,16 +414,26 @@ class Lock {
   async release() {
     if (this.#released) return
     this.#released = true
-    this.#stream.close()
-    if (!this.#secret && this.signal.aborted && this.signal.reason.reason !== 'left') return
-    // If no attempt succeeds, the lock expires.
-    for (const signal = AbortSignal.timeout(RELEASE_MS); !signal.aborted; await sleep(200)) {
+    if (!this.#secret) this.#stream.close()
+    if (this.#secret || !this.signal.aborted || this.signal.reason.reason === 'left') await this.#sendRelease()
+    this.#stream.close() // By now the router has usually ended the stream, which spares its connection.
+  }
+
+  /** If no attempt succeeds, the lock expires. */
+  async #sendRelease() {
+    const last = AbortSignal.timeout(RELEASE_MS + (this.#secret ? HEAD_MAX_MS : 0))
+    for (let signal = this.#secret ? AbortSignal.timeout(HEAD_MAX_MS) : last; !last.aborted; signal = last) {
       try {
         await (await this.#send('/v1/release', { lock_id: this.id, secret: this.#secret }, signal)).text()
         return
       } catch (error) {
+        // Unless an earlier attempt or the TTL has ended the hold, another client has taken the lock.
+        if (error.code === 'not-held' && signal !== last && now() < this.#until) {
+          this.#lost.abort(new LockLost(this.name, error.code))
+        }
         if (!this.#secret || (error.status < 500 && error.status !== 429)) return
       }
+      await sleep(200)
     }
   }
 
@@ -429,6 +458,7 @@ class Lock {
   async #keep() {
     let due = (now() + this.#until) / 2 // when to replace the stream
     let grace = 0
+    const first = this.#stream
     while (this.#isActive) {
       const end = Math.max(this.#until, grace)
       const wait = (this.#secret ? Math.min(due, end) : end) - now()
@@ -447,6 +477,8 @@ class Lock {
         this.#lose('silent')
       } else if (error && (!this.#secret || [401, 403].includes(error.status))) {
         this.#lose(error instanceof HoldfastError ? error.code : 'disconnected', error.detail)
+      } else if (error && this.#stream === first && first.isComplete) {
+        due = Math.min(due, now() + SHORT_HOLD_MS) // The response was only the grant.
       } else if (error || event === 'lost') {
         due = Math.min(due, this.#stream.sent + withJitter(Math.min(this.#ttlMs / 20, 500)))
       } else if (this.#secret && now() >= due) {
@@ -454,6 +486,7 @@ class Lock {
         this.#stream = resumed(this.#send, this.id, this.#secret, this.#ttlMs)
         const least = Math.max(Math.min(this.#ttlMs / 5, ATTEMPT_FAR_MS), ATTEMPT_MIN_MS)
         due = now() + Math.max(Math.min((this.#until - now()) / 2, UNHEARD_MS), least)
+        if (due < this.#until && this.#until - due < this.#ttlMs / 20) due = this.#until // No time for another attempt.
       }
     }
   }
@@ -515,6 +548,7 @@ class Leadership extends Lock {
 /** A request, and the server-sent events of its response. */
 class Stream {
   sent = now()
+  isComplete = false
   #connection = new AbortController()
   #events = []
   #wake
@@ -551,12 +585,20 @@ class Stream {
   }
 
   async #read(send) {
-    const reader = (await send(this.#connection.signal)).body.pipeThrough(new TextDecoderStream()).getReader()
+    const answer = await send(this.#connection.signal)
+    if (answer.headers.get('content-type')?.startsWith(GRANT_TYPE)) this.#push({ event: 'granted', data: await answer.json() })
+    else await this.#readEvents(answer.body)
+    this.isComplete = true
+    throw new Error('the connection broke')
+  }
+
+  async #readEvents(body) {
+    const reader = body.pipeThrough(new TextDecoderStream()).getReader()
     for (let text = ''; ; ) {
       // Read no further while events are waiting, so that a slow watcher does not fill the memory.
       while (this.#events.length > 1000 && !this.#connection.signal.aborted) await sleep(TURN_MS)
       const { value, done } = await reader.read()
-      if (done) throw new Error('the connection broke')
+      if (done) return
       const parts = (text + value).split('\n\n')
       text = parts.pop()
       for (const part of parts) {

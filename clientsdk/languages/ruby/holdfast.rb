@@ -1,5 +1,6 @@
 # frozen_string_literal: true
 
+require 'io/wait'
 require 'json'
 require 'net/http'
 require 'openssl'
@@ -16,6 +17,13 @@ class Holdfast
   ATTEMPT_FAR = 2 # the same if the TTL allows it: a distant router needs six round trips
   RELEASING = 2
   PAUSE_MAX = 5
+  SHORT_HOLD = 0.05 # a hold that ends within this time needs no stream
+  SHORT_TTL = 5 # a shorter TTL leaves no time to open the stream later
+  IDLE_MAX = 30 # how long an unused connection can be reused
+  HEAD_MAX = 2 # a reused connection counts as dead if a response takes longer to start
+  EVENTS_TYPE = 'text/event-stream; heartbeat=1'
+  GRANT_TYPE = 'application/vnd.holdfast.grant+json'
+  private_constant :SHORT_HOLD, :SHORT_TTL, :IDLE_MAX, :HEAD_MAX, :EVENTS_TYPE, :GRANT_TYPE
   BROKEN = [SystemCallError, IOError, SocketError, Timeout::Error, OpenSSL::SSL::SSLError, Net::ProtocolError,
             Net::HTTPBadResponse].freeze
   # Linux's monotonic clock stands still while the machine sleeps.
@@ -41,8 +49,8 @@ class Holdfast
   end
 
   # The loss of a lock: <tt>rescue Holdfast::Lost</tt> catches it in the block of +hold+ and outside. +reason+: stolen,
-  # forced, released, expired, silent (no router answered in time), or the code of a problem. If the service cannot
-  # resume holds, also left (the router stops) or disconnected.
+  # forced, released, expired, silent (no router answered in time), or the code of a problem, such as not-held if the
+  # release found the lock taken. If the service cannot resume holds, also left (the router stops) or disconnected.
   module Lost
     attr_reader :reason
 
@@ -117,15 +125,23 @@ class Holdfast
   # Leaves out the API key, which the default would show in error messages.
   def inspect = "#<Holdfast #{@url}>"
 
-  def post(path, body, headers: {}, read_timeout: nil, open_timeout: UNHEARD, &block) # :nodoc:
+  def pool = Pool.of(@url) # :nodoc:
+
+  # Sends a request over a connection of +pool+, or else over a new one that is closed afterwards.
+  def post(path, body, headers: {}, read_timeout: nil, open_timeout: UNHEARD, pool: nil, &block) # :nodoc:
     request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers, 'Holdfast-Process' => Holdfast.process))
     request.body = JSON.generate(body)
-    limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD }
-    Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits, **client_certificate) do |http|
-      socket = http.instance_variable_get(:@socket)&.io&.to_io
-      Forks::SOCKETS[socket] = Thread.current if socket
-      http.request(request) { |answer| block&.call(answer, http) }
+    limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD, keep_alive_timeout: 2 * IDLE_MAX }
+    http = pool&.take
+    http ||= Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits, **client_certificate)
+    socket = http.instance_variable_get(:@socket)&.io&.to_io
+    Forks::SOCKETS[socket] = Thread.current if socket
+    response = http.request(request) do |answer|
+      pool&.reusable = answer.key?('Holdfast-Heartbeat') if path == '/v1/hold'
+      block&.call(answer, http)
     end
+  ensure
+    response && socket && pool&.reusable ? pool.add(http, socket) : http&.finish
   end
 
   # Reads HOLDFAST_CERT and HOLDFAST_CERT_KEY for each connection, so that it finds renewed files.
@@ -151,18 +167,53 @@ class Holdfast
     Process.singleton_class.prepend(self)
   end
 
+  # The idle connections of this process to one URL.
+  class Pool
+    @pools = {}
+
+    # A child process must not use its parent's connections, or close their TLS sessions.
+    def self.of(url) = @pools[[Process.pid, url]] ||= new
+
+    # False after a failure, and if the router sends no heartbeats. Without them, a wait looks like a dead connection.
+    attr_accessor :reusable
+
+    def initialize
+      @idle = []
+      @mutex = Mutex.new
+    end
+
+    # Returns the connection that was used last, or nil. A readable socket has been closed by its peer.
+    def take
+      @mutex.synchronize do
+        @idle.shift.first.finish while @idle.any? && (!reusable || Holdfast.now - @idle.first.last > IDLE_MAX)
+        until @idle.empty?
+          http, socket, = @idle.pop
+          return http unless socket.closed? || socket.wait_readable(0)
+
+          http.finish
+        end
+      end
+    end
+
+    def add(http, socket) = @mutex.synchronize { @idle << [http, socket, Holdfast.now] }
+  end
+
   # A request, and the server-sent events of its response.
   class Stream
     attr_reader :sent
 
-    def initialize(client, path, body, headers = {})
+    def initialize(client, path, body, headers: {}, pool: nil)
       @sent = Holdfast.now
       @events = []
       @mutex = Mutex.new
       @arrived = ConditionVariable.new
       @reader = Thread.new do
         # A thread inherits its creator's mask of interrupts, and +close+ must be able to end it.
-        Thread.handle_interrupt(Object => :immediate) { client.post(path, body, headers:) { |answer| read(answer) } }
+        Thread.handle_interrupt(Object => :immediate) { client.post(path, body, headers:, pool:) { |answer| read(answer) } }
+        # These come after the response has ended, so that +close+ spares the connection.
+        raise @problem if @problem
+
+        push('granted', @grant) if @grant
         push('end', EOFError.new('the response ended early'))
       rescue StandardError => e
         push('failed', e)
@@ -180,6 +231,8 @@ class Holdfast
       end
     end
 
+    def started? = @started
+
     def close = @reader.kill
 
     # Closes the socket in a process that has inherited it, where the reader does not run.
@@ -188,7 +241,9 @@ class Holdfast
     private
 
     def read(answer)
-      raise Problem, answer.tap(&:read_body) unless answer.is_a?(Net::HTTPOK)
+      @started = true
+      return @problem = Problem.new(answer.tap(&:read_body)) unless answer.is_a?(Net::HTTPOK)
+      return @grant = JSON.parse(answer.read_body) if answer.content_type == GRANT_TYPE
 
       text = ''.b
       answer.read_body do |part|
@@ -240,6 +295,7 @@ class Holdfast
         end
       rescue Problem, *BROKEN => e
         @stream.close
+        @client.pool.reusable = false unless e.is_a?(Problem) && e.status < 500
         after = pause * rand(1.0..2.0)
         if e.is_a?(Problem)
           key = SecureRandom.hex if e.status == 409 # That request has ended.
@@ -272,16 +328,22 @@ class Holdfast
       end
       @keeper&.kill&.join
       @stream&.close
-      send_release if @id && (@secret || !@lost || @lost.reason == 'left')
+      was_taken = send_release if @id && (@secret || !@lost || @lost.reason == 'left')
+      @lost ||= Lost::Interruption.new(@name, 'not-held') if was_taken && @keeper
       @lost
     end
 
     private
 
     def granted?(body, key, limit)
+      # A retry gets a new connection, and a stream that renews a grant that may be old.
+      pool = @client.pool unless @stream
+      accept = pool && @ttl >= SHORT_TTL ? "#{GRANT_TYPE}, #{EVENTS_TYPE}" : EVENTS_TYPE
+      expects_heartbeat = pool&.reusable
       @stream&.close
-      @stream = Stream.new(@client, '/v1/hold', body, 'Idempotency-Key' => key)
-      kind, data = @stream.next(limit)
+      @stream = Stream.new(@client, '/v1/hold', body, headers: { 'Idempotency-Key' => key, 'Accept' => accept }, pool:)
+      kind, data = @stream.next(HEAD_MAX)
+      kind, data = @stream.next(limit - HEAD_MAX) if !kind && (@stream.started? || !expects_heartbeat)
       raise data || Net::ReadTimeout unless kind == 'granted'
 
       # Without a secret the hold cannot be resumed, and hanging up releases it.
@@ -306,8 +368,10 @@ class Holdfast
     # Follows the events, and resumes the hold when a stream ends or falls behind. Returns why the lock is lost.
     def follow
       due = (Holdfast.now + @until) / 2 # when to replace the stream
+      first = @stream
+      pool = nil
       loop do
-        due = resume if @secret && Holdfast.now >= due
+        due = resume(@stream == first ? pool : nil) if @secret && Holdfast.now >= due
         wait = (@secret ? [due, @until].min : @until) - Holdfast.now
         kind, data = @stream.next([wait, 1].min) # Timers stand still while the machine sleeps.
         return data['reason'] if kind == 'lost' && !(@secret && data['reason'] == 'left')
@@ -316,6 +380,9 @@ class Holdfast
         if kind == 'kept'
           @until = [@until, deadline(data)].max
           due = (Holdfast.now + @until) / 2
+        elsif kind == 'end' && @secret && @stream == first # The response was only the grant.
+          due = Holdfast.now + SHORT_HOLD
+          pool = @client.pool
         elsif kind
           return data.code || 'disconnected' if data.is_a?(Problem) && (!@secret || [401, 403].include?(data.status))
           return 'disconnected' unless @secret
@@ -326,25 +393,35 @@ class Holdfast
     end
 
     # Replaces the stream, and returns when to give the new one up.
-    def resume
+    def resume(pool)
       @stream.close
       body = { lock_id: @id, secret: @secret, ttl_ms: (@ttl * 1000).to_i }
-      Thread.handle_interrupt(Object => :never) { @stream = Stream.new(@client, '/v1/hold/resume', body) }
-      Holdfast.now + ((@until - Holdfast.now) / 2).clamp((@ttl / 5.0).clamp(ATTEMPT_MIN, ATTEMPT_FAR), UNHEARD)
+      Thread.handle_interrupt(Object => :never) { @stream = Stream.new(@client, '/v1/hold/resume', body, pool:) }
+      due = Holdfast.now + ((@until - Holdfast.now) / 2).clamp((@ttl / 5.0).clamp(ATTEMPT_MIN, ATTEMPT_FAR), UNHEARD)
+      @until - due < @ttl / 20.0 ? @until : due # Another attempt would have no time.
     end
 
-    # If no attempt succeeds, the lock expires.
+    # Returns whether another client had taken the lock. If no attempt succeeds, the lock expires.
     def send_release
-      last = Holdfast.now + RELEASING
-      while Holdfast.now < last
-        @stream = Stream.new(@client, '/v1/release', { lock_id: @id, secret: @secret }.compact)
-        kind, error = @stream.next(last - Holdfast.now)
+      pool = @client.pool if @secret && @client.pool.reusable
+      last = Holdfast.now + RELEASING + (pool ? HEAD_MAX : 0)
+      (1..).each do |attempt|
+        @stream = Stream.new(@client, '/v1/release', { lock_id: @id, secret: @secret }.compact, pool:)
+        kind, error = @stream.next(pool ? HEAD_MAX : last - Holdfast.now)
         @stream.close
-        return if kind != 'failed' || !@secret || (error.is_a?(Problem) && error.status < 500 && error.status != 429)
+        return false if kind == 'end' || !@secret
 
+        if error.is_a?(Problem) && error.status < 500 && error.status != 429
+          # An earlier attempt or the TTL may also have ended the hold.
+          return error.code == 'not-held' && attempt == 1 && Holdfast.now < @until
+        end
+
+        pool&.reusable = false
+        pool = nil
         sleep 0.2
+        return false if Holdfast.now >= last
       end
     end
   end
-  private_constant :Forks, :Stream, :Lock
+  private_constant :Forks, :Pool, :Stream, :Lock
 end

@@ -8,15 +8,19 @@ import queue
 import shutil
 import signal
 import subprocess
+import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from holdfast.cluster import LocalCluster
 from tests.support.polling import wait_until
+from tests.system.released.checkout import check_out, environment_of
 
 CLIENTS = Path(__file__).parents[3] / "clientsdk" / "languages"
 PATIENCE_S = 30.0
@@ -38,6 +42,23 @@ def build_go(source: str, folder: Path) -> Path:
     return folder / "program"
 
 
+@contextmanager
+def released_cluster_of(commit: str, folder: Path) -> Iterator[SimpleNamespace]:
+    """Run a cluster of an earlier release."""
+    tree = check_out(commit, folder)
+    script = """
+import json, sys
+from holdfast.cluster import LocalCluster, Shape
+with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+    print(json.dumps([cluster.url, cluster.http_url, cluster.api_key, cluster.environment]), flush=True)
+    sys.stdin.read()
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", script], env=environment_of(tree), cwd=tree, **pipes) as process:
+        url, http_url, api_key, environment = json.loads(process.stdout.readline())
+        yield SimpleNamespace(url=url, http_url=http_url, api_key=api_key, environment=environment)
+
+
 def state(cluster: LocalCluster, name: str) -> dict[str, Any]:
     return _asked(cluster, f"/v1/locks/{quote(name, safe='')}")
 
@@ -53,12 +74,19 @@ def break_lock(cluster: LocalCluster, name: str) -> None:
 class Program:
     """A program that runs with the cluster's environment variables, and is killed with its children at the end."""
 
-    def __init__(self, command: Sequence[str], cluster: LocalCluster, http_url: str = "", **variables: str) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        cluster: LocalCluster,
+        http_url: str = "",
+        stdin: int = subprocess.DEVNULL,
+        **variables: str,
+    ) -> None:
         environment = {**os.environ, **cluster.environment, **variables}
         if http_url:
             environment["HOLDFAST_HTTP_URL"] = http_url
         self.process = subprocess.Popen(
-            command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
+            command, env=environment, stdin=stdin, stdout=subprocess.PIPE, text=True,
             start_new_session=True,
         )  # fmt: skip
         self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -71,6 +99,9 @@ class Program:
             for line in lines:
                 self._lines.put(line.strip())
         self._lines.put("(the end)")
+
+    def send(self, line: str) -> None:
+        print(line, file=self.process.stdin, flush=True)
 
     def said(self, timeout_s: float = PATIENCE_S) -> str:
         """Return the program's next line of output."""
@@ -95,6 +126,8 @@ class Program:
             pass  # it has ended, as it should
         self.process.wait()
         self._reader.join()
+        if self.process.stdin is not None:
+            self.process.stdin.close()
 
 
 def _asked(cluster: LocalCluster, path: str, body: bytes | None = None) -> dict[str, Any]:

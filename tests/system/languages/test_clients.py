@@ -13,22 +13,29 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from tests.support.company import CompanyCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-from tests.system.released.checkout import check_out, environment_of
 
 from .proxy import HoldProxy
-from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, build_go, php_curl, state
+from .scenario import (
+    CLIENTS,
+    PATIENCE_S,
+    Program,
+    await_free,
+    break_lock,
+    build_go,
+    php_curl,
+    released_cluster_of,
+    state,
+)
 
 HERE = Path(__file__).parent
 RELEASE_0_4 = "b232105"
@@ -169,6 +176,7 @@ def test_lock_survives_a_restart_of_the_router(command, cluster, name):
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         token = program.token()
+        proxy.await_stream()
         cluster.router.signal(signal.SIGTERM)
         cluster.router.wait(time.monotonic() + PATIENCE_S)
         cluster.restart_router()
@@ -185,6 +193,7 @@ def test_client_replaces_silent_connection_and_reports_loss_when_partitioned(com
         Program([*command, "5", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         token = program.token()
+        proxy.await_stream()
         proxy.silence(requests=False)
         wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
         assert state(cluster, name)["holders"][0]["token"] == token
@@ -207,18 +216,8 @@ def test_attempts_to_resume_do_not_become_too_short_for_a_distant_router(command
 @pytest.fixture(scope="module")
 def released_cluster(tmp_path_factory):
     """A cluster of release 0.4.0, whose router knows no resumable holds."""
-    tree = check_out(RELEASE_0_4, tmp_path_factory.mktemp("released"))
-    script = """
-import json, sys
-from holdfast.cluster import LocalCluster, Shape
-with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
-    print(json.dumps([cluster.http_url, cluster.api_key, cluster.environment]), flush=True)
-    sys.stdin.read()
-"""
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", script], env=environment_of(tree), cwd=tree, **pipes) as process:
-        http_url, api_key, environment = json.loads(process.stdout.readline())
-        yield SimpleNamespace(http_url=http_url, api_key=api_key, environment=environment)
+    with released_cluster_of(RELEASE_0_4, tmp_path_factory.mktemp("released")) as cluster:
+        yield cluster
 
 
 @pytest.mark.long

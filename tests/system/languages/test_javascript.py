@@ -74,6 +74,16 @@ try {{
         assert running.said() == "an option must be url or key, got apiKey"
 
 
+def test_hold_that_may_not_block_gets_a_stream_later_and_reports_a_loss(cluster):
+    program = """
+const lock = await holdfast.lock('later', { ttlMs: 120_000, mayBlock: false })
+lock.signal.onabort = () => lock.release()
+await holdfast.withLock('later', { steal: true, waitMs: 20_000, mayBlock: false }, () => {})
+assert.equal(lock.signal.reason.reason, 'stolen')
+"""
+    run(program, cluster)
+
+
 def test_ttl_may_be_a_fraction_or_a_numeric_string_but_not_other_text(cluster):
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'

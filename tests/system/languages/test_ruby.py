@@ -83,6 +83,20 @@ end
         await_free(cluster, "forked")
 
 
+def test_forked_children_do_not_use_the_idle_connections_of_their_parent(cluster):
+    program = """
+holdfast = Holdfast.new
+cycle = ->(name) { 20.times { holdfast.hold(name) { |lock| abort unless lock.name == name && lock.held? } } }
+cycle['parent']
+children = %w[a b].map { |name| fork { cycle[name] } }
+cycle['parent']
+p(children.map { |child| Process.wait2(child).last.success? })
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "[true, true]"
+        assert not any(state(cluster, name)["held"] for name in ("parent", "a", "b"))
+
+
 def test_daemonized_program_does_not_keep_the_lock_after_its_block(cluster):
     program = """
 $stdout.sync = true
