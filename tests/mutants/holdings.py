@@ -31,6 +31,10 @@ def _gives_back_on_a_hang_up(self: ResumableHolding, *, hung_up: bool) -> None:
     _END_RESUMABLE(self, hung_up=hung_up)
 
 
+def _keeps_undelivered_grant(self: ResumableHolding) -> object:
+    return self._grant
+
+
 def _in_shell_client(right: str, wrong: str) -> Apply:
     """Make the tests of the shell client run a copy in which one text is replaced."""
 
@@ -66,6 +70,10 @@ MUTANTS = (
     Mutant(
         "any secret releases a resumable hold", Promise.ONE_HOLDER,
         patch(HoldSecrets, "check", lambda self, secret, tenant, name, token: None), _HOLD,
+    ),
+    Mutant(
+        "an undelivered grant without a stream stays held", Promise.NOTHING_LEFT,
+        patch(ResumableHolding, "hand_over", _keeps_undelivered_grant), _HOLD,
     ),
     Mutant(
         "a resumed holder hears of a loss only at its next renewal", Promise.TOLD,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from holdfast.protocol.levels import HARDENED_LEVEL
+from holdfast_router.http.event_stream import GRANT_MEDIA_TYPE, MEDIA_TYPE
 from tests.simulation.callers import ANSWER_S, COPIES_MAX, Caller, Clocks, Grant, clocks
 from tests.simulation.lines import Fields, Http, NoAnswer, Refused, Stream
 from tests.simulation.processes import DRIFT
@@ -31,6 +32,9 @@ STOPPING_S = (0.0, 0.02, 0.2)
 STREAMS_S = (0.01, 0.1, 1.0)
 """The times after which a proxy closes the stream of a resumable hold."""
 AGAIN_S = 0.02
+HEARTBEATS = f"{MEDIA_TYPE}; heartbeat=1"
+ACCEPTED = ("", HEARTBEATS, GRANT_MEDIA_TYPE, f"{GRANT_MEDIA_TYPE}, {HEARTBEATS}")
+"""The values of the ``Accept`` header with which holds are requested, by the number of the step."""
 _EVENT = re.compile(rb"event: (\w+)\ndata: (.*)\n\n")
 
 
@@ -48,12 +52,19 @@ class _Events(Stream):
         """When the router wrote the latest event."""
         self._parsed = 0
 
+    @property
+    def is_grant_only(self) -> bool:
+        return GRANT_MEDIA_TYPE.encode() in self.came
+
     async def next(self) -> _Event:
         """Return the next event. Raises :class:`Refused` for an error response, and :class:`NoAnswer` at the end."""
         while (found := _EVENT.search(self.came, self._parsed)) is None:
             try:
                 self.written_at = await self.read()
             except NoAnswer:
+                if self.is_grant_only and not self._parsed:
+                    self._parsed = len(self.came)
+                    return _Event("granted", self._front.answer("hold", bytes(self.came)))
                 if not self.came.startswith(b"HTTP/1.1 200"):
                     self._front.answer("hold", bytes(self.came))
                 raise
@@ -115,13 +126,19 @@ class HoldCaller(Caller):
             hold.stream.hang_up()
 
     async def _open(
-        self, hold: _Hold, path: str, fields: Fields, once: str = "", through: RouterMachine | None = None
+        self,
+        hold: _Hold,
+        path: str,
+        fields: Fields,
+        once: str = "",
+        through: RouterMachine | None = None,
+        accept: str = "",
     ) -> _Event:
         self._watch.call()
         stream = hold.stream = _Events(self._process, self._http)
         try:
             router = through or self._chance.choice(self._routers)
-            await stream.open(router.host, self._http.port, self._http.request(path, fields, once))
+            await stream.open(router.host, self._http.port, self._http.request(path, fields, once, accept=accept))
             return await stream.next()
         except BaseException:
             stream.hang_up()
@@ -134,13 +151,14 @@ class HoldCaller(Caller):
         asked = self._watch.asks(self._process, hold, terms, self._what)
         asked.runs_out = True  # A router that dies, or a release that gets no response, leaves the lock to expire.
         once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED_LEVEL else ""
+        accept = ACCEPTED[step.number % len(ACCEPTED)]
         copies: list[_Events] = []
         event = None
         try:
             while event is None and len(copies) < (COPIES_MAX if once else 1):
                 try:
                     async with asyncio.timeout(wait_s + ANSWER_S):
-                        event = await self._open(hold, "hold", {**fields, "metadata": self._what}, once)
+                        event = await self._open(hold, "hold", {**fields, "metadata": self._what}, once, accept=accept)
                 except (TimeoutError, NoAnswer):
                     pass
                 finally:
@@ -158,6 +176,8 @@ class HoldCaller(Caller):
         )
         hold.extend(event.fields)
         asked.granted()
+        if hold.stream.is_grant_only:
+            self._count("hold granted without a stream")
         self._count(
             "resumable hold" if hold.secret else "hold fell back to a connection" if mode else "hold by a connection"
         )

@@ -135,10 +135,11 @@ class Http:
     def __init__(self, key: str) -> None:
         self._key = key
 
-    def request(self, what: str, fields: Fields, once: str, method: str = "POST") -> bytes:
+    def request(self, what: str, fields: Fields, once: str, method: str = "POST", accept: str = "") -> bytes:
         """Encode a request. ``once`` is the idempotency key that all copies of a retryable request share."""
         body = msgspec.json.encode(fields)
         known = f"Idempotency-Key: {once}\r\n" if once else ""
+        known += f"Accept: {accept}\r\n" if accept else ""
         return (
             f"{method} /v1/{what} HTTP/1.1\r\nHost: router\r\nAuthorization: Bearer {self._key}\r\n"
             f"Connection: close\r\n{known}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"

@@ -97,6 +97,7 @@ STATES = (
     "ended session refused beside its successor",
     "hold by a connection",
     "hold fell back to a connection",
+    "hold granted without a stream",
     "hold renewed by its router",
     "hold resumed",
     "hold told of its loss",

@@ -66,6 +66,12 @@ def test_http_hold_survives_router_restarts(step: str, level: int) -> None:
     _check(plan, "hold resumed" if is_resumable else "hold left by its router")
 
 
+def test_release_by_a_third_party_revokes_a_hold_that_was_granted_without_a_stream() -> None:
+    holder = _client(Step("keep_resumable", "a", ttl=10.0, hold=1.0, think=START_S, number=2))
+    other = _client(Step("dismiss", "a", think=START_S + 0.3))
+    _check(replace(_plan(holder, other), routers=1), "hold granted without a stream", "hold told of its loss")
+
+
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
 def test_release_by_a_third_party_revokes_an_http_hold_instead_of_freeing_it(step: str) -> None:
     holder = _client(Step(step, "a", ttl=10.0, hold=1.0, think=START_S))
