@@ -18,6 +18,7 @@ from tests.simulation.lines import NoAnswer
 from tests.simulation.processes import DRIFT
 from tests.simulation.redis_line import ErrorReply, RedisLine, Reply
 from tests.simulation.watch import Terms
+from tests.support.reentrant_lock import enter, leave, renew
 
 if TYPE_CHECKING:
     from tests.simulation.loop import Process
@@ -74,7 +75,7 @@ Write = Callable[[Key], Awaitable[Reply]]
 
 
 class KeyCaller:
-    """Has a method for each of ``key_plans.KEY_STEPS``."""
+    """Has a method for each of ``key_plans.KEY_STEPS``, and for ``reenter``."""
 
     def __init__(self, application: Applier, process: Process, who: str) -> None:
         self._application = application
@@ -307,6 +308,62 @@ class KeyCaller:
             await self._stay(step)
             if step.number:
                 await self._release(key, "ZREM", key.name, key.value)
+
+    async def reenter(self, step: Step) -> None:
+        """Hold a lock in a hash, as Redisson does, and renew it together with a second one."""
+        ttl_ms = int(step.ttl * 1000)
+
+        async def write(key: Key) -> Reply:
+            try:
+                return await self._line.call(*enter(key.name, key.value, ttl_ms)) is None
+            except ErrorReply as error:
+                if error.code != "WRONGTYPE":
+                    raise
+                return False
+
+        if (first := await self._poll(step, step.ttl, write)) is None:
+            return
+        keys = [first]
+        try:
+            if (second := await self._attempt(f"second of {self._who}", step.ttl, write)) is not None:
+                keys.append(second)
+            if step.flag:
+                await self._enter_and_leave_twice(first, ttl_ms)
+            for _ in range(step.number):
+                await asyncio.sleep(0 if self._application.hurry else min(step.ttl * 0.4, step.hold))
+                await self._renew_all(keys, step.ttl)
+            await self._stay(step)
+        except ErrorReply as error:
+            if error.code != "WRONGTYPE":
+                raise
+            self._check_lost(first, error.code)
+        finally:
+            for key in keys:
+                # An entry whose outcome is unknown may remain, so the release does not always free the lock.
+                await self._release(key, *leave(key.name, key.value, ttl_ms, "last"))
+
+    async def _enter_and_leave_twice(self, key: Key, ttl_ms: int) -> None:
+        """Enter a held lock again, and send the matching release twice, as a client does that has lost a reply."""
+        if await self._call(*enter(key.name, key.value, ttl_ms)) is not None:
+            return self._check_lost(key, "a TTL from a second entry")
+        for _ in range(2):
+            if (reply := await self._call(*leave(key.name, key.value, ttl_ms, "repeated"))) != 0:
+                return self._check_lost(key, f"{reply!r} from the release of a second entry")
+        return self._count("release of a hash repeated")
+
+    async def _renew_all(self, keys: list[Key], ttl_s: float) -> None:
+        sent, revoked = clocks(self._process), set(self._watch.keys.revoked)
+        replies = await self._call(*renew({key.name: key.value for key in keys}, int(ttl_s * 1000)))
+        assert isinstance(replies, list)
+        for key, is_kept in zip(keys, replies, strict=True):
+            if not is_kept:
+                self._check_lost(key, "0 from a renewal")
+            elif (key.name, key.token) in revoked and key.held:
+                self._watch.violate("a revoked key is not extended", f"{key.value} has renewed {key.name}")
+            elif key.held:
+                key.rely(sent, ttl_s)
+        if replies == [1, 1]:
+            self._count("two keys renewed by one script")
 
     async def intrude(self, step: Step) -> None:
         """Send a command without a condition to a name that no Redis client holds. It must change nothing."""

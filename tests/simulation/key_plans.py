@@ -21,6 +21,8 @@ KEY_STEPS = {
     "hand_over": 4, "transact": 5, "join": 12, "intrude": 5,
 }  # fmt: skip
 """The weights of the methods of ``key_callers.KeyCaller``."""
+REPLACED_BY_HASHES = ("take", "prolong", "join")
+"""The steps that become ``reenter`` in a run with hashes, each with a chance of one in two."""
 KEEPING = {"take": 2, "take_for_ever": 3, "prolong": 2, "persist": 1, "join": 1}
 """The steps of a worker that holds its keys for long, so that faults, steals and slot moves meet them."""
 MEDDLING = {"steal": 3, "steal_now": 1, "force": 3, "force_now": 1, "absent": 4, "attempt": 2, "look": 2}
@@ -38,17 +40,24 @@ def has_keys(seed: int) -> bool:
     return seed >= KEYS_FROM and random.Random(f"{seed}/has keys").random() < KEYS_SHARE
 
 
+def has_hashes(seed: int) -> bool:
+    return seed % 10 >= 8
+
+
 def with_keys(plan: Plan) -> Plan:
     chance = random.Random(f"{plan.seed}/keys")
     lasts_s = max(fault.at for fault in plan.faults)
     ttls = chance.choice(TTLS_S)
+    hashes = random.Random(f"{plan.seed}/hashes")
 
     def step(weights: dict[str, int], names: tuple[str, ...], pace_s: float) -> Step:
         drawn = draw_step(chance, weights, list(names), [], pace_s, ttls)
         if drawn.what == "intrude":
             return replace(drawn, name=chance.choice(NATIVE))
         if drawn.what == "join":  # No operator breaks a sorted set that its members have left behind.
-            return replace(drawn, ttl=chance.choice(TTLS_S[0]))
+            drawn = replace(drawn, ttl=chance.choice(TTLS_S[0]))
+        if has_hashes(plan.seed) and drawn.what in REPLACED_BY_HASHES and hashes.random() < 0.5:
+            return replace(drawn, what="reenter", ttl=hashes.choice(TTLS_S[0]))
         return drawn
 
     def worker(weights: dict[str, int], names: tuple[str, ...], pace_s: float) -> tuple[Step, ...]:

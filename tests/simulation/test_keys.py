@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.levels import COORDINATING_LEVEL
-from tests.simulation.key_plans import KEYS_FROM, has_keys
+from tests.simulation.key_plans import KEYS_FROM, has_hashes, has_keys
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
 from tests.simulation.search import first_failure
@@ -61,6 +61,12 @@ def test_key_is_extended_persisted_shortened_and_handed_over() -> None:
     )  # fmt: skip
     rival = _sdk(*(Step("attempt", "a", think=0.1, number=1),) * 10, Step("hold", "a", think=0.4), after_s=0.1)
     _check(_redis(*steps), rival, reaches=("key extended", "key lost its TTL", "key handed over", "key shortened"))
+
+
+def test_reentrant_lock_outlasts_a_repeated_release_and_is_renewed_with_another() -> None:
+    holder = _redis(Step("reenter", "a", ttl=0.6, hold=0.24, number=3, flag=True))
+    rivals = _redis(Step("reenter", "a", ttl=0.6), after_s=0.1), _sdk(Step("hold", "a"), after_s=0.1)
+    _check(holder, *rivals, reaches=("release of a hash repeated", "two keys renewed by one script", "key refused"))
 
 
 def test_transactions_that_race_for_a_key_have_one_winner() -> None:
@@ -129,4 +135,10 @@ def test_keys_are_refused_until_the_upgrade() -> None:
 @pytest.mark.parametrize("changes", [False, True])
 def test_simulated_run_with_keys_violates_no_guarantee(changes: bool) -> None:
     seeds = (seed for seed in range(KEYS_FROM, KEYS_FROM + 20) if has_keys(seed) and has_changes(seed) == changes)
+    assert first_failure([next(seeds)]) is None
+
+
+@pytest.mark.long
+def test_simulated_run_with_hashes_violates_no_guarantee() -> None:
+    seeds = (seed for seed in range(KEYS_FROM, KEYS_FROM + 50) if has_keys(seed) and has_hashes(seed))
     assert first_failure([next(seeds)]) is None

@@ -45,6 +45,8 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
         ("HTTP and gRPC: claim", "once"),
         ("Redis protocol: redis-py", "once"),
         ("Redis protocol: redis-py", "order"),
+        ("Redis protocol: Redisson", "once"),
+        ("Redis protocol: Redisson", "order"),
     ]
 
 

@@ -193,6 +193,7 @@ WAYS = (
     *_recipe_over("election", "election"),
     *_recipe_over("tree", "tree lock", is_resumable=False),
     Way("redis_py", "Redis protocol: redis-py", _python("over_redis", "--kind", "lock"), ("response",), Trait.POLLS),
+    Way("redisson", "Redis protocol: Redisson", _python("over_redis", "--kind", "hash"), ("response",), Trait.POLLS),
     Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
     Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
     Way("javascript", "JavaScript client", _script("node", "program.mjs"), ("check", "signal"), needs=("node",)),

@@ -1,16 +1,21 @@
-"""Hold a lock with redis-py's ``Lock``, following the advice for Redis clients in ``docs/reference/guarantees.md``."""
+"""Hold a lock with redis-py's ``Lock``, or with commands like those of Redisson's ``RLock``.
+
+Both follow the advice for Redis clients in ``docs/reference/guarantees.md``.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import time
+import uuid
 
 import redis
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, LockNotOwnedError
 from redis.retry import Retry
 
+from tests.support.reentrant_lock import channel_of, enter, leave, renew
 from tests.system.holders.programs.lease import Lease, Refused, TryAgain, main
 
 USABLE = 0.99
@@ -64,9 +69,12 @@ class RedisLock(Lease):
 
     def _set_ttl(self):
         sent_at = time.monotonic()
-        self._lock().reacquire()
+        self._renew()
         self.extend(sent_at + USABLE * self.options.ttl)
         self._renewed_at = sent_at
+
+    def _renew(self):
+        self._lock().reacquire()
 
     def keep(self):
         self.await_renewal(self._renewed_at)
@@ -80,5 +88,50 @@ class RedisLock(Lease):
             self._lock().release()
 
 
+class ReentrantLock(RedisLock):
+    """A hash that is entered twice, awaited through its channel, and renewed together with a second lock."""
+
+    def _call(self, *command):
+        return self._lock().redis.execute_command(*command)
+
+    def _enter(self, name):
+        """Return None if the lock was entered, and otherwise its remaining TTL in milliseconds."""
+        return self._call(*enter(name, self.request_id, int(self.options.ttl * 1000)))
+
+    def _leave(self, name, request):
+        return self._call(*leave(name, self.request_id, int(self.options.ttl * 1000), request))
+
+    def acquire(self):
+        name, deadline = self.options.name, time.monotonic() + self.options.wait
+        with errors():
+            if self._enter(name) is not None:
+                with self._lock().redis.pubsub() as channel:
+                    channel.subscribe(channel_of(name))
+                    channel.get_message(timeout=self.call_s)
+                    while (ttl_ms := self._enter(name)) is not None:
+                        if (left_s := deadline - time.monotonic()) <= 0:
+                            raise Refused("lock-timeout", True)
+                        channel.get_message(timeout=min(left_s, ttl_ms / 1000) if ttl_ms >= 0 else left_s)
+            self._enter(name)
+            self._enter(self.request_id)
+            self._set_ttl()
+            self.token = self._call("HOLDFAST.TOKEN", name, self.request_id)
+
+    def _renew(self):
+        owners = dict.fromkeys((self.options.name, self.request_id), self.request_id)
+        if not self._call(*renew(owners, int(self.options.ttl * 1000)))[0]:
+            raise LockNotOwnedError
+
+    def release(self):
+        """Leave until the locks are free. An acquire that was sent again has added entries."""
+        self.is_over.set()
+        with errors():
+            for name in (self.request_id, self.options.name):
+                while (result := self._leave(name, uuid.uuid4().hex)) == 0:
+                    pass
+            if result is None:
+                raise LockNotOwnedError
+
+
 if __name__ == "__main__":
-    main("HOLDFAST_RESP_URL", {"lock": RedisLock})
+    main("HOLDFAST_RESP_URL", {"lock": RedisLock, "hash": ReentrantLock})
