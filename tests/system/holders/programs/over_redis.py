@@ -89,7 +89,7 @@ class RedisLock(Lease):
 
 
 class ReentrantLock(RedisLock):
-    """A hash that is entered twice, awaited through its channel, and renewed together with a second lock."""
+    """A hash that is awaited through its channel, entered again and left, and renewed together with a second lock."""
 
     def _call(self, *command):
         return self._lock().redis.execute_command(*command)
@@ -113,6 +113,7 @@ class ReentrantLock(RedisLock):
                             raise Refused("lock-timeout", True)
                         channel.get_message(timeout=min(left_s, ttl_ms / 1000) if ttl_ms >= 0 else left_s)
             self._enter(name)
+            self._leave(name, uuid.uuid4().hex)
             self._enter(self.request_id)
             self._set_ttl()
             self.token = self._call("HOLDFAST.TOKEN", name, self.request_id)
