@@ -19,4 +19,4 @@ def leader_of(cluster: LocalCluster, group: int) -> int:
 
 def log_entries(cluster: LocalCluster) -> int:
     """Return the number of entries that the leaders of all groups have committed."""
-    return sum(replica.commit for node in cluster.status().nodes for replica in node.groups if replica.ready)
+    return sum(replica.commit for node in cluster.status(TIMEOUT_S).nodes for replica in node.groups if replica.ready)

@@ -25,7 +25,7 @@ from loadtests.harness.tables import facts, show
 from loadtests.harness.workers import RunFailed
 
 from .loads import BATCH_SIZE, ETCD, HOLDFAST, loads_of
-from .services import Build, etcd_cluster, holdfast_cluster
+from .services import Build, etcd_cluster, holdfast_clusters
 from .tables import Series, cost_table, gain_table
 from .turns import measure
 
@@ -37,9 +37,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "--batches", nargs="*", type=int, default=[], help=f"numbers of callers that send HTTP batches of {BATCH_SIZE}"
     )
     parser.add_argument(
-        "--seconds", type=float, default=0.8, help="duration of a measurement of cycles; reads get half of it"
+        "--seconds", type=float, default=0.6, help="duration of a measurement of cycles; reads get half of it"
     )
-    parser.add_argument("--repetitions", type=int, default=5, help="number of rounds")
+    parser.add_argument("--repetitions", type=int, default=6, help="number of rounds")
     parser.add_argument(
         "--baseline",
         nargs=2,
@@ -71,20 +71,23 @@ class Run:
         self.servers: dict[str, str] = {}
         self.failures = 0
 
+    def fail(self, message: str) -> None:
+        print(message, file=sys.stderr)
+        self.failures += 1
+
     def round(self, number: int) -> None:
         """Measure every load on new servers, because no two processes are equally fast. Odd rounds run backwards."""
         with ExitStack() as stack:
-            services = {
-                (HOLDFAST, tls): [stack.enter_context(holdfast_cluster(build, tls=tls)) for build in self._builds]
-                for tls in (False, True)
-            }
+            clusters = stack.enter_context(holdfast_clusters(self._builds))
+            services = {(HOLDFAST, tls): sides for tls, sides in clusters.items()}
             kinds = [service.description for service in services[HOLDFAST, False]]
             if len(set(kinds)) > 1:
                 raise RunFailed(f"the baseline must be {kinds[0]} like this build, got one that is {kinds[1]}")
             if self._has_etcd:
                 services[ETCD, False] = [stack.enter_context(etcd_cluster(self._builds[0].program))]
             self.servers = {name: sides[0].description for (name, _), sides in services.items()}
-            for series in reversed(self.results) if number % 2 else self.results:
+            order = -1 if number % 2 else 1
+            for series in self.results[::order]:
                 load = series.load
                 sides, seconds = services[load.interface.service, load.interface.tls], self._seconds
                 if load.reads:
@@ -92,10 +95,9 @@ class Run:
                 elif len(sides) > 1 and load.callers > 1:
                     seconds *= 2  # Many callers need long turns, and a steady ratio needs many of them.
                 try:
-                    samples = measure(load, sides, seconds)
-                except RunFailed as error:
-                    print(f"{load}: {error}", file=sys.stderr)
-                    self.failures += 1
+                    samples = measure(load, sides[::order], seconds)[::order]
+                except (RunFailed, PeerFailed, OSError) as error:
+                    self.fail(f"{load}: {error}")
                     continue
                 for side, sample in zip((series.samples, series.baseline), samples, strict=False):
                     side[number] = sample
@@ -114,17 +116,22 @@ def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     # Turn SIGTERM into SystemExit, so that the servers are stopped.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    try:
-        with tempfile.TemporaryDirectory(prefix="holdfast-interfaces-") as directory:
+    with tempfile.TemporaryDirectory(prefix="holdfast-interfaces-") as directory:
+        try:
             run = Run(options, builds_in(Path(directory), options.baseline))
-            for number in range(options.repetitions):
-                print(f"round {number + 1} of {options.repetitions}", file=sys.stderr, flush=True)
+        except (RunFailed, subprocess.CalledProcessError) as error:
+            sys.exit(f"error: {error}")
+        for number in range(options.repetitions):
+            print(f"round {number + 1} of {options.repetitions}", file=sys.stderr, flush=True)
+            try:
                 run.round(number)
-                if options.json:
-                    options.json.parent.mkdir(parents=True, exist_ok=True)
-                    options.json.write_bytes(msgspec.json.format(msgspec.json.encode(run.results), indent=1))
-    except (RunFailed, PeerFailed, subprocess.CalledProcessError) as error:
-        sys.exit(f"error: {error}")
+            except (RunFailed, PeerFailed) as error:
+                if number == 0:
+                    sys.exit(f"error: {error}")
+                run.fail(f"round {number + 1}: {error}")
+            if options.json:
+                options.json.parent.mkdir(parents=True, exist_ok=True)
+                options.json.write_bytes(msgspec.json.format(msgspec.json.encode(run.results), indent=1))
     show(cost_table(run.results, reads=False), cost_table(run.results, reads=True))
     show(facts("Servers and conditions", {**run.servers, "failed measurements": str(run.failures)}))
     if options.baseline:

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import holdfast
 from holdfast.cluster import LocalCluster
-from loadtests.harness.leaders import log_entries
+from loadtests.harness.leaders import leader_of, log_entries
 
 STARTS_MAX = 20
+START_TIMEOUT_S = 120.0
 
 
 class SteadyCluster(LocalCluster):
@@ -33,11 +34,14 @@ def serve(cluster: LocalCluster) -> None:
 def main() -> None:
     """Start clusters until the two groups have different leaders. One node would share its syncs between them."""
     for _ in range(STARTS_MAX):
-        with SteadyCluster(tls="--tls" in sys.argv) as cluster:
-            leaders = cluster.status().leaders()
-            if leaders[1] != leaders[2]:
+        cluster = SteadyCluster(tls="--tls" in sys.argv)
+        cluster.start(START_TIMEOUT_S)
+        try:
+            if leader_of(cluster, 1) != leader_of(cluster, 2):
                 serve(cluster)
                 return
+        finally:
+            cluster.stop()
     sys.exit(f"one node led both groups in all {STARTS_MAX} clusters that were started")
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -57,29 +58,25 @@ class _Started(msgspec.Struct):
     build: str
 
 
-@contextlib.contextmanager
-def holdfast_cluster(build: Build, *, tls: bool) -> Iterator[Service]:
-    """Start a cluster from another process, because a build cannot open a cluster that a later one has formed."""
-    command = [sys.executable, "-m", "loadtests.interfaces.cluster", *(["--tls"] if tls else [])]
-    environment = {**os.environ, **({"PYTHONPATH": str(build.packages)} if build.packages else {})}
-    with subprocess.Popen(
-        command, cwd=CHECKOUT, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
+class _Cluster:
+    """A cluster that another process starts, because a build cannot open a cluster that a later one has formed."""
 
-        def response() -> str:
-            assert process.stdout is not None
-            if line := process.stdout.readline():
-                return line
-            raise RunFailed("a cluster has failed; see above")
+    def __init__(self, build: Build, *, tls: bool) -> None:
+        self._build = build
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "loadtests.interfaces.cluster", *(["--tls"] if tls else [])],
+            cwd=CHECKOUT,
+            env={**os.environ, **({"PYTHONPATH": str(build.packages)} if build.packages else {})},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+        )
 
-        def log_entries() -> int:
-            print(file=process.stdin, flush=True)
-            return int(response())
-
-        started = msgspec.json.decode(response(), type=_Started)
-        if build.packages and Path(started.build) != build.packages:
-            raise RunFailed(f"the baseline must run from {build.packages}, got {started.build}")
-        variables = started.environment
+    def wait_for_service(self) -> Service:
+        started = msgspec.json.decode(self._response(), type=_Started)
+        if self._build.packages and Path(started.build) != self._build.packages:
+            raise RunFailed(f"the baseline must run from {self._build.packages}, got {started.build}")
+        variables, router = started.environment, started.pids.pop("router")
         addresses = {
             "sdk": variables["HOLDFAST_URL"].partition("//")[2],
             **dict.fromkeys(("http", "batch"), variables["HOLDFAST_HTTP_URL"].partition("//")[2]),
@@ -87,17 +84,44 @@ def holdfast_cluster(build: Build, *, tls: bool) -> Iterator[Service]:
             "grpc": variables["HOLDFAST_GRPC"],
             "redis": variables["HOLDFAST_RESP_URL"].rpartition("@")[2].partition("/")[0],
         }
-        trust = {"SSL_CERT_FILE": variables["HOLDFAST_CA"]} if tls else {}
-        router = started.pids.pop("router")
-        yield Service(
-            build.program,
+        return Service(
+            self._build.program,
             addresses.__getitem__,
-            {"HOLDFAST_API_KEY": variables["HOLDFAST_API_KEY"], **trust},
+            {"HOLDFAST_API_KEY": variables["HOLDFAST_API_KEY"], "SSL_CERT_FILE": variables.get("HOLDFAST_CA", "")},
             [router],
             list(started.pids.values()),
-            log_entries,
+            self._log_entries,
             "compiled" if started.is_compiled else "not compiled",
         )
+
+    def begin_stop(self) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+
+    def _log_entries(self) -> int:
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self.process.stdin.write(b"\n")
+        return int(self._response())
+
+    def _response(self) -> bytes:
+        assert self.process.stdout is not None
+        if line := self.process.stdout.readline():
+            return line
+        raise RunFailed("a cluster has failed; see above")
+
+
+@contextlib.contextmanager
+def holdfast_clusters(builds: Sequence[Build]) -> Iterator[dict[bool, list[Service]]]:
+    """Yield a cluster of each build, by whether it uses TLS. They start together, so that all have the same age."""
+    with contextlib.ExitStack() as exited, contextlib.ExitStack() as stopping:
+        clusters: dict[bool, list[_Cluster]] = {False: [], True: []}
+        for tls, build in itertools.product(clusters, builds):
+            cluster = _Cluster(build, tls=tls)
+            exited.enter_context(cluster.process)
+            stopping.callback(cluster.begin_stop)
+            clusters[tls].append(cluster)
+        yield {tls: [cluster.wait_for_service() for cluster in each] for tls, each in clusters.items()}
 
 
 @contextlib.contextmanager

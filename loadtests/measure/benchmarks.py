@@ -34,7 +34,8 @@ class Benchmark(NamedTuple):
 
 def require_peers() -> None:
     """Raise :class:`RunFailed` if a service or a client is missing, because the comparison would skip it."""
-    missing = [each.missing() for peer in PEERS.values() for each in (peer, *peer.kinds)]
+    missing = [peer.missing() for peer in PEERS.values()]
+    missing += [kind.missing() for peer in PEERS.values() for kind in peer.kinds]
     if any(missing):
         raise RunFailed("\n".join(dict.fromkeys(filter(None, missing))))
 
