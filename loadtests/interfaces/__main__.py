@@ -87,7 +87,8 @@ class Run:
                 services[ETCD, False] = [stack.enter_context(etcd_cluster(self._builds[0].program))]
             self.servers = {name: sides[0].description for (name, _), sides in services.items()}
             order = -1 if number % 2 else 1
-            for series in self.results[::order]:
+            # Reads come last, because they leave held locks behind in one build only.
+            for series in sorted(self.results[::order], key=lambda each: each.load.reads):
                 load = series.load
                 sides, seconds = services[load.interface.service, load.interface.tls], self._seconds
                 if load.reads:

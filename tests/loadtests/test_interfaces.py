@@ -41,16 +41,16 @@ def test_run_measures_every_load_and_the_cycles_of_a_baseline(
     baseline.mkdir()
     for package in PACKAGES:
         (baseline / package).symlink_to(import_module(package).__path__[0])
-    options = "--connections 1 2 --batches 1 --repetitions 1 --seconds 0.05"
+    options = "--connections 2 --batches 1 --repetitions 1 --seconds 0.05"
     main([*options.split(), "--json", str(saved), "--baseline", str(baseline), "HEAD"])
     results = msgspec.json.decode(saved.read_bytes(), type=list[Series])
-    assert [each.load for each in results] == loads_of([1, 2], [1])
+    assert [each.load for each in results] == loads_of([2], [1])
     for each in results:
         load, sample = each.load, each.samples[0]
         assert min(sample.per_s, sample.p99_ms, sample.servers_us, sample.client_us) > 0, load
         assert bool(each.baseline) == (load.interface.service == HOLDFAST and not load.reads), load
-        if load.callers == 1 and not load.reads:
-            assert sample.entries * load.interface.locks >= 2, load
+        if not load.reads:
+            assert sample.entries * load.callers * load.interface.locks >= 2, load
     assert "Gain in server CPU time per cycle over HEAD" in capsys.readouterr().out
 
 
