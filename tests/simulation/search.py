@@ -186,7 +186,9 @@ KEY_STATES = (
     "key without a TTL not revoked",
     "keys restored",
     "member of a sorted set",
+    "release of a hash repeated",
     "revoked key looks foreign",
+    "two keys renewed by one script",
 )
 """The states that the runs with Redis clients must reach."""
 
