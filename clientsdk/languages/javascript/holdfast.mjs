@@ -11,6 +11,7 @@ const RELEASE_MS = 2000
 const SHORT_HOLD_MS = 50 // a hold that ends within this time needs no stream
 const SHORT_TTL_MS = 5000 // a shorter TTL leaves no time to open the stream later
 const HEAD_MAX_MS = 2000 // a reused connection counts as dead if a response takes longer to start
+const STREAM_END_MS = 250 // how long a stream may stay open after the release
 const EVENTS_TYPE = 'text/event-stream; heartbeat=1'
 const GRANT_TYPE = 'application/vnd.holdfast.grant+json'
 const PULSE_MS = 40_000 // a watch receives something every 15 s, even without news
@@ -416,7 +417,9 @@ class Lock {
     this.#released = true
     if (!this.#secret) this.#stream.close()
     if (this.#secret || !this.signal.aborted || this.signal.reason.reason === 'left') await this.#sendRelease()
-    this.#stream.close() // By now the router has usually ended the stream, which spares its connection.
+    // The router ends the stream. Closing it before that end has arrived would also close its connection.
+    if (this.#stream.isComplete) this.#stream.close()
+    else setTimeout(() => this.#stream.close(), STREAM_END_MS).unref?.()
   }
 
   /** If no attempt succeeds, the lock expires. */
