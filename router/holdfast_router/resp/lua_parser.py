@@ -376,7 +376,7 @@ class Parser:
             chain = [self._local(token)]
         else:
             chain = [self._node("global", token.text, ("global", token.text))]
-        while (token := self._token).kind in (".", "[", *_CALL_STARTS):
+        while (token := self._token).kind in (".", "[") or token.kind in _CALL_STARTS:
             if token.kind in (".", "["):
                 key = [self._node("constant", check_string(self._name()))] if self._accept(".") else self._subscript()
                 is_named = len(key) == 1 and isinstance(key[0].operand, bytes) and key[0].kind == "constant"
