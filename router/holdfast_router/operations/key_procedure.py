@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -32,9 +32,6 @@ from .callers import Caller
 from .key_state import NONE, SORTED_SET, STRING, Key, KeyState
 from .local_transport import ask, trace_context
 from .locks import acquire_for_caller, add_attribution
-
-if TYPE_CHECKING:
-    from ._key_batches import KeyBatches
 
 T = TypeVar("T")
 
@@ -58,6 +55,15 @@ _GUESSED_DEADLINE: Final = -1
 """A deadline that no key has, so that a write which depends on a guessed TTL only fetches the real state."""
 
 
+class Batches(Protocol):
+    """Combines the reads and writes of concurrent procedures (``_key_batches.py``)."""
+
+    async def read(self, procedure: Procedure[Any], core: ClientCore, name: str) -> KeyState: ...
+    async def write(
+        self, procedure: Procedure[Any], core: ClientCore, name: str, quotas: Quotas
+    ) -> KeyState | None: ...
+
+
 class Procedure(Generic[T]):
     """A command, script or transaction.
 
@@ -76,7 +82,7 @@ class Procedure(Generic[T]):
         self.writes_alone = False
         """Whether a batch has left the command out, so that it must send its next write itself."""
         self._as_holder = False
-        self._batches: KeyBatches | None = None
+        self._batches: Batches | None = None
         self._run(FREE, None)
 
     def _run(self, state: KeyState, name: str | None) -> None:
@@ -144,7 +150,7 @@ class Procedure(Generic[T]):
         return name
 
     async def finish(
-        self, core: ClientCore, quotas: Quotas, batches: KeyBatches | None = None, *, as_holder: bool = False
+        self, core: ClientCore, quotas: Quotas, batches: Batches | None = None, *, as_holder: bool = False
     ) -> None:
         """Repeat the function until its write succeeds, or until it writes nothing to the real state.
 
