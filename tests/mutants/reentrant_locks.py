@@ -29,6 +29,14 @@ _SIMULATED = (
 _read, _skip, _redisson_keys = Extension._read, WatchStream.skip_to_releases, channels._redisson_keys
 
 
+_token = Key.token.fget
+
+
+class _AnyToken(int):
+    def __ne__(self, other):
+        return False
+
+
 def _sets_any_ttl(key, ttl_ms):
     key.expire(ttl_ms)
 
@@ -80,7 +88,7 @@ MUTANTS = (
     ),
     Mutant(
         "renewals: the next holder's key is extended", Promise.ONE_HOLDER,
-        patch(Key, "token", property(lambda key: 1)), _RENEWALS,
+        patch(Key, "token", property(lambda key: _AnyToken(_token(key)))), _RENEWALS,
     ),
     Mutant(
         "renewals: the keys are admitted as reads", Promise.HEALTHY, patch(keys, "RenewOne", GetOne), _RENEWALS,

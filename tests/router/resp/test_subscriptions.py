@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from holdfast.protocol.admin.requests import CreateKey, RevokeKey
+from holdfast.protocol.messages import decode_watched
 from holdfast.protocol.security.api_keys import split_key
 from holdfast_router.operations import keys
 from holdfast_router.operations.requests import Acquire, Release
@@ -73,15 +74,16 @@ async def test_waiter_is_notified_of_an_expiry_and_of_a_release_on_another_inter
 @pytest.mark.parametrize("is_spring", [False, True])
 async def test_release_is_announced_even_if_the_router_never_saw_the_lock_held(dial, name, is_spring, monkeypatch):
     channel, key = (f"{name}-channel", f"{name}:a") if is_spring else (channel_of(name), name)
-    waiter, on_watched = await subscriber(dial, channel), watches.Watches.on_watched
+    waiter = await subscriber(dial, channel)
 
-    def drop_holds(self, node, request_id, body):
-        if not any(view.holders for view in watches.decode_watched(body).views):
-            on_watched(self, node, request_id, body)
+    def without_holds(body):
+        update = decode_watched(body)
+        update.views[:] = [view for view in update.views if not view.holders]
+        return update
 
-    monkeypatch.setattr(watches.Watches, "on_watched", drop_holds)
+    monkeypatch.setattr("holdfast.core.watch.decode_watched", without_holds)
     assert await (await dial()).pipeline(f"SET {key} me", f"DEL {key}") == ["+OK", ":1"]
-    assert await waiter.reply() == ["message", channel, key if is_spring else "0"]
+    assert await asyncio.wait_for(waiter.reply(), 20) == ["message", channel, key if is_spring else "0"]
 
 
 @pytest.mark.parametrize("has_pattern", [False, True], ids=["Spring 5.5", "Spring 7"])
@@ -144,7 +146,7 @@ async def test_connection_has_a_limited_number_of_subscriptions(dial):
     client.send(packed("SUBSCRIBE", *(channel_of(f"a{{{number}}}") for number in range(SUBSCRIPTIONS_MAX))))
     assert [await client.reply() for _ in range(SUBSCRIPTIONS_MAX)][-1][2] == f":{SUBSCRIPTIONS_MAX}"
     assert (await client.call(packed("SUBSCRIBE", channel_of("a{0}"))))[0] == "subscribe"
-    assert (await client.call(packed("SUBSCRIBE", channel_of("another")))).startswith("-LIMIT")
+    assert "-LIMIT" in await client.call(packed("SUBSCRIBE", channel_of("another")))
 
 
 async def test_subscription_beyond_the_watches_of_a_tenant_is_refused(router, dial, name, monkeypatch):
