@@ -574,6 +574,8 @@ class HoldsView(Struct, array_like=True, gc=False):
     it."""
 
 
+FIRST_HOLDER_ONLY: Final = 1
+"""A flag in the token column of a GET: return at most one holder. Nodes of 0.5.0 ignore it."""
 WITHOUT_ROWS: Final = 1
 """A flag in the token column of a HOLDS by session id: leave ``held``, ``waiting`` and ``lost`` empty."""
 

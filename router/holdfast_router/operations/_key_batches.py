@@ -7,6 +7,7 @@ and their separate reads of the whole set would use up the tenant's quota.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +23,7 @@ from .key_procedure import Procedure, read_state
 from .key_state import SORTED_SET, Key, KeyState
 
 BATCH_COMMANDS_MAX: Final = 64
-"""The most commands in one batch, which run in one turn of the event loop."""
+"""The most commands that share a write, which run in one turn of the event loop. Any number can share a read."""
 
 
 @dataclass(slots=True)
@@ -38,7 +39,8 @@ class _Command:
 class _Queues:
     """Lets the first command on a key proceed alone. Those that arrive in the meantime then proceed together."""
 
-    def __init__(self) -> None:
+    def __init__(self, commands_max: int = sys.maxsize) -> None:
+        self._commands_max = commands_max
         self._waiting: dict[tuple[ClientCore, str], list[_Command]] = {}
         """The commands that wait, by their tenant's core and their name. A key has an entry while it is in use."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -68,7 +70,7 @@ class _Queues:
     async def _drain(self, key: tuple[ClientCore, str], together: Callable[[list[_Command]], Awaitable[None]]) -> None:
         try:
             while waiting := _unfinished(self._waiting[key]):
-                commands, self._waiting[key] = waiting[:BATCH_COMMANDS_MAX], waiting[BATCH_COMMANDS_MAX:]
+                commands, self._waiting[key] = waiting[: self._commands_max], waiting[self._commands_max :]
                 try:
                     await together(commands)
                 except Exception as error:  # noqa: BLE001 - each command raises it
@@ -85,7 +87,7 @@ class KeyBatches:
     """
 
     def __init__(self) -> None:
-        self._reads, self._writes = _Queues(), _Queues()
+        self._reads, self._writes = _Queues(), _Queues(BATCH_COMMANDS_MAX)
 
     async def read(self, procedure: Procedure[Any], core: ClientCore, name: str) -> KeyState:
         """Return the state of a name."""

@@ -20,7 +20,7 @@ from holdfast.core.lease import MOVED_RETRY_MS, GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, Unavailable, VersionMismatch
-from holdfast.protocol.frames import Kind, LockView, Options, Status
+from holdfast.protocol.frames import FIRST_HOLDER_ONLY, Kind, LockView, Options, Status
 from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.names import check_name
@@ -298,7 +298,7 @@ async def _wait_for_level(group: GroupClient) -> None:
 
 async def read_state(core: ClientCore, name: str) -> KeyState:
     """Read the state of a name from its group."""
-    answer = await ask(core, Kind.GET, name)
+    answer = await ask(core, Kind.GET, name, FIRST_HOLDER_ONLY)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, name, None)
     lock = msgspec.convert(answer.detail, LockView)

@@ -81,6 +81,7 @@ class KeyOperations:
         self,
         *,
         tenant_core: Callable[[int], ClientCore],
+        listing_core: Callable[[int], ClientCore],
         admit_and_run: Callable[[Caller, Any, Callable[[Caller, Any], Awaitable[Any]]], Awaitable[Any]],
         charge: Callable[[int, int], None],
         audit: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
@@ -98,6 +99,8 @@ class KeyOperations:
         self.holders = KeyHolders(tenant_core, quotas_of)
         self.turns = Turns()
         self._core_of = tenant_core
+        self._listing_core_of = listing_core
+        """Returns a core whose reads count against the tenant's limit on bytes read."""
         self._admit_and_run = admit_and_run
         self._charge = charge
         self._audit = audit
@@ -358,7 +361,7 @@ class KeyOperations:
     async def _read_page(self, slot: int, count: int, caller: Caller, request: ListLocks) -> tuple[int, list[LockView]]:
         """Return the next cursor, and the locks in use in the slots from ``slot`` that every group has listed fully."""
         check_permission(caller.principal, KeyRole.READ, prefix_of(request.prefix))
-        core = self._core_of(caller.tenant)
+        core = self._listing_core_of(caller.tenant)
         pages = await asyncio.gather(
             *(_list_slots(core, group, request.prefix, slot, count) for group in core.all_groups())
         )

@@ -109,14 +109,16 @@ class LocalTransport:
     """Drives a :class:`ClientCore` for one tenant. It has admin permissions, so callers must be authorized
     beforehand."""
 
-    def __init__(self, tenant: int, listener: ClientListener, timeout_ms: float = TIMEOUT_MS) -> None:
+    def __init__(
+        self, tenant: int, listener: ClientListener, timeout_ms: float = TIMEOUT_MS, *, serves_keys: bool = False
+    ) -> None:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self.core = ClientCore(self, boottime_ms, timeout_ms, SystemRandom())
         self.core.sessions_verified = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
-        messages = listener.admit(self._connection, tenant)
+        messages = listener.admit(self._connection, tenant, serves_keys=serves_keys)
         self.core.set_router_time(int(time.time() * 1000))
         self.core.start(tenant)
         for kind, body in messages:
@@ -201,8 +203,11 @@ class LocalTransports:
     A tenant's next transport continues with the registrations of the dropped one, so returning costs no Raft log entry.
     """
 
-    def __init__(self, listener: ClientListener, pins: TenantPins, timeout_ms: float = TIMEOUT_MS) -> None:
+    def __init__(
+        self, listener: ClientListener, pins: TenantPins, timeout_ms: float = TIMEOUT_MS, *, serves_keys: bool = False
+    ) -> None:
         self._timeout_ms = timeout_ms
+        self._serves_keys = serves_keys
         self._listener = listener
         self._pins = pins
         self._links: dict[int, LocalTransport] = {}
@@ -229,7 +234,8 @@ class LocalTransports:
 
     def _open(self, tenant: int) -> LocalTransport:
         """Create a tenant's in-process client, and reuse any group registrations of its previous one."""
-        transport = self._links[tenant] = LocalTransport(tenant, self._listener, self._timeout_ms)
+        transport = LocalTransport(tenant, self._listener, self._timeout_ms, serves_keys=self._serves_keys)
+        self._links[tenant] = transport
         if tenant in self._saved_registrations:
             transport.core.adopt(self._saved_registrations.pop(tenant)[1])
         else:

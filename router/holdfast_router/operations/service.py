@@ -144,7 +144,7 @@ class Operations:
         A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
         as a revocation and does not free the lock immediately.
         """
-        self._key_transports = LocalTransports(listener, self._pins, KEY_TIMEOUT_MS)
+        self._key_transports = LocalTransports(listener, self._pins, KEY_TIMEOUT_MS, serves_keys=True)
         """The internal clients for Redis commands, which have a shorter deadline."""
         self._watch_transports = LocalTransports(listener, self._pins)
         """The internal clients for watches, so that a backlog of changes delays no other response."""
@@ -175,6 +175,7 @@ class Operations:
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups, groups_of)
         self.keys = KeyOperations(
             tenant_core=self._key_core,
+            listing_core=self._core_of,
             admit_and_run=self._admit_and_run,
             charge=limiter.charge_afterwards,
             audit=self._audit,

@@ -60,6 +60,7 @@ class ClientConnection:
         "principal",
         "process",
         "retry_abuse",
+        "serves_keys",
         "write_arrivals",
     )
 
@@ -97,6 +98,9 @@ class ClientConnection:
         self.is_router = False
         """Whether this is the router's internal connection for HTTP and gRPC callers, whose requests are already
         admitted."""
+        self.serves_keys = False
+        """Whether this is the router's internal connection for commands on Redis keys. A holder's write depends on its
+        reads, which return one value each, so the limit on bytes read does not apply to them."""
         self.admin_changes = 0
         """The number of administrative changes in flight on this connection."""
         self.close_error: Refusal | None = None

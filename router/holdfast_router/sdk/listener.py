@@ -187,13 +187,13 @@ class ClientListener:
 
     # The router's internal connections (``operations.local_transport``).
 
-    def admit(self, connection: Connection, tenant: int) -> list[tuple[Msg, bytes]]:
+    def admit(self, connection: Connection, tenant: int, *, serves_keys: bool = False) -> list[tuple[Msg, bytes]]:
         """Register an in-process connection, which the router uses on behalf of HTTP, gRPC and Redis callers.
 
         It has admin permissions. Return the messages that its client needs before the first request.
         """
         self._own[connection] = caller = ClientConnection(connection)
-        caller.is_router = True
+        caller.is_router, caller.serves_keys = True, serves_keys
         caller.attribution = CALLER_PER_OPERATION
         caller.set_principal(Principal(tenant, "", KeyRole.ADMIN, pool=self._directory.pool_of(tenant).number))
         return self._routing_messages(caller.pool)

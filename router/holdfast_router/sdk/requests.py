@@ -183,7 +183,7 @@ class Requests:
             if batch.trace is not None:
                 tracer.end_batch(batch, caller.connection, refusal)
             return
-        if kind == _READ and not priority and self._large_reads.buckets:
+        if kind == _READ and not priority and self._large_reads.buckets and not caller.serves_keys:
             throttled = self.read_refusal(tenant.number)
             if throttled is not None:
                 self._refuse(caller, group, batch, refusal_of(throttled))
@@ -465,7 +465,8 @@ class Requests:
 
     def _charge_read(self, caller: ClientConnection, tenant_number: int, size: int) -> None:
         """Count a large response against the tenant's limit on bytes read. It costs more if the router converts it."""
-        if size > SMALL_BYTES and (tenant := self._directory.tenants.get(tenant_number)) is not None:
+        is_counted = size > SMALL_BYTES and not caller.serves_keys
+        if is_counted and (tenant := self._directory.tenants.get(tenant_number)) is not None:
             weight = HTTP_GRPC_COST_FACTOR if caller.is_router else 1
             self._large_reads.charge(tenant_number, tenant.quotas, weight * size, self._loop.time())
 

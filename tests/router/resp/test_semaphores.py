@@ -9,8 +9,10 @@ from itertools import count
 import pytest
 
 from holdfast.protocol.admin.requests import CreateTenant
+from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import TTL_MS_MAX
+from holdfast_router.admission import large_reads
 from holdfast_router.operations import _key_batches, key_procedure, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
 from holdfast_router.operations.key_state import Key, KeyState
@@ -154,7 +156,7 @@ async def test_command_that_times_out_before_its_batch_has_no_effect(connect, ro
     assert await first.call("ZRANGE exports 0 -1") == ["a", "b", "z"]
 
 
-async def test_command_shares_no_read_that_was_sent_before_it_arrived(monkeypatch):
+async def test_all_commands_that_arrive_during_a_read_share_the_next_one(monkeypatch):
     reads = []
 
     async def read(*_):
@@ -163,11 +165,11 @@ async def test_command_shares_no_read_that_was_sent_before_it_arrived(monkeypatc
 
     monkeypatch.setattr(_key_batches, "read_state", read)
     batches = _key_batches.KeyBatches()
-    states = asyncio.gather(*(batches.read(None, None, "exports") for _ in range(4)))
+    states = asyncio.gather(*(batches.read(None, None, "exports") for _ in range(1001)))
     for number, state in enumerate(("old", "new")):
         await until(lambda number=number: len(reads) > number, 60)
         reads[number].set_result(state)
-    assert await states == ["old", "new", "new", "new"]
+    assert await asyncio.wait_for(states, 10) == ["old"] + ["new"] * 1000
 
 
 def test_renewal_among_100_holders_is_short_enough_to_have_priority():
@@ -180,3 +182,27 @@ def test_renewal_among_100_holders_is_short_enough_to_have_priority():
     for number in range(100):
         state, _ = run(state, ACQUIRE, number)
     assert run(state, RENEW, 0)[1] < PRIORITY_STEPS_MAX / 2
+
+
+async def test_holders_of_large_sets_are_not_throttled_by_the_bytes_that_their_tenant_reads(connect, monkeypatch):
+    (client,) = await connect(1, ttl_ms=TTL_MS_MAX, held=10_000)
+    members = [part for letter in "abcd" for part in (1, letter * 3900)]
+    for number in range(50):
+        assert await client.call(packed("ZADD", f"large-{number}", *members)) == ":4"
+    assert await client.call("SET plain owner PX 600000") == "+OK"
+    # A listing of these sets exceeds the burst by as many bytes as the plan allows in 10 s.
+    assert len(await client.call("KEYS *")) == 51
+    monkeypatch.setattr(keys, "THROTTLED_MS_MAX", 0)
+    assert "bytes read per second" in await client.call("KEYS *")
+    assert await client.call("PEXPIRE large-0 600000") == ":1"
+    assert await client.call("GET plain") == "owner"
+
+
+async def test_renewals_of_a_large_set_leave_the_tenant_its_other_reads(connect, monkeypatch):
+    (client,) = await connect(1, ttl_ms=TTL_MS_MAX)
+    assert await client.call(packed("ZADD", "large", *(part for c in "abcd" for part in (1, c * 3900)))) == ":4"
+    refusals = []
+    monkeypatch.setattr(large_reads, "Throttled", lambda *details: refusals.append(details) or Throttled(*details))
+    for _ in range(30):
+        assert await client.call("PEXPIRE large 600000") == ":1"
+    assert (await client.call("KEYS *"), refusals) == (["large"], [])

@@ -10,6 +10,7 @@ from typing import Any
 from holdfast.protocol._recipes import ONLY_TROUBLED
 from holdfast.protocol.batches import ranking_of
 from holdfast.protocol.frames import (
+    FIRST_HOLDER_ONLY,
     PROCESS_SEPARATOR,
     WITHOUT_ROWS,
     Contention,
@@ -107,7 +108,8 @@ class Inspection:
             case Kind.GET:
                 if self._is_unsettled(tenant, slot, name):
                     return RETRY
-                return (int(Status.OK), 0, 0, self.read_lock(tenant, slot, name, budget))
+                holders_max = 1 if token == FIRST_HOLDER_ONLY else HOLDERS_SHOWN_MAX
+                return (int(Status.OK), 0, 0, self.read_lock(tenant, slot, name, budget, holders_max))
             case Kind.CHECK:
                 return self._check_token(tenant, slot, name, token)
             case Kind.LIST:
@@ -160,14 +162,16 @@ class Inspection:
 
     # Locks.
 
-    def read_lock(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> LockView:
+    def read_lock(
+        self, tenant: Tenant, slot: int, name: str, budget: ReadBudget, holders_max: int = HOLDERS_SHOWN_MAX
+    ) -> LockView:
         """Return the view of a lock. A delegated hold is reported as delegated, and a recall is scheduled so that a
         later read can show who is using the lock."""
         lock = self._lock_table.find(tenant, slot, name)
         if lock is None:
             return LockView(name, 0, 0, [])
         self._schedule_recall(lock)
-        return self._lock_view(lock, budget)
+        return self._lock_view(lock, budget, holders_max)
 
     def _is_unsettled(self, tenant: Tenant, slot: int, name: str) -> bool:
         lock = self._lock_table.find(tenant, slot, name)

@@ -10,11 +10,13 @@ import pytest
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
     DELETED_VERSION,
+    FIRST_HOLDER_ONLY,
     RELEASED_BY_HOLDER,
     SDK_HELD,
     EventKind,
     Kind,
     MarkKind,
+    Mode,
     Options,
     PastHold,
     QuotaShare,
@@ -208,6 +210,12 @@ def test_delegated_hold_is_neither_free_nor_foreign_until_it_is_recalled(cluster
     two.op(Kind.ACQUIRE, "a", token=SDK_HELD + 8)
     assert (create(one, "a").status, delete(one, "a").status) == (Status.CHANGED, Status.MOVED)
     assert len(cluster.take_events(EventKind.RECALL)) == 1
+
+
+def test_read_of_a_key_returns_one_holder_of_a_shared_lock(one) -> None:
+    for _ in range(3):
+        one.acquire("a", mode=Mode.SHARED)
+    assert [len(one.look(Kind.GET, "a", token=flag).detail[3]) for flag in (0, FIRST_HOLDER_ONLY)] == [3, 1]
 
 
 def test_limits_of_values_and_ttls(one) -> None:
