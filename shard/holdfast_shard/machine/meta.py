@@ -278,7 +278,7 @@ class MetaMachine(BaseMachine):
                 self.quota_shares.remove(response.tenant)
                 self._key_usage.remove(response.tenant)
             elif tenant.number != OPERATOR:
-                self.quota_shares.set_quotas(tenant.number, tenant.quotas, tenant.pool)
+                self.quota_shares.set_quotas(tenant.number, tenant.quotas, tenant.pool, self.level)
         return response
 
     def _on_arrange(self, encoded: bytes) -> int:

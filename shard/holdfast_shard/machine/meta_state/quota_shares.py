@@ -171,7 +171,7 @@ class QuotaShares:
 
     # Updates and queries.
 
-    def set_quotas(self, tenant: int, quotas: Quotas, pool: int = DEFAULT_POOL) -> None:
+    def set_quotas(self, tenant: int, quotas: Quotas, pool: int = DEFAULT_POOL, level: int = 1) -> None:
         """Add a tenant to a pool or change its quotas. Lowering a quota does not revoke anything that is in use."""
         if tenant not in self._tenants:
             self._add_tenant(tenant, quotas, pool, confirmed_version=0)
@@ -179,9 +179,10 @@ class QuotaShares:
         elif (state := self._tenant(tenant)).quotas != quotas:
             outcome = after_new_quotas(
                 state.shares,
+                _totals(state.quotas),
                 _totals(quotas),
                 self._pools[state.pool].empty,
-                totals_changed=_totals(state.quotas) != _totals(quotas),
+                level,
                 limits_changed=_per_request_limits(state.quotas) != _per_request_limits(quotas),
             )
             self._store(tenant, state._replace(quotas=quotas), outcome)

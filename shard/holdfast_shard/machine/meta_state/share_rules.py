@@ -183,16 +183,18 @@ def even_shares(totals: Amounts, groups: int, drained: frozenset[int], confirmed
 
 
 def after_new_quotas(
-    shares: Shares, totals: Amounts, empty: EmptyGroups, *, totals_changed: bool, limits_changed: bool
+    shares: Shares, old_totals: Amounts, totals: Amounts, empty: EmptyGroups, level: int, *, limits_changed: bool
 ) -> Outcome:
     """Return the shares after a change of the quotas. A new per-request limit gives every share a new version."""
     resources = _resources(shares, totals, empty)
     for resource in resources:
-        if totals_changed:
+        if totals != old_totals:
             resource.move_towards(resource.ideal(use_floors=False), move_all=True)
         else:
             resource.follow_demand(use_floors=False)
-    return _outcome(shares, resources, renew_all=limits_changed)
+    was_over_total = exceeds_held_total(shares, old_totals)
+    renew_all = limits_changed or _changes_handovers(was_over_total, shares, totals, level)
+    return _outcome(shares, resources, renew_all=renew_all)
 
 
 @lru_cache(maxsize=256)
@@ -213,7 +215,8 @@ def after_report(
     shares = (*shares[:position], after, *shares[position + 1 :])
     confirms = after.is_confirmed and not before.is_confirmed
     is_drained = position in empty.drained
-    if not (confirms and (is_drained or empty.awaiting)) and _is_balanced(shares, totals):
+    renew_all = _changes_handovers(was_over_total, shares, totals, level)
+    if not (renew_all or (confirms and (is_drained or empty.awaiting))) and _is_balanced(shares, totals):
         return Outcome(shares, ())
     resources = _resources(shares, totals, empty)
     use_floors = level >= HARDENED_LEVEL
@@ -226,9 +229,12 @@ def after_report(
             resource.move_towards(resource.ideal(use_floors=use_floors), move_all=True)
         elif not (may_spread and resource.spread_if_due(empty.awaiting, is_forced=has_returned_quota)):
             resource.follow_demand(use_floors=use_floors, is_usage_unchanged=is_usage_unchanged)
-    # The groups learn that the tenant is over its total only with a new version of their shares.
-    is_newly_over_total = level >= DISTRIBUTED_LEVEL and not was_over_total and exceeds_held_total(shares, totals)
-    return _outcome(shares, resources, renew_all=is_newly_over_total)
+    return _outcome(shares, resources, renew_all=renew_all)
+
+
+def _changes_handovers(was_over_total: bool, shares: Shares, totals: Amounts, level: int) -> bool:
+    """Return whether handovers stop or resume. Groups learn of that only from a new version of their shares."""
+    return level >= DISTRIBUTED_LEVEL and was_over_total != exceeds_held_total(shares, totals)
 
 
 def exceeds_held_total(shares: Shares, totals: Amounts) -> bool:

@@ -103,7 +103,7 @@ class World:
 
     def set_total(self, total: int) -> None:
         self.total = total
-        self.meta.set_quotas(TENANT, quotas(total))
+        self.meta.set_quotas(TENANT, quotas(total), level=NEWEST)
 
     def settle(self) -> None:
         """Deliver all messages until nothing changes."""
@@ -384,3 +384,30 @@ def test_groups_get_new_shares_without_handovers_when_a_late_report_exceeds_the_
         world.groups[1].release()
     world.settle()
     assert world.meta.allows_handovers(TENANT)
+
+
+@pytest.mark.parametrize("way_back", ["release", "higher total"])
+def test_share_that_is_already_zero_gets_a_new_version_whenever_handovers_stop_or_resume(way_back: str) -> None:
+    """Group 2 is down, so its reservation keeps every target at 0."""
+    world = World(Random(1), 20, (1, 2), lossy=0.0)
+
+    def allows_handovers_in_new_share() -> bool:
+        assert list(world.meta.unconfirmed_shares(1))
+        for step in (world.carry, world.report):
+            step(1)
+            world.deliver()
+        return world.meta.allows_handovers(TENANT)
+
+    for _ in range(6):
+        assert world.take(1)
+    world.set_total(8)
+    assert allows_handovers_in_new_share()
+    world.set_total(5)
+    assert not allows_handovers_in_new_share()
+    if way_back == "release":
+        world.groups[1].release()
+        world.report(1)
+        world.deliver()
+    else:
+        world.set_total(6)
+    assert allows_handovers_in_new_share()
