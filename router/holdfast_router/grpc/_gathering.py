@@ -12,7 +12,9 @@ from typing import Any, Final, TypeVar
 
 GATHERED_CALLS_MAX: Final = 32
 GATHER_S_MAX: Final = 0.05
-"""The longest time that a call waits for later calls, for example for one whose message is late."""
+"""The time after which a gathering waits for no further call."""
+MESSAGE_WAIT_S: Final = 0.005
+"""The time that a gathering waits for the message of the next call. Slow clients delay other tenants by this much."""
 ACCEPT_ITERATIONS: Final = 6
 """The event loop iterations after a call's message within which grpcio starts the next call, if one was waiting.
 
@@ -29,7 +31,8 @@ class Gatherer:
     def __init__(self) -> None:
         self._newest_call: asyncio.Task[Any] | None = None
         self._waiters: list[asyncio.Future[None]] = []
-        self._timer: asyncio.TimerHandle | None = None
+        self._ends_at = 0.0
+        self._timer: asyncio.Handle | None = None
 
     async def gather(self, reading: Awaitable[M]) -> M:
         """Read the message of a call that has just started, and return it when the gathered calls may run.
@@ -44,19 +47,34 @@ class Gatherer:
         except BaseException:
             self._release_unless_followed(call, 0)
             raise
-        if self._waiters or (overlaps and call is self._newest_call):
-            self._release_unless_followed(call, ACCEPT_ITERATIONS)
+        is_newest = call is self._newest_call
+        if self._waiters or (overlaps and is_newest):
+            if is_newest:
+                self._release_unless_followed(call, ACCEPT_ITERATIONS)
+                self._set_timer(asyncio.get_running_loop().call_later(MESSAGE_WAIT_S, self._release_after))
             await self._add_waiter()
         return message
 
     def _add_waiter(self) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
+        if not self._waiters:
+            self._ends_at = loop.time() + GATHER_S_MAX
         self._waiters.append(waiter := loop.create_future())
-        if len(self._waiters) >= GATHERED_CALLS_MAX:
+        if len(self._waiters) >= GATHERED_CALLS_MAX or loop.time() >= self._ends_at:
             self._release()
-        elif self._timer is None:
-            self._timer = loop.call_later(GATHER_S_MAX, self._release)
         return waiter
+
+    def _set_timer(self, timer: asyncio.Handle | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = timer
+
+    def _release_after(self, iterations: int = 2 * ACCEPT_ITERATIONS) -> None:
+        """Release the gathered calls after ``iterations``, which let a busy router read a message that has arrived."""
+        if iterations:
+            self._set_timer(asyncio.get_running_loop().call_soon(self._release_after, iterations - 1))
+        else:
+            self._release()
 
     def _release_unless_followed(self, call: asyncio.Task[Any] | None, iterations: int) -> None:
         """Release the gathered calls after ``iterations``, unless a newer call has started and taken over this duty."""
@@ -68,9 +86,7 @@ class Gatherer:
             self._release()
 
     def _release(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._set_timer(None)
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             if not waiter.cancelled():

@@ -28,6 +28,7 @@ END_HEADERS = 4
 def no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the speed of the machine from ending a gathering."""
     monkeypatch.setattr(_gathering, "GATHER_S_MAX", 3600)
+    monkeypatch.setattr(_gathering, "MESSAGE_WAIT_S", 3600)
 
 
 def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
@@ -57,7 +58,8 @@ class BlockingClient:
     def send_acquires(self, names: list[str]) -> None:
         """Start a call for each name, and return when the server has read them all."""
         for name in names:
-            stream, message = 2 * self._calls + 1, pb.AcquireRequest(name=name).SerializeToString()
+            stream = 2 * self._calls + 1
+            message = pb.AcquireRequest(name=name, ttl={"seconds": 600}).SerializeToString()
             self._file.write(frame(HEADERS, END_HEADERS, stream, self._headers.encode()))
             self._file.write(frame(DATA, END_STREAM, stream, len(message).to_bytes(5) + message))
             self._calls += 1
@@ -102,11 +104,14 @@ async def test_calls_that_arrive_together_share_log_entries(node: Node, router: 
                 await asyncio.to_thread(client.wait_for_responses)
 
     await router.listen_grpc("127.0.0.1", 0, None)
-    await acquire_together([f"register/{connections}/{number}" for number in range(16)])
-    names, before = [f"together/{connections}/{number}" for number in range(64)], count_requests()
-    await acquire_together(names)
-    # The first call goes alone, and two gatherings go to both groups. The rest is room for a delay in grpcio's threads.
-    assert count_requests() - before <= 10
+    # A round also counts the registration with the groups, and a delay in grpcio's threads can split a gathering.
+    for attempt in range(10):
+        names, before = [f"together/{connections}/{attempt}/{number}" for number in range(64)], count_requests()
+        await acquire_together(names)
+        if count_requests() - before <= 6:  # The first call goes alone, and two gatherings go to both groups.
+            break
+    else:
+        pytest.fail("the calls shared no entries in any round")
     states = await asyncio.gather(*(router.operations.get(node.caller(router), Get(name=name)) for name in names))
     assert all(state.held for state in states)
 
@@ -178,11 +183,29 @@ async def test_endless_calls_run_when_the_gathering_is_full(start: Any) -> None:
 async def test_late_message_delays_others_only_until_the_time_limit(
     start: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_gathering, "GATHER_S_MAX", 0.01)
+    monkeypatch.setattr(_gathering, "MESSAGE_WAIT_S", 0.01)
     _, gathered, late = await start(), await start(), await start(is_late=True)
     await until(lambda: gathered.is_running)
     late.message.set_result("message")
     await until(lambda: late.is_running)
+
+
+async def test_stream_of_slow_calls_does_not_prolong_a_gathering(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_gathering, "MESSAGE_WAIT_S", 0)
+    _, gathered, late = await start(), await start(), await start(is_late=True)
+    for _ in range(GATHERED_CALLS_MAX - 2):
+        overtaken, late = late, await start(is_late=True)
+        overtaken.message.set_result("message")
+    assert gathered.is_running
+
+
+async def test_endless_calls_run_after_the_time_limit(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_gathering, "GATHER_S_MAX", 0.01)
+    _, gathered, late = await start(), await start(), await start(is_late=True)
+    await asyncio.sleep(0.02)
+    late.message.set_result("message")
+    await start(is_late=True)
+    await until(lambda: gathered.is_running)
 
 
 @pytest.mark.parametrize("event", ["arrives", "is malformed", "is cancelled", "is overtaken"])
