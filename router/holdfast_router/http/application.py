@@ -486,7 +486,7 @@ class _EventStreamResponse(StreamingResponse):
     """A server-sent event response that always calls ``end``, even if the client disconnects before the first event."""
 
     def __init__(self, chunks: AsyncGenerator[bytes, None], end: Callable[[], object]) -> None:
-        super().__init__(chunks, 200, responses.HEADERS, event_stream.MEDIA_TYPE)
+        super().__init__(chunks, 200, responses.STREAM_HEADERS, event_stream.MEDIA_TYPE)
         self._chunks = chunks
         self._on_end = end
 

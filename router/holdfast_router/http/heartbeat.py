@@ -21,7 +21,8 @@ FIRST_HEARTBEAT_MS: Final = 500
 _REQUESTED: Final = re.compile(rb"text/event-stream\s*;\s*heartbeat=1", re.IGNORECASE)
 _CONFIRMATION: Final = (HEADER.lower().encode(), b"%d" % FIRST_HEARTBEAT_MS)
 _STREAM_HEADERS: Final = (
-    *responses.encode_headers({**responses.HEADERS, "content-type": f"{event_stream.MEDIA_TYPE}; charset=utf-8"}),
+    *responses.encode_headers(responses.STREAM_HEADERS),
+    (b"content-type", f"{event_stream.MEDIA_TYPE}; charset=utf-8".encode()),
     _CONFIRMATION,
 )
 

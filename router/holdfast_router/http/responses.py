@@ -24,6 +24,8 @@ from .request import Request
 
 HEADERS: Final = {"x-content-type-options": "nosniff", "cache-control": "no-store"}
 """The headers that every response carries."""
+STREAM_HEADERS: Final = {**HEADERS, "x-accel-buffering": "no"}
+"""The headers of an event stream. By default, nginx would hold its events back."""
 
 Fields = Iterable[tuple[bytes, bytes]]
 
