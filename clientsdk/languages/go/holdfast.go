@@ -219,17 +219,18 @@ func (l *Lock) Release() {
 		for isFirst := true; ; isFirst = false {
 			answer, err := l.client.post(ctx, release)
 			if err == nil {
-				io.Copy(io.Discard, answer.Body) // so that the connection can be reused
-				answer.Body.Close()
+				defer answer.Body.Close()
+				var result struct{ Lost string }
+				text, _ := io.ReadAll(answer.Body)
+				json.Unmarshal(text, &result)
+				l.noteLoss(result.Lost)
 				return
 			}
 			var problem *Problem
 			if errors.As(err, &problem) && problem.Status < 500 && problem.Status != 429 {
-				l.mutex.Lock()
-				defer l.mutex.Unlock()
-				// Unless an earlier attempt or the TTL has ended the hold, another client has taken the lock.
-				if problem.Code == "not-held" && isFirst && l.secret != "" && l.reason == "" && remaining(l.until) > 0 {
-					l.reason = problem.Code
+				// Unless an earlier attempt has ended the hold, another client has taken the lock.
+				if problem.Code == "not-held" && isFirst && l.secret != "" {
+					l.noteLoss(problem.Code)
 				}
 				return
 			}
@@ -239,6 +240,15 @@ func (l *Lock) Release() {
 			release.pool, release.headLimit = nil, 0
 		}
 	})
+}
+
+// noteLoss records a loss that the release has revealed. After the deadline, the hold may simply have expired.
+func (l *Lock) noteLoss(reason string) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if l.reason == "" && remaining(l.until) > 0 {
+		l.reason = reason
+	}
 }
 
 // finish ends the hold, unless it has ended already. The reason is "" for a release.

@@ -316,26 +316,27 @@ public final class Holdfast {
             if (isValid()) ended.compareAndSet(null, "");
             stream.close();
             String reason = ended.get();
-            boolean wasTaken = (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) && release();
-            if (wasTaken && reason.isEmpty()) {
-                reason = "not-held";
+            String revealed = !secret.isEmpty() || reason.isEmpty() || reason.equals("left") ? release() : "";
+            if (reason.isEmpty() && !revealed.isEmpty()) {
+                reason = revealed;
                 lost.complete(reason);
             }
             if (!reason.isEmpty() && !isLossObserved) throw new LockLost(name, reason);
         }
 
-        /** Returns whether another client had taken the lock. If no attempt succeeds, the lock expires. */
-        private boolean release() {
+        /** Returns the reason of a loss that the release reveals, or "". If no attempt succeeds, the lock expires. */
+        private String release() {
             boolean interrupted = Thread.interrupted(); // A thread that was told to stop still releases.
             try {
                 for (long attempt = 1, end = now() + HEAD_MAX + RELEASING; now() < end; attempt++) {
                     try (var release = new Stream("/v1/release", "{" + grant() + "}")) {
                         Event answer = release.next(attempt == 1 ? HEAD_MAX : end - now());
-                        if (secret.isEmpty()) return false;
+                        if (secret.isEmpty()) return "";
                         int status = answer == null ? 0 : answer.status;
                         if (status > 0 && status < 500 && status != 429) {
                             // An earlier attempt or the TTL may also have ended the hold.
-                            return attempt == 1 && now() < until && field(answer.data, "code", "").equals("not-held");
+                            boolean isTaken = attempt == 1 && now() < until && field(answer.data, "code", "").equals("not-held");
+                            return isTaken ? "not-held" : field(answer.data, "lost", "");
                         }
                         if (status != 429) discardConnections();
                     }
@@ -346,7 +347,7 @@ public final class Holdfast {
             } finally {
                 if (interrupted) Thread.currentThread().interrupt();
             }
-            return false;
+            return "";
         }
 
         private String grant() {
@@ -434,17 +435,15 @@ public final class Holdfast {
                     return BodySubscribers.fromLineSubscriber(this);
                 }).statusCode();
                 // The grant comes after the response has ended, so that closing the stream spares the connection.
-                if (isGrant()) events.add(new Event("granted", text.toString(), status, null));
-                if (status == 200) return new Event("end", "", status, new IOException("the response ended early"));
+                if (head.headers().firstValue("Content-Type").orElse("").startsWith(GRANT_TYPE)) {
+                    events.add(new Event("granted", text.toString(), status, null));
+                }
+                if (status == 200) return new Event("end", text.toString(), status, new IOException("the response ended early"));
                 String after = head.headers().firstValue("Retry-After").filter(it -> it.matches("\\d{1,9}")).orElse("0");
                 return new Event("end", text.toString(), status, new Problem(status, text.toString(), Long.parseLong(after)));
             } catch (IOException | InterruptedException | RuntimeException error) {
                 return new Event("end", "", 0, new IOException(error));
             }
-        }
-
-        private boolean isGrant() {
-            return head.headers().firstValue("Content-Type").orElse("").startsWith(GRANT_TYPE);
         }
 
         /** Returns null if no event came in time. */
@@ -464,7 +463,7 @@ public final class Holdfast {
 
         @Override
         public void onNext(String line) {
-            if (head.statusCode() != 200 || isGrant()) text.append(line);
+            if (head.statusCode() != 200 || line.startsWith("{")) text.append(line);
             else if (line.startsWith("event: ")) kind = line.substring(7);
             else if (line.startsWith("data: ")) {
                 int status = Integer.parseInt(field(line, "status", "200"));

@@ -427,7 +427,8 @@ class Lock {
     const last = AbortSignal.timeout(RELEASE_MS + (this.#secret ? HEAD_MAX_MS : 0))
     for (let signal = this.#secret ? AbortSignal.timeout(HEAD_MAX_MS) : last; !last.aborted; signal = last) {
       try {
-        await (await this.#send('/v1/release', { lock_id: this.id, secret: this.#secret }, signal)).text()
+        const { lost } = await (await this.#send('/v1/release', { lock_id: this.id, secret: this.#secret }, signal)).json()
+        if (lost) this.#lost.abort(new LockLost(this.name, lost))
         return
       } catch (error) {
         // Unless an earlier attempt or the TTL has ended the hold, another client has taken the lock.

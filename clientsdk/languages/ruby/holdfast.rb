@@ -135,7 +135,8 @@ class Holdfast
     http = pool&.take
     http ||= Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits, **client_certificate)
     socket = http.instance_variable_get(:@socket)&.io&.to_io
-    Forks::SOCKETS[socket] = Thread.current if socket
+    # The value is the socket itself, because a WeakMap drops a key when any value that it has had is freed.
+    Thread.current.thread_variable_set(:holdfast_socket, Forks::SOCKETS[socket] = socket) if socket
     response = http.request(request) do |answer|
       pool&.reusable = answer.key?('Holdfast-Heartbeat') if path == '/v1/hold'
       block&.call(answer, http)
@@ -200,7 +201,7 @@ class Holdfast
 
   # A request, and the server-sent events of its response.
   class Stream
-    attr_reader :sent
+    attr_reader :sent, :json
 
     def initialize(client, path, body, headers: {}, pool: nil)
       @sent = Holdfast.now
@@ -209,11 +210,13 @@ class Holdfast
       @arrived = ConditionVariable.new
       @reader = Thread.new do
         # A thread inherits its creator's mask of interrupts, and +close+ must be able to end it.
-        Thread.handle_interrupt(Object => :immediate) { client.post(path, body, headers:, pool:) { |answer| read(answer) } }
+        response = Thread.handle_interrupt(Object => :immediate) do
+          client.post(path, body, headers:, pool:) { |answer| read(answer) }
+        end
         # These come after the response has ended, so that +close+ spares the connection.
         raise @problem if @problem
 
-        push('granted', @grant) if @grant
+        push('granted', @json) if response.content_type == GRANT_TYPE
         push('end', EOFError.new('the response ended early'))
       rescue StandardError => e
         push('failed', e)
@@ -236,14 +239,14 @@ class Holdfast
     def close = @reader.kill
 
     # Closes the socket in a process that has inherited it, where the reader does not run.
-    def close_inherited = Forks::SOCKETS.each_pair { |socket, reader| socket.close if reader == @reader }
+    def close_inherited = @reader.thread_variable_get(:holdfast_socket)&.close
 
     private
 
     def read(answer)
       @started = true
       return @problem = Problem.new(answer.tap(&:read_body)) unless answer.is_a?(Net::HTTPOK)
-      return @grant = JSON.parse(answer.read_body) if answer.content_type == GRANT_TYPE
+      return @json = JSON.parse(answer.read_body) if answer.content_type&.end_with?('json')
 
       text = ''.b
       answer.read_body do |part|
@@ -328,8 +331,8 @@ class Holdfast
       end
       @keeper&.kill&.join
       @stream&.close
-      was_taken = send_release if @id && (@secret || !@lost || @lost.reason == 'left')
-      @lost ||= Lost::Interruption.new(@name, 'not-held') if was_taken && @keeper
+      reason = send_release if @id && (@secret || !@lost || @lost.reason == 'left')
+      @lost ||= Lost::Interruption.new(@name, reason) if reason && @keeper
       @lost
     end
 
@@ -401,7 +404,7 @@ class Holdfast
       @until - due < @ttl / 20.0 ? @until : due # Another attempt would have no time.
     end
 
-    # Returns whether another client had taken the lock. If no attempt succeeds, the lock expires.
+    # Returns the reason of a loss that the release reveals. If no attempt succeeds, the lock expires.
     def send_release
       pool = @client.pool if @secret && @client.pool.reusable
       last = Holdfast.now + RELEASING + (pool ? HEAD_MAX : 0)
@@ -409,17 +412,17 @@ class Holdfast
         @stream = Stream.new(@client, '/v1/release', { lock_id: @id, secret: @secret }.compact, pool:)
         kind, error = @stream.next(pool ? HEAD_MAX : last - Holdfast.now)
         @stream.close
-        return false if kind == 'end' || !@secret
+        return @stream.json&.dig('lost') if kind == 'end' || !@secret
 
         if error.is_a?(Problem) && error.status < 500 && error.status != 429
           # An earlier attempt or the TTL may also have ended the hold.
-          return error.code == 'not-held' && attempt == 1 && Holdfast.now < @until
+          return (error.code if error.code == 'not-held' && attempt == 1 && Holdfast.now < @until)
         end
 
         pool&.reusable = false
         pool = nil
         sleep 0.2
-        return false if Holdfast.now >= last
+        return if Holdfast.now >= last
       end
     end
   end

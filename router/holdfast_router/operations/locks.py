@@ -212,6 +212,8 @@ class LockOperations:
         answer = await ask(core, Kind.RELEASE, name, token, ttl_ms=int(outcome), lease=release_mode)
         if answer.status != Status.OK:
             raise _answer_error(answer, name, token)
+        if isinstance(answer.detail, list):
+            return Done(lost=Reason(answer.detail[0]).name.lower())
 
         async def is_held() -> bool:
             return (await ask(core, Kind.CHECK, name, token)).status == Status.OK

@@ -239,6 +239,9 @@ class Done(BaseResult, frozen=True, kw_only=True):
     """The operation succeeded."""
 
     ok: bool = True
+    lost: Annotated[str, Meta(description="Why a hold was revoked before its release with `secret`.")] | UnsetType = (
+        UNSET
+    )
 
 
 class Checked(BaseResult, frozen=True, kw_only=True):

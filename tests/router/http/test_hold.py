@@ -285,9 +285,9 @@ def request_hold(caller: Caller, accept: str, **fields: Any) -> None:
     caller.say(caller.post("/v1/hold", body, Accept=accept, Idempotency_Key=fields["name"].replace(" ", "-")))
 
 
-async def release(caller: Caller, grant: dict[str, Any]) -> int:
+async def release(caller: Caller, grant: dict[str, Any]) -> Any:
     caller.say(caller.post("/v1/release", json.dumps({key: grant[key] for key in ("lock_id", "secret")}).encode()))
-    return (await caller.answer())[0]
+    return (await caller.answer())[2]
 
 
 async def read_heartbeats(caller: Caller, count: int = 1) -> None:
@@ -309,7 +309,7 @@ async def test_grant_without_a_stream_is_repeated_for_a_retry_and_released_on_th
         assert (status, headers["content-type"]) == (200, GRANT_ONLY)
         grants.append((grant["token"], grant["secret"]))
     assert grants[0] == grants[1]
-    assert await release(caller, grant) == 200
+    assert await release(caller, grant) == {"ok": True}
     await router.operations.acquire(node.caller(router), Acquire(name="short"))
 
 
@@ -322,7 +322,7 @@ async def test_usual_accept_headers_get_a_stream(dial: Dial, accept: str) -> Non
 
 
 @pytest.mark.parametrize("reason", ["released", "forced"])
-async def test_grant_without_a_stream_is_only_revoked_and_a_resume_reports_that(
+async def test_grant_without_a_stream_is_only_revoked_and_its_resume_and_release_report_that(
     router: Router, dial: Dial, node: Node, reason: str
 ) -> None:
     name, admin, caller = f"unwatched {reason}", node.caller(router), await dial()
@@ -334,7 +334,7 @@ async def test_grant_without_a_stream_is_only_revoked_and_a_resume_reports_that(
         await router.operations.break_lock(admin, Break(name=name))
     await assert_taken(router, node, name)
     assert await resume(await dial(), grant) == ("lost", {"reason": reason, "text": ""})
-    assert await release(caller, grant) == 200
+    assert await release(caller, grant) == {"ok": True, "lost": reason}
     await router.operations.acquire(admin, Acquire(name=name))
 
 
@@ -360,11 +360,11 @@ async def test_waiter_gets_heartbeats_and_its_grant_as_an_event_and_can_reuse_th
     kind, grant = await event(caller)
     assert kind == "granted"
     await assert_taken(router, node, name)
-    assert await release(await dial(), grant) == 200
+    assert await release(await dial(), grant) == {"ok": True}
     if next_event:
         assert (await event(caller))[0] == next_event
     assert await caller.reader.readexactly(5) == b"0\r\n\r\n"
-    assert await release(caller, grant) == 409
+    assert (await release(caller, grant))["code"] == "not-held"
 
 
 async def test_timeout_after_a_heartbeat_is_a_problem_event(router: Router, dial: Dial, node: Node) -> None:

@@ -410,14 +410,17 @@ class Reference(Book):
             if until > self.clock:
                 self.revoke(hold, Reason.RELEASED, "", until)
                 return (Status.OK, 0, 0, self.ends(hold) - self.clock)
+        answer = DONE
+        if hold.revocation and self.level >= 6 and asked.lease == RELEASED_BY_HOLDER:
+            answer = (Status.OK, 0, 0, [hold.revocation[0], hold.revocation_text])
         if hold.count > 1:
             hold.count -= 1
-            return DONE
+            return answer
         if hold.lease.client is not client or hold.seq == 0:
             self.lose(hold, Reason.RELEASED)
         self.free(hold, Reason.RELEASED)
         self.pass_on(name)
-        return DONE
+        return answer
 
     def _force(self, client: Client, asked: Asked) -> Answer:
         name = (client.tenant, asked.name)

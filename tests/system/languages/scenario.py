@@ -32,10 +32,10 @@ def php_curl() -> str:
     return "PHP has no curl extension" if found.returncode else ""
 
 
-def build_go(source: str, folder: Path) -> Path:
+def build_go(source: str, folder: Path, client: Path = CLIENTS / "go" / "holdfast.go") -> Path:
     """Compile a program that uses the Go client, and return its executable."""
     (folder / "holdfast").mkdir()
-    shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
+    shutil.copy(client, folder / "holdfast")
     (folder / "program.go").write_text(source)
     (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
     subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)

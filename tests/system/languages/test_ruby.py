@@ -83,6 +83,23 @@ end
         await_free(cluster, "forked")
 
 
+def test_forked_child_does_not_keep_the_lock_through_a_reused_connection(cluster):
+    program = """
+$stdout.sync = true
+holdfast = Holdfast.new
+5.times { holdfast.hold('reused') { nil } }
+holdfast.hold('reused', ttl: 4) do
+  GC.start # It frees the threads that have used the connection.
+  fork { puts 'forked'; sleep }
+  sleep
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "forked"
+        os.kill(running.process.pid, signal.SIGKILL)
+        await_free(cluster, "reused")
+
+
 def test_forked_children_do_not_use_the_idle_connections_of_their_parent(cluster):
     program = """
 holdfast = Holdfast.new

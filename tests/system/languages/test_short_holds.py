@@ -6,8 +6,10 @@ Each language has a program that reads lines of the form ``THREADS COUNT NAME``.
 
 from __future__ import annotations
 
+import re
 import subprocess
 import threading
+from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
@@ -17,11 +19,27 @@ from holdfast import LockTimeout
 from holdfast.sync import connect
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.ports import free_ports, is_open
 from tests.support.proxy import Proxy
 
 from .scenario import CLIENTS, PATIENCE_S, Program, build_go, released_cluster_of, state
 
 HERE = Path(__file__).parent
+FILES = {"go": "holdfast.go", "java": "Holdfast.java", "javascript": "holdfast.mjs", "ruby": "holdfast.rb"}
+TIMERS = {
+    "go": ["shortHold = 50", "headMax   = 2"],
+    "java": ["SHORT_HOLD = 50", "HEAD_MAX = 2_000"],
+    "javascript": ["SHORT_HOLD_MS = 50", "HEAD_MAX_MS = 2000", "STREAM_END_MS = 250"],
+    "ruby": ["SHORT_HOLD = 0.05", "HEAD_MAX = 2"],
+}
+NGINX_DEFAULTS = """
+daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    server { listen 127.0.0.1:%d; location / { proxy_pass %s; } }
+}
+"""
 pytestmark = pytest.mark.long
 
 
@@ -35,19 +53,42 @@ pytestmark = pytest.mark.long
         pytest.param("ruby", marks=needs("ruby")),
     ],
 )
-def command(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("cycles")
-    if request.param == "go":
-        build_go((HERE / "cycles.go").read_text(), folder)
-    elif request.param == "java":
-        subprocess.run(["javac", "-d", folder, CLIENTS / "java" / "Holdfast.java", HERE / "Cycles.java"], check=True)
-    return {
-        "go": [folder / "program"],
-        "java": ["java", "-XX:TieredStopAtLevel=1", "-cp", folder, "Cycles"],
-        "javascript": ["node", HERE / "cycles.mjs"],
-        "javascript that may block": ["node", HERE / "cycles.mjs", "may-block"],
-        "ruby": ["ruby", "-w", HERE / "cycles.rb"],
-    }[request.param]
+def language(request):
+    return request.param
+
+
+def build(language, folder, replacements):
+    """Return the command of a language's program, with the replacements made in a copy of its client."""
+    original = CLIENTS / language.split()[0] / FILES[language.split()[0]]
+    source = original.read_text()
+    for old, new in replacements:
+        assert source.count(old) == 1, old
+        source = source.replace(old, new)
+    client = folder / "client" / original.name
+    client.parent.mkdir()
+    client.write_text(source)
+    if language == "go":
+        return [build_go((HERE / "cycles.go").read_text(), folder, client)]
+    if language == "java":
+        subprocess.run(["javac", "-d", folder, client, HERE / "Cycles.java"], check=True)
+        return ["java", "-XX:TieredStopAtLevel=1", "-cp", folder, "Cycles"]
+    program = folder / f"cycles{client.suffix}"
+    program.write_text(re.sub(r"[./]+clientsdk/languages/\w+", "./client", (HERE / program.name).read_text()))
+    if language == "ruby":
+        return ["ruby", "-w", program]
+    return ["node", program] if language == "javascript" else ["node", program, "may-block"]
+
+
+@pytest.fixture(scope="module")
+def command(language, tmp_path_factory):
+    return build(language, tmp_path_factory.mktemp("cycles"), [])
+
+
+@pytest.fixture(scope="module")
+def patient_command(language, tmp_path_factory):
+    """Return the command with a client whose timers do not fire, however slow the machine is."""
+    timers = TIMERS[language.split()[0]]
+    return build(language, tmp_path_factory.mktemp("patient"), [(timer, f"{timer} * 1000") for timer in timers])
 
 
 @pytest.fixture
@@ -56,12 +97,14 @@ def name(request):
 
 
 class CountingProxy(Proxy):
-    def __init__(self, cluster):
+    def __init__(self, url):
         super().__init__()
-        self.url = f"http://127.0.0.1:{self.forward(cluster.http_url.removeprefix('http://'))}"
+        self.url = f"http://127.0.0.1:{self.forward(url.removeprefix('http://'))}"
         self.holds = []
         """The connection of each ``/v1/hold`` request."""
         self.streams = []
+        self.heartbeats = []
+        """The connection of each request that took the router so long that its response became a stream."""
         self.before_release = lambda: None
 
     def should_cut(self, connection, data, *, is_request):
@@ -71,6 +114,8 @@ class CountingProxy(Proxy):
             self.before_release()
         elif not is_request and b"content-type: text/event-stream" in data:
             self.streams.append(connection)
+        if not is_request and b"\r\n:\n\n" in data:
+            self.heartbeats.append(connection)
         return False
 
 
@@ -83,20 +128,21 @@ def await_waiters(cluster, name, count):
     wait_until(lambda: state(cluster, name)["waiters"] == count, f"{count} waiters", PATIENCE_S)
 
 
-@pytest.mark.parametrize(("threads", "count"), [(1, 50), (64, 8)])
-def test_short_holds_reuse_connections_and_open_no_streams(command, cluster, name, threads, count):
-    with CountingProxy(cluster) as proxy, Program(command, cluster, proxy.url, PIPE) as program:
+@pytest.mark.parametrize(("threads", "count"), [(1, 50), (16, 12)])
+def test_short_holds_reuse_connections_and_open_no_streams(patient_command, cluster, name, threads, count):
+    with CountingProxy(cluster.http_url) as proxy, Program(patient_command, cluster, proxy.url, PIPE) as program:
         cycle(program, name, threads=threads, count=count)
         program.process.stdin.close()
         assert program.process.wait(PATIENCE_S) == 0
-    # On a busy machine, some holds last long enough for a stream, which costs a connection.
-    assert len(proxy.connections) <= 3 * threads + threads * count // 10
-    assert "may-block" in command or len(proxy.streams) <= threads * count // 5
+    assert len(proxy.holds) == threads * count
+    # An HTTP library may open a connection while it is still returning another one to its pool.
+    assert len(proxy.connections) <= 4 * threads + len(proxy.heartbeats)
+    assert "may-block" in patient_command or set(proxy.streams) <= set(proxy.heartbeats)
 
 
 @pytest.mark.parametrize("fault", ["closed", "silent", "silent responses"])
 def test_dead_idle_connections_are_replaced_without_a_second_grant(command, cluster, name, fault):
-    with CountingProxy(cluster) as proxy, Program(command, cluster, proxy.url, PIPE) as program:
+    with CountingProxy(cluster.http_url) as proxy, Program(command, cluster, proxy.url, PIPE) as program:
         cycle(program, f"{name}-before", threads=4, count=2)
         if fault == "closed":
             proxy.reset()
@@ -108,7 +154,7 @@ def test_dead_idle_connections_are_replaced_without_a_second_grant(command, clus
 
 @pytest.mark.parametrize("is_received", [False, True])
 def test_release_over_a_silent_connection_is_repeated_and_reports_no_loss(command, cluster, name, is_received):
-    with CountingProxy(cluster) as proxy, Program(command, cluster, proxy.url, PIPE) as program:
+    with CountingProxy(cluster.http_url) as proxy, Program(command, cluster, proxy.url, PIPE) as program:
         cycle(program, f"{name}-before", threads=4, count=2)
         once = threading.Lock()
         proxy.before_release = lambda: once.acquire(blocking=False) and proxy.silence(requests=not is_received)
@@ -116,32 +162,50 @@ def test_release_over_a_silent_connection_is_repeated_and_reports_no_loss(comman
     assert not state(cluster, f"{name}/0")["held"]
 
 
-def test_lock_taken_just_before_its_release_is_reported_as_lost(command, cluster, name):
+@pytest.mark.parametrize(("now", "reason"), [(True, "not-held"), (False, "forced")])
+def test_lock_broken_just_before_its_release_is_reported_as_lost(patient_command, cluster, name, now, reason):
     with (
         connect(cluster.url, cluster.api_key) as other,
-        CountingProxy(cluster) as proxy,
-        Program(command, cluster, proxy.url, PIPE) as program,
+        CountingProxy(cluster.http_url) as proxy,
+        Program(patient_command, cluster, proxy.url, PIPE) as program,
     ):
         cycle(program, f"{name}-before")
-        proxy.before_release = lambda: other.force_release(f"{name}/0", now=True)
+        proxy.before_release = lambda: other.force_release(f"{name}/0", now=now)
         program.send(f"1 1 {name}")
-        assert [program.said(), program.said()] == ["not-held", "done"]
+        assert [program.said(), program.said()] == [reason, "done"]
 
 
-@pytest.fixture(scope="module", params=["today", "c3ce5846", "b232105"])
-def any_cluster(request, cluster, tmp_path_factory):
+@contextmanager
+def buffering_proxy(cluster, folder):
+    (port,) = free_ports(1)
+    (folder / "nginx.conf").write_text(NGINX_DEFAULTS % (port, cluster.http_url))
+    with subprocess.Popen(["nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf"]) as process:
+        try:
+            wait_until(lambda: is_open(port), "nginx", PATIENCE_S)
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module", params=["today", pytest.param("nginx", marks=needs("nginx")), "c3ce5846", "b232105"])
+def cluster_and_url(request, cluster, tmp_path_factory):
+    folder = tmp_path_factory.mktemp(request.param)
     if request.param == "today":
-        yield cluster
+        yield cluster, cluster.http_url
+    elif request.param == "nginx":
+        with buffering_proxy(cluster, folder) as url:
+            yield cluster, url
     else:
-        with released_cluster_of(request.param, tmp_path_factory.mktemp("released")) as released:
-            yield released
+        with released_cluster_of(request.param, folder) as released:
+            yield released, released.http_url
 
 
-def test_waiter_keeps_its_request_for_longer_than_a_dead_connection_would(command, any_cluster, name):
+def test_waiter_keeps_its_request_for_longer_than_a_dead_connection_would(command, cluster_and_url, name):
+    any_cluster, url = cluster_and_url
     with (
         connect(any_cluster.url, any_cluster.api_key) as rival,
         connect(any_cluster.url, any_cluster.api_key) as other,
-        CountingProxy(any_cluster) as proxy,
+        CountingProxy(url) as proxy,
         Program(command, any_cluster, proxy.url, PIPE) as program,
     ):
         cycle(program, f"{name}-before", count=3)

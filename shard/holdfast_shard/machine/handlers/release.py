@@ -12,6 +12,7 @@ from holdfast.protocol.frames import (
     Options,
     Reason,
 )
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import (
     METADATA_BYTES_MAX,
 )
@@ -87,17 +88,20 @@ class Release:
         if until > lock_table.clock:
             lock_table.revoke(hold, Reason.RELEASED, "", until)
             return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
+        answer: Answer = DONE
+        if hold.revocation is not None and on_behalf == RELEASED_BY_HOLDER and lock_table.level >= DISTRIBUTED_LEVEL:
+            answer = (OK, 0, 0, [hold.revocation.reason, hold.revocation.text])
         if hold.acquire_count > 1:
             lock_table.before_lock_change(lock)
             hold.acquire_count -= 1
             lock_table.notify_changed(lock)
-            return DONE
+            return answer
         if hold.lease.client is not client or not hold.seq:
             # Notify the owner. This includes holds handed over to a session, whose client may act for many callers.
             lock_table.notify_lost(hold, Reason.RELEASED)
         lock_table.free(hold, RELEASED)
         lock_table.grant_next(lock)
-        return DONE
+        return answer
 
     def force(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Break the hold with this token or, if ``token`` is 0, all holds of the name."""

@@ -38,5 +38,6 @@ def test_release_by_a_third_party_revokes_the_lock_and_release_by_the_holder_fre
     token = one.op(Kind.ACQUIRE, "a", token=SDK_HELD).token
     assert one.op(Kind.RELEASE, "a", token=token, lease=RELEASED_ON_BEHALF).status == Status.OK
     assert [holder.leaving for holder in one.view("a").holders] == [Reason.RELEASED]
-    assert two.op(Kind.RELEASE, "a", token=token, lease=RELEASED_BY_HOLDER).status == Status.OK
+    answer = two.op(Kind.RELEASE, "a", token=token, lease=RELEASED_BY_HOLDER)
+    assert (answer.status, answer.detail) == (Status.OK, [Reason.RELEASED, ""])
     assert not one.view("a").holders
