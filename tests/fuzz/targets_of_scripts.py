@@ -21,7 +21,7 @@ _STATES: Final = (
     KeyState(),
     KeyState(STRING, b"me", 1000),
     KeyState(SORTED_SET, msgspec.msgpack.encode((5000, [(1.0, b"me")])), 1000),
-    KeyState(SORTED_SET, HASH_PREFIX + msgspec.msgpack.encode(({b"me": 2}, (b"1", b"0"))), 1000),
+    KeyState(SORTED_SET, HASH_PREFIX + msgspec.msgpack.encode(({b"me": 2}, {bytes(8): b"0"})), 1000),
 )
 
 

@@ -72,8 +72,9 @@ MUTANTS = (
     ),
     Mutant(
         "hashes: any release gets the result of the last one", Promise.NOTHING_LEFT,
-        patch(hashes, "read_record", lambda key, request: (hashes._load(key)[1] or (None, None))[1]), _HASHES,
+        patch(hashes, "read_record", lambda key, request: max(hashes._load(key)[1].values(), default=None)), _HASHES,
     ),
+    Mutant("hashes: only the last release is remembered", Promise.ONE_HOLDER, patch(hashes, "RECORDS_MAX", 1), _HASHES),
     Mutant(
         "renewals: a script with several keys extends none", Promise.ONE_HOLDER,
         patch(renewals, "_lengthen", lambda key, ttl_ms: None), _SIMULATED,

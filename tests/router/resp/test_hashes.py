@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 import msgspec
 import pytest
 
-from holdfast.protocol.limits import METADATA_BYTES_MAX
+from holdfast.protocol.limits import KEY_VALUE_SHOWN_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.redis_keys import redis_type_name
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, KeyState, Locked
 from holdfast_router.resp.replies import Refused, Status
@@ -41,6 +43,16 @@ def test_repeated_release_counts_once(name):
     assert [store.send(leave(name, "me", 9000, request)) for request in "cdd"] == [0, 1, None]
     assert store.send(enter(name, "other", 9000)) is None
     assert (store.send(leave(name, "me", 9000, "d")), store.call("hget", name, "other")) == (None, b"1")
+
+
+def test_release_that_is_repeated_after_later_ones_counts_once():
+    store, owner, requests = Store(), f"{uuid4()}:12345", [uuid4().hex for _ in range(20)]
+    for _ in range(len(requests) + 1):
+        store.send(enter("k", owner, 9000))
+    for request in (*requests, *requests[-8:]):
+        assert store.send(leave("k", owner, 9000, request)) == 0
+    assert store.call("hget", "k", owner) == b"1"
+    assert len(store.state.value) <= KEY_VALUE_SHOWN_MAX, "a larger value costs each waiter a read"
 
 
 def test_foreign_name_has_no_fields_and_takes_none():
