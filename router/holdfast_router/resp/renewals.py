@@ -17,7 +17,7 @@ from ..operations.requests import BATCH_OPERATIONS_MAX
 from .channels import is_lock_key
 from .commands import Context, check
 from .names import lock_name
-from .pacing import Pacer
+from .pacing import UNCHARGED_STEPS, Pacer
 from .replies import Refused, Reply, SecondKey
 from .scripts import ScriptCall
 
@@ -42,6 +42,8 @@ class Renewal:
         self._script = script
         self._database = database
         self._pacer = pacer
+        self._steps = 0
+        """The number of steps in all runs since the renewal was admitted."""
 
     async def run(self, run_on_one_key: Callable[[Caller], Awaitable[Reply]], caller: Caller) -> Reply:
         """Run the script atomically if it uses only one key after all, and otherwise as a renewal."""
@@ -52,7 +54,7 @@ class Renewal:
             try:
                 self._script.run(Context(key, self._database))
             finally:
-                self._pacer.charge_steps(key.lua_steps)
+                self._pacer.charge_steps(max(key.lua_steps - UNCHARGED_STEPS, 0))
         except SecondKey:
             return await self._renew(caller)
         except HoldfastError:
@@ -76,12 +78,15 @@ class Renewal:
             raise Refused(f"{text} ({len(extension.extended_ms)} of the other keys were extended)") from None
 
     def _run_script(self, keys: Mapping[str, Key]) -> Reply:
-        first = next(iter(keys.values()))
+        """Run the script once. The admission covers the steps of one run, and the pacer counts any further ones."""
+        first, steps_max = next(iter(keys.values())), PRIORITY_STEPS_MAX + STEPS_PER_KEY * len(keys)
         try:
-            steps_max = PRIORITY_STEPS_MAX + STEPS_PER_KEY * len(keys)
             return self._script.run_with(partial(self._call, keys), first, steps_max)
         finally:
-            self._pacer.charge_steps(sum(key.lua_steps for key in keys.values()))
+            steps = sum(key.lua_steps for key in keys.values())
+            self._steps += steps
+            if self._steps > steps_max:
+                self._pacer.charge_steps(min(steps, self._steps - steps_max))
 
     def _call(self, keys: Mapping[str, Key], argv: Sequence[bytes]) -> Reply:
         """Run one command of the script on the working copy of its key."""
