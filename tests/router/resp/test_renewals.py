@@ -11,6 +11,7 @@ from holdfast.errors import Unavailable
 from holdfast.protocol.admin.requests import CreateKey, CreateTenant
 from holdfast.protocol.tenants import KeyRole
 from holdfast_router.operations import key_extension, keys
+from holdfast_router.operations.requests import Acquire, Batch, BreakOne
 from holdfast_router.resp import pacing, server
 from holdfast_router.resp.renewals import KEYS_MAX
 from tests.router.resp.raw_client import listening, packed
@@ -135,6 +136,24 @@ async def test_key_that_changes_hands_after_it_was_read_is_not_extended(dial, mo
 
     monkeypatch.setattr(key_extension, "read_state", read)
     assert (await client.call(renewal("ab")), await extended(client, "ab")) == ([":0", ":1"], ["b"])
+
+
+@pytest.mark.parametrize("is_broken_after_read", [False, True])
+async def test_revoked_key_and_foreign_name_are_reported_as_lost_and_stop_no_other(
+    node, router, api_key, dial, is_broken_after_read, monkeypatch
+):
+    client, caller, read_state = await holder_of(dial, "ac"), node.caller(router, api_key), key_extension.read_state
+    await router.operations.acquire(caller, Acquire(name="b"))
+
+    async def read(core, name):
+        state = await read_state(core, name)
+        if name != "a":
+            return state
+        await router.operations.batch(caller, Batch(operations=[BreakOne(name="a")]))
+        return state if is_broken_after_read else await read_state(core, name)
+
+    monkeypatch.setattr(key_extension, "read_state", read)
+    assert (await client.call(renewal("abc")), await extended(client, "abc")) == ([":0", ":0", ":1"], ["c"])
 
 
 @pytest.mark.parametrize(
