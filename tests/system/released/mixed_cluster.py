@@ -150,9 +150,11 @@ class Servers:
 class Worker:
     """A program that keeps some locks and cycles through others, with the SDK of the given release."""
 
-    def __init__(self, servers: Servers, release: Mapping[str, str], **settings: str) -> None:
+    def __init__(self, servers: Servers, release: Mapping[str, str], tenant: str = "default", **settings: str) -> None:
+        store = servers.store / tenant  # The tokens of different tenants are unrelated.
+        store.mkdir(exist_ok=True)
         self._process = subprocess.Popen(
-            [sys.executable, WORKER, servers.store], env={**release, **servers.environment, **settings},
+            [sys.executable, WORKER, store], env={**release, **servers.environment, **settings},
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         servers.workers.append(self._process)

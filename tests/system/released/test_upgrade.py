@@ -94,6 +94,12 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
         groups = servers.result_of("cluster", "set", "--groups", "3", "--yes")["groups"]
         assert [group["slots"] // 1365 for group in groups[1:]] == [1, 1, 1]
         assert any(4 in group["voters"] for group in groups)
+        check_callers()
+
+        servers.result_of("pool", "create", "second", "--groups", "1", "--yes")
+        made = servers.result_of("tenant", "create", "pooled", "--plan", "unlimited", "--pool", "second")
+        assert made["tenant"]["pool"] == "second"
+        workers += [Worker(servers, release, "pooled", HOLDFAST_API_KEY=made["api_key"]) for release in (before, TODAY)]
         for worker in workers:
             worker.end()
 
