@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 import holdfast
 
 from .checks import check_grants, check_loss, describe
-from .holder import PATIENCE_S, Holder, Late, NotKept, Timeline, wait_until
+from .holder import PATIENCE_S, START_S, Holder, Late, NotKept, Timeline, wait_until
 from .stage import Agent, Stage, environment
 from .ways import Arguments, Trait, Way
 
@@ -100,14 +100,14 @@ class Case:
         """Start a holder and wait until it has the lock."""
         async with self.stage.starting:
             holder = self.start(*options)
-            await holder.reported("granted")
+            await holder.reported("granted", START_S)
         return holder
 
     async def enqueue(self, place: int = 1) -> Holder:
         """Start a holder and wait until it is in the queue."""
         async with self.stage.starting:
             holder = self.start()
-            await self.has_waiters(place)
+            await self._await_usage("waiters", place, START_S)
         return holder
 
     def rival(self) -> Rival:

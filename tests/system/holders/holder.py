@@ -19,6 +19,9 @@ from .ways import ROOT, Arguments, Trait, Way
 
 PATIENCE_S = 20
 """How long the suite waits for something that should happen at once."""
+START_S = 90
+"""How long it waits for a new program's first request. A JVM needs seconds of CPU time for that, and shares the cores
+with over a hundred other holders."""
 POLL_S = 0.05
 LOST_EXIT_CODES = {"cli": 70, "shell": 143}
 TIMEOUT_EXIT_CODE = 75

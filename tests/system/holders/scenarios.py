@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import holdfast
 
 from .case import LONG_TTL_S, NAME, Case
-from .holder import PATIENCE_S, Holder, wait_until
+from .holder import PATIENCE_S, START_S, Holder, wait_until
 from .ways import Trait
 
 EXPIRING_TTL_S = 4
@@ -79,7 +79,7 @@ async def timeout(case: Case) -> None:
     await case.rival().granted()
     async with case.stage.starting:
         holder = case.start(wait_s=1)
-        await holder.ends_with("timeout")
+        await holder.ends_with("timeout", START_S)
 
 
 @scenario(6)
