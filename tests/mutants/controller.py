@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node.control import _fault_watch, controller, eligibility
+from holdfast_shard.node.control import _fault_watch, controller, eligibility, leader_plan
 from holdfast_shard.node.control.executor import StepExecutor
 from holdfast_shard.node.control.messages import History, Transfer
 from holdfast_shard.node.engine_loop import EngineLoop
@@ -36,6 +36,12 @@ MUTANTS = (
         "a stopping node hands over to any node",
         patch(eligibility.Eligibility, "peer_may_lead", lambda *_: True),
         _READINESS,
+    ),
+    Mutant(
+        "controller: a leader stays at a broken link",
+        Promise.HEALTHY,
+        patch(leader_plan._LeaderPlan, "move_off_broken_links", lambda _: None),
+        (Selection(("tests/simulation/test_zones.py::test_holders_keep_their_locks_when_a_cut_follows_a_long_one",)),),
     ),
     _mutant("the first survey misses distant nodes", patch(controller, "CONNECT_WAIT_S", 0.0), _READINESS),
     _mutant(

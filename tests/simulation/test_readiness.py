@@ -130,6 +130,18 @@ def test_node_leads_only_while_the_router_reaches_it(geography: Geography) -> No
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("middle", [1, 2, 3])
+def test_node_between_the_ends_of_a_broken_link_leads_until_the_repair(middle: int) -> None:
+    with started(1, FAR) as scene:
+        scene.within(25)
+        scene.cut(*(node.host for node in scene.nodes if node.number != middle))
+        assert scene.within(9, lambda: scene.leading_nodes() == [middle] * 3)
+        assert not scene.within(70, lambda: scene.leading_nodes() != [middle] * 3)
+        scene.world.network.calm()
+        assert scene.within(60, lambda: scene.leading_nodes() == [1, 2, 3])
+
+
+@pytest.mark.long
 def test_no_leader_moves_when_the_only_router_restarts_and_connects_to_one_node_late() -> None:
     with started(1) as scene:
         scene.within(CONNECTED_MIN_S + 5)

@@ -10,6 +10,7 @@ from tests.simulation.geography import FAR
 from tests.simulation.network import Network
 from tests.simulation.plan import Change, Fault, Plan
 from tests.simulation.run import run
+from tests.simulation.seeds import make_plan
 from tests.simulation.tenures import COVERED, EXCUSED, RULE, SURVIVED
 from tests.simulation.world import World
 from tests.simulation.zone_plans import WAYS, cut, hosts, spaced_plan
@@ -54,6 +55,12 @@ def test_holders_with_one_router_keep_their_locks_when_a_link_is_cut(fault: Faul
 @pytest.mark.parametrize("fault", ROUTER_FAULTS.values(), ids=ROUTER_FAULTS)
 def test_holders_keep_their_locks_when_their_router_cannot_serve(fault: Fault) -> None:
     _check_all_kept(spaced_plan(1, ALL_ROUTERS, [fault], groups=2))
+
+
+@pytest.mark.long
+def test_holders_keep_their_locks_when_a_cut_follows_a_long_one() -> None:
+    """Node 3 loses its link to the leader, and would need a large snapshot when the next cut makes it necessary."""
+    assert run(make_plan(3002195)).violation == ""
 
 
 def test_router_forwards_renewals_to_a_leader_that_it_cannot_reach() -> None:

@@ -199,6 +199,7 @@ class Node:
             keeps_leaders=keep_leaders,
             eligibility=self.eligibility,
             zone=zone,
+            lost_peers=self.peers.down_nodes,
         )
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine, self.clocks, self.controller)

@@ -350,7 +350,7 @@ class Controller:
 
 
 def _encode_for(steps: Steps, node: int) -> bytes:
-    """Encode the steps with only this node's transfers. Release 0.5.0 cannot decode the reason ``unreached``."""
+    """Encode the steps with only this node's transfers. Release 0.5.0 cannot decode the newer reasons."""
     return encode(replace(steps, transfers=tuple(each for each in steps.transfers if each.source == node)))
 
 

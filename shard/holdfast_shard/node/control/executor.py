@@ -93,12 +93,14 @@ class StepExecutor:
         keeps_leaders: bool,
         eligibility: Eligibility | None = None,
         zone: str = "",
+        lost_peers: Callable[[], list[int]] = list,
     ) -> None:
         self._node = node
         self._engine = engine
         self._replica_manager = replica_manager
         self._eligibility = eligibility or Eligibility(engine.host.replicas, set, now)
         self._zone = zone
+        self._lost_peers = lost_peers
         self._now = now
         self.keeps_leaders = keeps_leaders
         self._sync_median = RecentMedian(engine.recent_syncs)
@@ -183,6 +185,7 @@ class StepExecutor:
             unreached=self._eligibility.why_unreached(),
             must_hand_over=self._eligibility.must_hand_over,
             pinned_slots={group: slots for group, slots in pinned.items() if slots is not None},
+            lost_peers=tuple(self._lost_peers()),
         )
 
     def history(self) -> History:

@@ -41,13 +41,15 @@ def choose_steps(
     since_fault_s: float = inf,
     added_pools: Sequence[PoolGroups] = (),
 ) -> Steps:
-    """Return transfers that relieve unreached and slow nodes, or else fill the leader zone, or else spread leaders.
+    """Return transfers that replace impaired leaders, or else fill the leader zone, or else spread leaders.
+
+    A leader is impaired if the routers do not reach it, if it is slow, or if its link to a running voter is broken.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
     send its learners another snapshot. ``preferred`` names the nodes in the leader zone of the groups that are in none
     of ``added_pools``. ``drained`` names the groups that should have no slots, which balance ignores. While
-    ``since_fault_s`` is below ``CONNECTED_MIN_S``, only unreached and slow nodes hand over, because holders may need
+    ``since_fault_s`` is below ``CONNECTED_MIN_S``, only impaired leaders hand over, because holders may need
     the rest of their leases to get past the fault.
     """
     slow = find_slow(reports)
@@ -56,6 +58,7 @@ def choose_steps(
     )
     since_moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
     plan = _LeaderPlan(reports, since_slow_s, since_moved_s, late, changing, preferred, added_pools)
+    plan.move_off_broken_links()
     plan.move_off_unreached()
     plan.move_off_slow(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
     is_stable = since_fault_s >= CONNECTED_MIN_S
@@ -148,6 +151,30 @@ class _LeaderPlan:
         self.transfers: list[Transfer] = []
         self.wait_reasons: list[str] = []
 
+    def move_off_broken_links(self) -> None:
+        """Move each group whose leader has lost a voter to a node that reaches more of them.
+
+        That voter would otherwise fall behind without limit. If a later fault made it necessary for the majority, the
+        group could renew no lease until it had caught up.
+        """
+        for group, source in find_leaders(self._replicas).items():
+            voters = self._voters(group, source)
+            if lost := len(voters.intersection(self._reports[source].lost_peers)):
+                targets = [
+                    node
+                    for node in self._followers(group, source)
+                    if len(voters - self._stable_peers(node) - {node}) < lost and not self.obstacle(group, source, node)
+                ]
+                if targets:
+                    self._move(group, source, self._best_target(group, targets), "link")
+
+    def _voters(self, group: int, leader: int) -> set[int]:
+        committed = self._replicas[group][leader].committed
+        return set(committed.voters if committed else self._replicas[group])
+
+    def _stable_peers(self, node: int) -> set[int]:
+        return {peer for peer, age_s in self._reports[node].connected_s.items() if age_s >= CONNECTED_MIN_S}
+
     def move_off_unreached(self) -> None:
         """Move all groups off the nodes that the routers do not reach."""
         for source, report in self._reports.items():
@@ -167,18 +194,19 @@ class _LeaderPlan:
                     self._hand_over(group, source, "slow")
 
     def _hand_over(self, group: int, source: int, reason: Reason) -> None:
-        """Plan a transfer to the eligible follower that leads fewest groups, or record why there is none.
-
-        Followers in the leader zone come first.
-        """
+        """Plan a transfer to an eligible follower, or record why there is none."""
         obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
         targets = [node for node, obstacle in obstacles.items() if not obstacle]
         if targets:
-            in_zone = [node for node in targets if node in self._pool_of[group].preferred]
-            self._move(group, source, min(in_zone or targets, key=self._leader_count), reason)
+            self._move(group, source, self._best_target(group, targets), reason)
         else:
             explanation = ", and ".join(obstacles.values()) or "no other node can take it over"
             self.wait_reasons.append(f"group {group} should leave the {reason} node {source}, but {explanation}")
+
+    def _best_target(self, group: int, targets: list[int]) -> int:
+        """Return the target that leads fewest groups. Those in the leader zone come first."""
+        in_zone = [node for node in targets if node in self._pool_of[group].preferred]
+        return min(in_zone or targets, key=self._leader_count)
 
     def is_overloaded(self, group: int) -> bool:
         """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
@@ -250,6 +278,10 @@ class _LeaderPlan:
             return f"node {target} does not respond"
         if connected_s < CONNECTED_MIN_S:
             return _describe_new_node(target)
+        voters = self._voters(group, source)
+        lost = voters.intersection(self._reports[target].lost_peers)
+        if len(lost) > len(voters.intersection(self._reports[source].lost_peers)):
+            return f"node {target} does not reach node {min(lost)}"
         return why_not_successor(target, follower, leader)
 
     def _find_balancing_move(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:

@@ -10,7 +10,7 @@ from holdfast.protocol.frames import decoder
 from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.raft.voters import VoterList
 
-Reason = Literal["balance", "slow", "membership", "zone", "unreached"]
+Reason = Literal["balance", "slow", "membership", "zone", "unreached", "link"]
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
@@ -69,6 +69,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Whether the node has lacked routers for so long that its groups should move."""
     pinned_slots: dict[int, list[int]] = {}
     """The pinned slots of each group that the survey names and that the node leads."""
+    lost_peers: tuple[int, ...] = ()
+    """The nodes to which this node has had no connection for so long that the others would have noticed their death."""
 
 
 class Transfer(msgspec.Struct, frozen=True):

@@ -32,7 +32,7 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
         "leader_transfers",
         lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
         "Leadership transfers that this node has started for the controller, by `reason`: `balance`, `slow`, "
-        "`unreached`, `zone` or `membership`",
+        "`unreached`, `link`, `zone` or `membership`",
     )
     gauge(
         "controller.active", observe_value(lambda: int(controller.is_active)), "Whether this node runs the controller"

@@ -147,6 +147,34 @@ def test_unreached_node_gets_no_group_and_later_hands_over_its_own(preferred):
     assert choose_steps(reports, History(), preferred=preferred).transfers == (Transfer(4, 7, 2, 3, "unreached"),)
 
 
+def cut_link(reports, one, other):
+    for node, peer in ((one, other), (other, one)):
+        connected_s = {each: age_s for each, age_s in reports[node].connected_s.items() if each != peer}
+        reports[node] = replace(reports[node], connected_s=connected_s, lost_peers=(*reports[node].lost_peers, peer))
+    return reports
+
+
+@pytest.mark.parametrize("preferred", [(), (2,)])
+def test_groups_move_to_the_node_that_reaches_all_voters_and_stay_there(preferred):
+    steps = choose_steps(cut_link(reports_of([1, 2, 3]), 2, 3), History(), preferred=preferred, since_fault_s=0)
+    assert steps.transfers == (Transfer(1, 7, 2, 1, "link"), Transfer(2, 7, 3, 1, "link"))
+    steps = choose_steps(cut_link(reports_of([1, 1, 1]), 2, 3), History(), preferred=preferred)
+    assert not steps.transfers
+    assert "node 2 does not reach node 3" in steps.waiting[0]
+
+
+@pytest.mark.parametrize("connected_s", [{2: 100.0}, {2: 100.0, 3: 1.0}], ids=["dead", "restarted"])
+def test_group_stays_if_no_follower_has_a_stable_link_to_the_lost_voter(connected_s):
+    reports = cut_link(reports_of([1, 2]), 2, 3)
+    reports[1] = replace(reports[1], connected_s=connected_s)
+    assert not choose_steps(reports, History()).transfers
+
+
+def test_group_stays_if_its_leader_has_lost_only_a_node_of_other_groups():
+    reports = cut_link(reports_of([1, 4], [(1, 2, 3), (2, 3, 4)]), 1, 4)
+    assert not choose_steps(reports, History()).transfers
+
+
 def test_balance_waits_for_a_node_that_has_just_started():
     reports = reports_of([1, 1, 1])
     reports[1] = replace(reports[1], connected_s={2: 100.0, 3: 5.0})
