@@ -139,6 +139,12 @@ class _LeaderPlan:
         self._late_nodes = late
         self._changing_groups = changing
         self._replicas = replicas_by_group(self._reports)
+        self._all_voters = {
+            voter
+            for by_node in self._replicas.values()
+            for node, replica in by_node.items()
+            for voter in (replica.committed.voters if replica.committed else (node,))
+        }
         others = {META_GROUP}.union(*(pool.groups for pool in added_pools))
         self._pools = [PoolGroups(self._replicas.keys() - others, preferred), *added_pools]
         self._pool_of = {group: pool for pool in self._pools for group in pool.groups}
@@ -158,22 +164,34 @@ class _LeaderPlan:
         group could renew no lease until it had caught up.
         """
         for group, source in find_leaders(self._replicas).items():
-            voters = self._voters(group, source)
-            if lost := len(voters.intersection(self._reports[source].lost_peers)):
-                targets = [
-                    node
-                    for node in self._followers(group, source)
-                    if len(voters - self._stable_peers(node) - {node}) < lost and not self.obstacle(group, source, node)
-                ]
-                if targets:
-                    self._move(group, source, self._best_target(group, targets), "link")
+            lost = self._needed_nodes(group, source).intersection(self._reports[source].lost_peers or ())
+            # A controller of release 0.5.0 would move the groups back.
+            obstacles = {
+                node: self.obstacle(group, source, node)
+                for node in self._followers(group, source)
+                if self._reports[node].lost_peers is not None
+                and len(self._missing_links(group, source, node)) < len(lost)
+            }
+            if targets := [node for node, obstacle in obstacles.items() if not obstacle]:
+                self._move(group, source, self._best_target(group, targets), "link")
+            elif obstacles:
+                self.wait_reasons.append(
+                    f"group {group} should leave node {source}, which does not reach node {min(lost)},"
+                    f" but {', and '.join(obstacles.values())}"
+                )
 
-    def _voters(self, group: int, leader: int) -> set[int]:
+    def _needed_nodes(self, group: int, leader: int) -> set[int]:
+        """Return the nodes that a leader of the group should reach. The controller must survey all groups' voters."""
+        if group == META_GROUP:
+            return self._all_voters
         committed = self._replicas[group][leader].committed
         return set(committed.voters if committed else self._replicas[group])
 
-    def _stable_peers(self, node: int) -> set[int]:
-        return {peer for peer, age_s in self._reports[node].connected_s.items() if age_s >= CONNECTED_MIN_S}
+    def _missing_links(self, group: int, leader: int, node: int) -> set[int]:
+        """Return the group's needed nodes to which ``node`` has not been connected for ``CONNECTED_MIN_S``."""
+        connected_s = self._reports[node].connected_s
+        needed = self._needed_nodes(group, leader) - {node}
+        return {peer for peer in needed if connected_s.get(peer, 0.0) < CONNECTED_MIN_S}
 
     def move_off_unreached(self) -> None:
         """Move all groups off the nodes that the routers do not reach."""
@@ -278,10 +296,9 @@ class _LeaderPlan:
             return f"node {target} does not respond"
         if connected_s < CONNECTED_MIN_S:
             return _describe_new_node(target)
-        voters = self._voters(group, source)
-        lost = voters.intersection(self._reports[target].lost_peers)
-        if len(lost) > len(voters.intersection(self._reports[source].lost_peers)):
-            return f"node {target} does not reach node {min(lost)}"
+        missing, missing_now = (self._missing_links(group, source, node) for node in (target, source))
+        if len(missing) > len(missing_now):
+            return f"node {target} has no stable link to node {min(missing - missing_now)}"
         return why_not_successor(target, follower, leader)
 
     def _find_balancing_move(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:

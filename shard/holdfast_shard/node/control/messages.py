@@ -69,8 +69,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Whether the node has lacked routers for so long that its groups should move."""
     pinned_slots: dict[int, list[int]] = {}
     """The pinned slots of each group that the survey names and that the node leads."""
-    lost_peers: tuple[int, ...] = ()
-    """The nodes to which this node has had no connection for so long that the others would have noticed their death."""
+    lost_peers: tuple[int, ...] | None = None
+    """The nodes to which this node has had no connection for so long that the others would have noticed their death.
+    Release 0.5.0 does not report them."""
 
 
 class Transfer(msgspec.Struct, frozen=True):

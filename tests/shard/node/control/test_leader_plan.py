@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from holdfast_shard.node.control.executor import RecentMedian
 from holdfast_shard.node.control.leader_plan import choose_steps
 from holdfast_shard.node.control.messages import History, NodeReport, ReplicaReport, Steps, Transfer
+from holdfast_shard.raft.voters import VoterList
 
 ALL = (1, 2, 3)
 
@@ -29,6 +30,7 @@ def reports_of(leaders, members=None):
             {peer: 100.0 for peer in nodes if peer != node},
             0.001,
             0.001,
+            lost_peers=(),
         )
         for node in nodes
     }
@@ -160,7 +162,7 @@ def test_groups_move_to_the_node_that_reaches_all_voters_and_stay_there(preferre
     assert steps.transfers == (Transfer(1, 7, 2, 1, "link"), Transfer(2, 7, 3, 1, "link"))
     steps = choose_steps(cut_link(reports_of([1, 1, 1]), 2, 3), History(), preferred=preferred)
     assert not steps.transfers
-    assert "node 2 does not reach node 3" in steps.waiting[0]
+    assert "node 2 has no stable link to node 3" in steps.waiting[0]
 
 
 @pytest.mark.parametrize("connected_s", [{2: 100.0}, {2: 100.0, 3: 1.0}], ids=["dead", "restarted"])
@@ -171,8 +173,34 @@ def test_group_stays_if_no_follower_has_a_stable_link_to_the_lost_voter(connecte
 
 
 def test_group_stays_if_its_leader_has_lost_only_a_node_of_other_groups():
-    reports = cut_link(reports_of([1, 4], [(1, 2, 3), (2, 3, 4)]), 1, 4)
+    reports = cut_link(reports_of([2, 4], [(1, 2, 3), (2, 3, 4)]), 1, 4)
     assert not choose_steps(reports, History()).transfers
+
+
+def test_controller_moves_if_it_cannot_survey_the_leader_of_another_group():
+    reports = cut_link(reports_of([1, 4], [(1, 2, 3), (1, 2, 4)]), 1, 4)
+    del reports[4]
+    meta, other = reports[2].replicas
+    reports[2] = replace(reports[2], replicas=(meta, replace(other, committed=VoterList((1, 2, 4), 0, 0))))
+    assert choose_steps(reports, History()).transfers == (Transfer(0, 7, 1, 2, "link"),)
+
+
+def test_groups_do_not_return_to_a_link_that_has_just_been_repaired():
+    reports = reports_of([1, 1, 1])
+    reports[2].connected_s[3] = reports[3].connected_s[2] = 0.1
+    assert not choose_steps(reports, History(), preferred={2}).transfers
+
+
+def test_broken_link_moves_no_group_to_a_node_of_release_0_5():
+    reports = cut_link(reports_of([2, 3]), 2, 3)
+    reports[1] = replace(reports[1], lost_peers=None)
+    assert not choose_steps(reports, History()).transfers
+
+
+def test_controller_explains_why_a_leader_stays_at_a_broken_link():
+    steps = choose_steps(cut_link(reports_of([1, 2]), 2, 3), History({1: 5.0}))
+    assert not steps.transfers
+    assert "which does not reach node 3, but node 1 has been slow" in steps.waiting[0]
 
 
 def test_balance_waits_for_a_node_that_has_just_started():
