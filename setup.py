@@ -20,12 +20,12 @@ COMPILED = {
         _util/sampling agent/connection agent/core agent/flush_delay agent/idle agent/key_client agent/locks
         agent/quiet core/base_channel core/batch core/claim core/client core/clocks core/confirmations
         core/delegated core/grant core/lease core/lock core/refusals core/runtime core/session core/watch
-        core/write_channel protocol/_distance protocol/names protocol/stream
+        core/write_channel protocol/_distance protocol/names protocol/stream servers/telemetry/histogram
     """,
     "shard/holdfast_shard": """
-        machine/base machine/handlers/acquire machine/handlers/backlog machine/handlers/claims
-        machine/handlers/dispatch machine/handlers/expiry machine/handlers/leases machine/handlers/redis_keys
-        machine/handlers/release machine/handlers/responses machine/lock_machine machine/meta machine/table/account
+        machine/base machine/handlers/acquire machine/handlers/backlog machine/handlers/claims machine/handlers/dispatch
+        machine/handlers/expiry machine/handlers/leases machine/handlers/redis_keys machine/handlers/release
+        machine/handlers/responses machine/lock_machine machine/meta machine/table/account machine/table/callers
         machine/table/client_table machine/table/lease_table machine/table/lock_table machine/table/name_index
         machine/table/retention machine/table/row_table machine/table/rows machine/table/sorted_keys
         machine/table/timers machine/table/tree machine/table/work node/cluster/peers node/engine_loop node/listener

@@ -37,11 +37,13 @@ class RequestIds:
     """The recent request ids of one tenant. Steals, other acquires and changes are stored separately, so that they
     cannot evict each other."""
 
-    __slots__ = ("_acquires", "_changes", "_index", "_steals", "_tenant")
+    __slots__ = ("_acquires", "_changes", "_index", "_steals", "_tenant", "size")
 
     def __init__(self, tenant: int, index: RequestIndex) -> None:
         self._tenant = tenant
         self._index = index
+        self.size = 0
+        """The number of records. It is stored so that compiled code can skip this module for a tenant without any."""
         self._steals: OrderedDict[bytes, PastRequest] = OrderedDict()
         self._acquires: OrderedDict[bytes, PastRequest] = OrderedDict()
         self._changes: OrderedDict[bytes, PastRequest] = OrderedDict()
@@ -67,6 +69,7 @@ class RequestIds:
         self.remove(record.key)
         records = self._changes if record.status is not None else self._steals if record.is_steal else self._acquires
         records[record.key] = record
+        self.size += 1
         self._index.setdefault(record.slot, {})[self._tenant, record.key] = record
         if len(records) > limits.REQUEST_IDS_MAX:
             self.remove(next(iter(records)))
@@ -74,6 +77,7 @@ class RequestIds:
     def remove(self, key: bytes) -> None:
         record = self._steals.pop(key, None) or self._acquires.pop(key, None) or self._changes.pop(key, None)
         if record is not None:
+            self.size -= 1
             in_slot = self._index[record.slot]
             del in_slot[self._tenant, key]
             if not in_slot:
