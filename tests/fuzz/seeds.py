@@ -33,6 +33,7 @@ from holdfast_shard.machine.move_records import (
     MovedRequest,
     PauseSlots,
 )
+from holdfast_shard.node.cluster.founding_messages import Found, SnapshotPiece
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.segments import GroupSummary, Tombstone, encode_checkpoint
@@ -212,6 +213,14 @@ def seeds() -> dict[str, list[bytes]]:
         "backup_record": [bytes([number]) + record for number, record in enumerate(sample_records())],
         "formation_file": [msgspec.json.encode(new_formation(["127.0.0.1:7001"], 1, 1, 0)[0])],
         "join_token": [JoinToken("0123456789abcdef", "0" * 12, "s" * SECRET_CHARS).text.encode()],
+        "found": [
+            encode(Found(new_formation(["127.0.0.1:7001"], 1, 1, 0)[0])),
+            encode(SnapshotPiece("cluster", 1, 2, 1, [b"a", b""], 7, is_first=True, is_last=False)),
+        ],
+        "tenant_file": [
+            b'[tenants.shop]\ndisplay = "Shop"\nplan = "free"\npool = "eu"\nweight = 20\nquotas = { held = 5_000 }\n',
+            "[tenants.shop.quotas]\r\nrate = 0x10\r\n".encode("utf-16"),
+        ],
         "lock_id": [LockID(1, "orders/7", 42).text(b"key").encode(), encode(LockID(1, "orders/7", 42))],
         "entry": [build_entry(1, 5, [body, b""])],
         "machine": [

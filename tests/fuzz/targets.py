@@ -15,6 +15,7 @@ from typing import Any, Final, get_args
 
 import msgspec
 
+from holdfast.cli.commands._tenant_file import TenantFile
 from holdfast.protocol import changes, frames, layout, messages
 from holdfast.protocol.admin import requests
 from holdfast.protocol.errors import BadMessage, InvalidArgument, InvalidLockID, TooLarge
@@ -24,10 +25,12 @@ from holdfast.protocol.security.join_tokens import parse_join_token
 from holdfast.protocol.security.lockid import PREFIX, LockID, parse_lock_id
 from holdfast.protocol.security.signing import sign
 from holdfast.protocol.stream import Splitter, pack
+from holdfast.protocol.text._toml import parse_toml
 from holdfast.servers.formation import FormationError, FormationFile, decode_formation
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, NewerRelease, build_entry
 from holdfast_shard.machine.base import parse_entry
+from holdfast_shard.node.cluster import founding_messages
 from holdfast_shard.node.serving.service import read_group_request
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.disk_errors import DiskError
@@ -79,7 +82,11 @@ _MESSAGE_MODULES: Final = (
     *(f"holdfast_shard.node.{name}" for name in ("control_messages", "join_messages")),
     "holdfast.servers._tunnels",
     "holdfast.servers.address_book",
+    "holdfast.servers.credentials",
     "holdfast_router.dispatch.decoders",
+    "holdfast_shard.machine.meta_state.key_use",
+    "holdfast_shard.node.cluster.founding_messages",
+    "holdfast_shard.node.control.eligibility",
 )
 _DECODERS: Final = [
     decode
@@ -105,6 +112,14 @@ def formation_file(data: bytes) -> None:
 def join_token(data: bytes) -> None:
     with suppress(InvalidArgument):
         parse_join_token(data.decode("latin-1"))
+
+
+def tenant_file(data: bytes) -> None:
+    try:
+        document = parse_toml(data)
+    except ValueError:
+        return
+    TenantFile(document)
 
 
 def admin_result(data: bytes) -> None:
@@ -355,5 +370,7 @@ TARGETS: Final[dict[str, Target]] = {
     "formation_file": formation_file,
     "join_token": join_token,
     "any_message": any_message,
+    "found": _msgpack(founding_messages.decode_found),
+    "tenant_file": tenant_file,
 }
 """The targets by name. The first byte of a fuzzer input is an index into this order."""
