@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import lzma
 import sys
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from random import Random
@@ -47,6 +48,16 @@ def outcome(machine: LockMachine | MetaMachine) -> dict[str, Any]:
     return {"rows": machine.rows_digest(), "snapshot": sha256(written).digest()}
 
 
+def with_hash(step: Any) -> Any:
+    """Turn a write of a sorted set into a write of a hash, which has the same key type. Keep any other step."""
+    from holdfast.protocol.redis_keys import HASH_PREFIX, KeyType  # noqa: PLC0415 - earlier releases have no hashes
+
+    is_key_write = isinstance(step, trace_steps.Do) and step.kind in (Kind.CREATE, Kind.UPDATE)
+    if not is_key_write or step.options is None or step.options.mode != KeyType.SORTED_SET:
+        return step
+    return replace(step, options=msgspec.structs.replace(step.options, metadata=HASH_PREFIX + step.options.metadata))
+
+
 def locks(seed: int, level: int) -> dict[str, Any]:
     """Record a lock log and its digests from a live replica. No replica restored from a snapshot is involved."""
     log: list[Entry] = []
@@ -64,7 +75,12 @@ def locks(seed: int, level: int) -> dict[str, Any]:
     drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
     if level >= 5 and seed % 2:
         drawn = [*traces.keys_trace(Random(seed), 60), trace_steps.Rise()]
+    if level >= 6 and seed % 3 == 0:
+        make = traces.jobs_trace if coordinates else traces.sessions_trace
+        drawn = [*make(Random(seed), 80), trace_steps.Rise()]
     steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
+    if level >= 6 and seed % 4 == 1:
+        steps = [with_hash(step) for step in steps]
     if level > 1 and not coordinates:
         steps.insert(seed % 10, trace_steps.Rise())
     with mock.patch.object(LockMachine, "apply", noting):
@@ -133,6 +149,20 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
     if getattr(machine, "level", 1) >= 5:
         label = rng.choice(LABELS)
         made += [changes.SetTenant(named, label), changes.CreateKey(named, key_of(rng, label))]
+    if getattr(machine, "level", 1) >= 6:
+        pool, lifetime_ms = rng.choice(["default", "p1", "p2"]), rng.choice([999, 1000, 60_000])
+        successor = (f"r{number:011}", bytes(SALT_BYTES), bytes(32))
+        made += [
+            changes.CreateExpiringKey(named, key_of(rng, "brief"), lifetime_ms),
+            changes.RotateKeyWithExpiry(
+                rng.choice(keys), *successor, rng.choice([0, 20, 1000]), rng.choice([None, lifetime_ms])
+            ),
+            changes.CreatePool(pool, rng.randrange(3)),
+            changes.CreateTenantInPool(
+                f"t{rng.randrange(12)}", "Shop", "standard", plan.weight, plan.quotas, pool=pool
+            ),
+            changes.SetClusterWithPools(new_tenant_pool=pool),
+        ]
     actor = machine.tenancy.tenants[0].keys[0].id if rng.random() < 0.7 else rng.choice(keys)
     id_ = rng.choice([number, number, number, max(number - 3, 0)]).to_bytes(16, "big")
     expected = rng.choice([0, 0, 0, tenant.version, 1])

@@ -29,6 +29,7 @@ from .replay import LIMITS, limits_set_to, restored
 TESTS = [
     "tests/shard/machine",
     "tests/shard/backup",
+    "tests/shard/node/control/test_pools.py",
     "tests/shard/node/control/test_placement.py::test_cancelled_removal_withdraws_the_replacements",
 ]
 SELECTION = ["-m", "not long", "-k", "not test_mutants and not test_model"]

@@ -22,6 +22,7 @@ from tests.support.tenants import meta_of
 LIMITS = {
     "FREED_PER_ENTRY_MAX": limits,
     "STEPS_PER_ENTRY_MAX": limits,
+    "HISTORY_BYTES_MAX": limits,
     "MOVE_BYTES_MAX": limits,
     "MOVE_ROWS_MAX": limits,
     "MOVE_SLOT_ROWS_MAX": limits,

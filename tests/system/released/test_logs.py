@@ -13,16 +13,21 @@ from typing import Any, get_args
 
 import pytest
 
-from holdfast.protocol.changes import Action, CreatePool, decode_change
+from holdfast.protocol.changes import Action, ExpiryAction, PoolAction, decode_change
 from holdfast.protocol.frames import (
+    ALLOWS_HANDOVERS,
     FIRST_READ_KIND,
+    REGISTRATION_INDEX,
     Kind,
+    OperationBatch,
     Options,
     Status,
     decode_answer_list,
     decode_stamped_with_caller,
 )
-from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST, OLDEST
+from holdfast.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, OLDEST
+from holdfast.protocol.limits import METADATA_BYTES_MAX
+from holdfast.protocol.redis_keys import redis_type_name
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.machine.meta_state.layout import Record, decode_arrangement
 from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd, decode_move_record
@@ -31,9 +36,20 @@ from holdfast_shard.machine.move_records import ImportSlots, MovedJob, MovedRow,
 from .record import LOGS
 from .replay import LIMITS, limits_set_to, machine_for, read
 
-RELEASED = range(OLDEST, HARDENED_LEVEL + 1)
+RELEASED = range(OLDEST, DISTRIBUTED_LEVEL + 1)
 """The levels that a release has shipped. A later one may still change, so its logs are not kept."""
-CASES = LOGS / "level-5-cases.xz"
+WITH_CASES = range(HARDENED_LEVEL, RELEASED.stop)
+"""The released levels that also have recorded cases, and a file with the limits that they added."""
+VARIANTS = {
+    "registration in a batch",
+    "uncounted session",
+    "quota hand-over",
+    "hash",
+    "large sorted set",
+    "TTL from a read",
+}
+"""The uses of older operations that have no kind or record of their own."""
+ADDED_AT = {DISTRIBUTED_LEVEL: {Kind.COUNT, MovedJob, *get_args(ExpiryAction), *get_args(PoolAction), *VARIANTS}}
 META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
 
 
@@ -45,36 +61,40 @@ def test_recorded_logs_reproduce_recorded_digests(kind: str, level: int) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["locks", "meta"])
-def test_recorded_cases_of_level_5_reproduce_recorded_digests(kind: str) -> None:
-    replay(CASES, kind, HARDENED_LEVEL)
+@pytest.mark.parametrize("level", WITH_CASES)
+def test_recorded_cases_reproduce_recorded_digests(kind: str, level: int) -> None:
+    replay(LOGS / f"level-{level}-cases.xz", kind, level)
 
 
 def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> None:
     """The recorded logs lower some of these limits, and are too short to reach most others."""
-    released = dict(map(str.split, Path(__file__).with_name("limits_5.txt").read_text().splitlines()))
-    assert {name: str(resolve_name(name)) for name in released} == released
-    assert LIMITS.keys() <= {name.partition(":")[2] for name in released}
+    files = [Path(__file__).with_name(f"limits_{level}.txt") for level in WITH_CASES]
+    released = [line.split() for file in files for line in file.read_text().splitlines()]
+    assert [[name, str(resolve_name(name))] for name, _ in released] == released
+    assert LIMITS.keys() <= {name.partition(":")[2] for name, _ in released}
 
 
 @pytest.mark.long
-def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
-    writes = {kind for kind in Kind if kind < FIRST_READ_KIND}
+@pytest.mark.parametrize("kind", ["locks", "meta"])
+@pytest.mark.parametrize("level", WITH_CASES)
+def test_every_operation_of_a_level_succeeds_in_a_recorded_log(kind: str, level: int) -> None:
+    writes = {each for each in Kind if each < FIRST_READ_KIND}
     expected = {
-        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)} - {Kind.COUNT, MovedJob},
-        "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd} - {CreatePool},
+        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow), *VARIANTS},
+        "meta": {*META_KINDS, Kind.MOVE, *get_args(Action | ExpiryAction | PoolAction | Record), Move, MoveEnd},
     }
-    logs = [read(LOGS / "level-5.xz"), read(CASES)]
-    for kind, operations in expected.items():
-        assert {each for file in logs for known in file[kind] for each in successes(kind, known)} == operations
+    later = {each for added_at, added in ADDED_AT.items() if added_at > level for each in added}
+    logs = [*read(LOGS / f"level-{level}.xz")[kind], *read(LOGS / f"level-{level}-cases.xz")[kind]]
+    assert {each for known in logs for each in successes(kind, known, level)} == expected[kind] - later
 
 
-def successes(kind: str, known: dict[str, Any]) -> Iterator[object]:
-    """Yield the kind of each operation that succeeds at level 5, and the types of the records that it carries."""
+def successes(kind: str, known: dict[str, Any], level: int) -> Iterator[object]:
+    """Yield the kind of each operation that succeeds at the level, its variants, and the types of its records."""
     machine = machine_for(kind, known)
     with limits_set_to(known.get("limits", {})):
         for index, term, payload in known["log"]:
             answers = machine.apply(index, term, payload).answers
-            if machine.level < HARDENED_LEVEL or not answers:
+            if machine.level < level or not answers:
                 continue
             for request, encoded in zip(parse_entry(payload)[2], answers, strict=True):
                 for at, answered in enumerate(decode_answer_list(encoded)):
@@ -84,6 +104,22 @@ def successes(kind: str, known: dict[str, Any]) -> Iterator[object]:
                             operation = Kind(batch.kinds[position])
                             yield operation
                             yield from map(type, records_in(kind, operation, batch.options.get(position)))
+                            if level >= DISTRIBUTED_LEVEL:
+                                yield from variants_of(batch, position)
+
+
+def variants_of(batch: OperationBatch, position: int) -> list[str]:
+    operation, options = batch.kinds[position], batch.options.get(position, Options())
+    key_type = redis_type_name(options.mode, options.metadata) if operation in (Kind.CREATE, Kind.UPDATE) else ""
+    applies = {
+        "registration in a batch": REGISTRATION_INDEX in batch.options,
+        "uncounted session": operation == Kind.OPEN and batch.tokens[position] > 0,
+        "quota hand-over": operation == Kind.ALLOT and options.mode == ALLOWS_HANDOVERS,
+        "hash": key_type == "hash",
+        "large sorted set": key_type == "zset" and len(options.metadata) > METADATA_BYTES_MAX,
+        "TTL from a read": operation == Kind.UPDATE and options.limit > 0 and batch.ttls[position] > 0,
+    }
+    return [variant for variant in VARIANTS if applies[variant]]
 
 
 def records_in(kind: str, operation: Kind, options: Options) -> list[object]:
