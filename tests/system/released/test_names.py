@@ -36,6 +36,20 @@ def test_released_classes_and_functions_are_importable_from_their_old_modules(ve
     assert missing == removed
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("version", ["0.6.0"])
+@pytest.mark.parametrize("with_locust", [False, True])
+def test_released_public_names_are_importable(version, with_locust):
+    """Locust patches the threads and sockets of the process that imports it, so it gets a process of its own."""
+    modules = dict(line.split(": ") for line in file_of(version).read_text().splitlines())
+    imports = [
+        f"from {path} import {', '.join(names.split())}"
+        for path, names in modules.items()
+        if (path == "holdfast.locust") == with_locust
+    ]
+    subprocess.run([sys.executable, "-c", "\n".join(imports)], check=True, timeout=100)
+
+
 def test_old_modules_are_attributes_of_the_package_without_their_own_import():
     program = """
 import holdfast
