@@ -29,6 +29,11 @@ PREFIXES = ("early", "late")
 NAMES = [
     f"{prefix}/{kind}" for prefix in PREFIXES for kind in ("held", "shared", "session", "gate", "job", "offer", "key")
 ]
+COLLECTIONS = [f"{prefix}/{kind}" for prefix in PREFIXES for kind in ("hash", "zset")]
+"""The names of Redis hashes and large sorted sets, which the samples have from 0.6.0 on."""
+RESTORE_OPTIONS = ("--closed-for", "0s", "--yes")
+LONE_NODE = f"127.0.0.1:{PORTS[-1]}"
+"""The address of the node in each sample cluster that has only one."""
 
 
 def unpack(archive: Path, directory: Path) -> None:
@@ -75,19 +80,36 @@ def serving(restored: Path) -> Iterator[str]:
         yield f"holdfast://{stack.enter_context(router)['address']}"
 
 
-async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
-    """Return everything that a sample cluster stores and that does not depend on the time, as JSON values."""
-    found: dict[str, Any] = {}
-    async with holdfast.connect(url, keys["shop"], timeout=60) as client:
-        for name in NAMES:
+@contextmanager
+def initialized(folder: Path, *options: str | Path) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Run a node, ``holdfast init`` and a router with the folder's settings. Yield the URL and the command's result."""
+    config = ("--config", folder / "holdfast.toml")
+    with running("node", "run", *config, "--data", folder / "node", "--listen", LONE_NODE):
+        init = [HOLDFAST, "init", *config, "--out", folder / "record.json", "--replicas", "1", *options]
+        result = json.loads(subprocess.check_output(init, timeout=120))
+        with running("router", *config, "--listen", "127.0.0.1:0") as router:
+            yield f"holdfast://{router['address']}", result
+
+
+async def rows(url: str, key: str, names: list[str]) -> dict[str, Any]:
+    """Return the holders and marks of a tenant's names, as JSON values."""
+    found = {}
+    async with holdfast.connect(url, key, timeout=60) as client:
+        for name in names:
             info = await client.get(name)
             found[name] = {
                 "holders": [
-                    [each.token, each.shared, each.session, each.metadata.decode(), each.key, each.redis_type]
+                    [each.token, each.shared, each.session, each.metadata.decode("latin-1"), each.key, each.redis_type]
                     for each in info.holders
                 ],
                 "marks": {mark.kind: mark.value for mark in info.marks},
             }
+    return json.loads(msgspec.json.encode(found))
+
+
+async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
+    """Return everything that a sample cluster stores and that does not depend on the time, as JSON values."""
+    found = await rows(url, keys["shop"], NAMES)
     async with holdfast.admin.connect(url, keys["operator"], timeout=60) as admin:
         found["tenants"] = {
             tenant.id: [tenant.number, tenant.display, tenant.quotas["rate"], [key.id for key in tenant.keys]]
@@ -96,6 +118,13 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
         found["audit"] = [[each["seq"], each["action"], each["target"]] async for each in admin.audit()]
         history = await admin.history("early/past", "shop")
         found["history"] = [[past.token, past.metadata] for past in history.past]
+        if "pooled" in keys:  # The samples of 0.5.0 have none of the following.
+            found |= await rows(url, keys["shop"], COLLECTIONS)
+            found["pooled"] = await rows(url, keys["pooled"], NAMES + COLLECTIONS)
+            found["pools"] = {
+                pool.name: [pool.groups, pool.tenants, pool.for_new_tenants] for pool in await admin.pools()
+            }
+            found["expiries"] = {key.id: [key.expires_ms, key.replaced] for key in (await admin.tenant("shop")).keys}
     return json.loads(msgspec.json.encode(found))
 
 

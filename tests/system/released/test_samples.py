@@ -8,23 +8,42 @@ from contextlib import closing
 
 import msgspec
 import pytest
+import redis
 
 import holdfast
 from holdfast.agent.saved import Passed, SavedAgent
 from holdfast.cluster import LocalCluster
 from holdfast.fencing import TokenTooOld, files
 from holdfast_shard.formation import caught_up_groups, load_directory
+from holdfast_shard.machine import MetaMachine
+from holdfast_shard.node.cluster.known_tokens import TOKENS_FILE, KnownTokens
+from holdfast_shard.node.cluster.late_start import LATE_MARKER_FILE
 from holdfast_shard.node.cluster.members import read_members
 from holdfast_shard.raft.disk import RealDisk
 from tests.support.polling import until
 from tests.support.ports import free_addresses
+from tests.support.tenants import meta_of
 
 from ..integration import running
 from .checkout import ROOT
-from .samples import NAMES, SAMPLES, contents, named, reserved_ports, serving, unpack
+from .samples import (
+    NAMES,
+    RESTORE_OPTIONS,
+    SAMPLES,
+    contents,
+    initialized,
+    named,
+    reserved_ports,
+    rows,
+    serving,
+    unpack,
+)
+
+VERSIONS = ("0.5.0", "0.6.0")
+since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
 
 
-@pytest.fixture(params=["0.5.0"])
+@pytest.fixture(params=VERSIONS)
 def expected(request, tmp_path):
     """Unpack the samples of a release into ``tmp_path``, and return what that release has read from them."""
     unpack(SAMPLES / f"{request.param}.tar.xz", tmp_path)
@@ -36,7 +55,7 @@ def test_sample_cluster_has_every_file_that_the_manual_lists(expected, tmp_path)
     listed = [name for cell in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in cell.split(", ")]
     found = [set(tmp_path.glob(f"cluster/*/{name.strip('`')}")) for name in listed]
     assert all(found), listed
-    assert set().union(*found) == set(tmp_path.glob("cluster/*/*"))
+    assert set(tmp_path.glob(f"cluster/*/{TOKENS_FILE}")).union(*found) == set(tmp_path.glob("cluster/*/*"))
     assert any(b"HFRD" in journal.read_bytes() for journal in tmp_path.glob("cluster/*/journal-*")), "a tombstone"
 
 
@@ -52,6 +71,21 @@ def test_small_files_of_each_node_are_read(expected, tmp_path):
     assert sum(map(bool, caught_up.values())) == 1
 
 
+@since_0_6
+def test_join_tokens_are_read_without_the_log(expected, tmp_path):
+    directory = tmp_path / "cluster/node-2"
+    (stored,) = json.loads((directory / TOKENS_FILE).read_text())["tokens"]
+    with closing(RealDisk(directory)) as disk:
+        assert [token.id for token in KnownTokens(MetaMachine(meta_of()), disk).current.all] == [stored["id"]]
+
+
+@since_0_6
+def test_directory_that_started_late_keeps_its_marker(expected, tmp_path):
+    with closing(RealDisk(tmp_path / "formed/node-1")) as disk:
+        assert load_directory(disk)[0].written_ms
+        assert disk.exists(LATE_MARKER_FILE)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(480)
 async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expected, tmp_path):
@@ -64,6 +98,11 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
         assert [list(group.voters) for group in state.groups] == expected["voters"]
         assert not cluster.status().diverged()
         await assert_tokens_rise(cluster.url, expected)
+        if "pooled" in expected["keys"]:
+            with redis.Redis.from_url(f"redis://:{expected['keys']['pooled']}@{cluster.resp_address}") as keys:
+                assert (keys.hget("late/hash", "owner"), keys.zcard("late/zset")) == (b"2", 20)
+            with pytest.raises(holdfast.errors.Unauthenticated, match="expired"):
+                await rows(cluster.url, expected["keys"]["expired"], NAMES)
     for log in data.glob("logs/*.log"):
         assert not re.search(r'"message": "(ignored|removed an incomplete)|"level": "error"', log.read_text())
 
@@ -78,11 +117,30 @@ async def test_restored_directory_starts_with_all_that_the_restore_kept(expected
 
 @pytest.mark.long
 async def test_backup_is_restored_as_its_own_release_restored_it(expected, tmp_path):
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "0s", "--yes"]
+    options = ["--nodes", *free_addresses(1), "--replicas", "1", *RESTORE_OPTIONS]
     done = running.holdfast("restore", str(tmp_path / "cluster.backup"), "--out", str(tmp_path / "new"), *options)
     assert done.returncode == 0, done.stderr
     with serving(tmp_path / "new") as url:
         assert await contents(url, expected["keys"]) == expected["restored"]
+        await assert_tokens_rise(url, expected)
+
+
+@since_0_6
+@pytest.mark.long
+@pytest.mark.timeout(480)
+async def test_founded_cluster_keeps_its_keys_and_locks_when_init_is_repeated(expected, tmp_path):
+    with reserved_ports(), initialized(tmp_path / "founded") as (url, result):
+        assert_includes(result, expected["founded"]["result"] | {"record": str(tmp_path / "founded/record.json")})
+        assert await rows(url, result["api_key"], NAMES) == expected["founded"]["rows"]
+
+
+@since_0_6
+@pytest.mark.long
+@pytest.mark.timeout(480)
+async def test_cluster_founded_from_a_backup_keeps_its_contents_when_init_is_repeated(expected, tmp_path):
+    options = ["--from", tmp_path / "cluster.backup", *RESTORE_OPTIONS]
+    with reserved_ports(), initialized(tmp_path / "refounded", *options) as (url, _):
+        assert await contents(url, expected["keys"]) == expected["refounded"]
         await assert_tokens_rise(url, expected)
 
 
