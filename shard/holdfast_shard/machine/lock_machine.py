@@ -189,7 +189,7 @@ class LockMachine(BaseMachine):
             client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return uniform_answers(count, Status.UNREGISTERED)
-        if self.level >= DISTRIBUTED_LEVEL and client.tenant.request_ids.size:
+        if self.level >= DISTRIBUTED_LEVEL and client.tenant.request_ids.check_at <= self.clock_ms:
             client.tenant.request_ids.remove_oldest_expired(self.clock_ms, count + EXPIRED_IDS_PER_BATCH)
         self._dispatcher.claims.name_budget = CLAIM_NAMES_PER_BATCH_MAX
         return self._dispatcher.apply(client, stamped)

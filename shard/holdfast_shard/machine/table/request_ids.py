@@ -5,9 +5,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from holdfast.protocol import limits
+
+_NEVER: Final = 1 << 60
 
 
 class PastRequest(NamedTuple):
@@ -37,13 +39,13 @@ class RequestIds:
     """The recent request ids of one tenant. Steals, other acquires and changes are stored separately, so that they
     cannot evict each other."""
 
-    __slots__ = ("_acquires", "_changes", "_index", "_steals", "_tenant", "size")
+    __slots__ = ("_acquires", "_changes", "_index", "_steals", "_tenant", "check_at")
 
     def __init__(self, tenant: int, index: RequestIndex) -> None:
         self._tenant = tenant
         self._index = index
-        self.size = 0
-        """The number of records. It is stored so that compiled code can skip this module for a tenant without any."""
+        self.check_at = _NEVER
+        """The time before which :meth:`remove_oldest_expired` would remove nothing, so that batches can skip it."""
         self._steals: OrderedDict[bytes, PastRequest] = OrderedDict()
         self._acquires: OrderedDict[bytes, PastRequest] = OrderedDict()
         self._changes: OrderedDict[bytes, PastRequest] = OrderedDict()
@@ -69,7 +71,7 @@ class RequestIds:
         self.remove(record.key)
         records = self._changes if record.status is not None else self._steals if record.is_steal else self._acquires
         records[record.key] = record
-        self.size += 1
+        self.check_at = min(self.check_at, record.when + limits.REQUEST_ID_MS)
         self._index.setdefault(record.slot, {})[self._tenant, record.key] = record
         if len(records) > limits.REQUEST_IDS_MAX:
             self.remove(next(iter(records)))
@@ -77,7 +79,7 @@ class RequestIds:
     def remove(self, key: bytes) -> None:
         record = self._steals.pop(key, None) or self._acquires.pop(key, None) or self._changes.pop(key, None)
         if record is not None:
-            self.size -= 1
+            self.check_at = 0  # The next record may be older, if it came from another group.
             in_slot = self._index[record.slot]
             del in_slot[self._tenant, key]
             if not in_slot:
@@ -101,6 +103,8 @@ class RequestIds:
                 self.remove(oldest.key)
                 if not records:
                     records.clear()
+        firsts = [next(iter(each.values())) for each in (self._steals, self._acquires, self._changes) if each]
+        self.check_at = min([first.when + limits.REQUEST_ID_MS for first in firsts], default=_NEVER)
 
     def records(self) -> list[PastRequest]:
         """Return all records in an order from which :meth:`add` rebuilds the same state."""
