@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from holdfast.v1 import sessions_pb2 as pb
@@ -30,17 +30,23 @@ RETRY_S = 0.1
 class _Renewer:
     """Stays with one router until it fails, and then tries the next one, for as long as the lease lasts."""
 
-    def __init__(self, application: Applier, lease: Lease, step: Step) -> None:
+    def __init__(self, application: Applier, lease: Lease, step: Step, grants: Collection[Grant] = ()) -> None:
+        """``grants`` is a live view of a session's locks, if ``lease`` belongs to a session."""
         self._world = application.watch.world
         self._watch = application.watch
         self._machine = application.machine
         self._lease = lease
+        self._grants = grants
         self._step = step
         self._timeout: asyncio.Timeout
 
+    def _remaining(self) -> float:
+        """Return the time left to renew. A session that seemed to have expired is alive if it is granted a lock."""
+        return self._lease.remaining() or max((grant.remaining() for grant in self._grants), default=0.0)
+
     def _allow(self, seconds: float) -> None:
         if not self._timeout.expired():
-            self._timeout.reschedule(asyncio.get_running_loop().time() + min(seconds, self._lease.remaining()))
+            self._timeout.reschedule(asyncio.get_running_loop().time() + min(seconds, self._remaining()))
 
     def expect_event(self) -> None:
         """Give a stream half of the remaining lease for its next event, as ``docs/reference/http.md`` advises."""
@@ -50,7 +56,7 @@ class _Renewer:
         """Call ``use`` with each router in turn."""
         routers = itertools.cycle(self._machine.routers)
         router = next(routers)
-        while self._lease.remaining():
+        while self._remaining():
             try:
                 async with asyncio.timeout(None) as self._timeout:
                     self._allow(RESPONSE_S)
@@ -106,14 +112,14 @@ class _PunctualCaller(SessionCaller, HoldCaller):
 
     async def session(self, step: Step) -> None:
         async def keep(session: _Session) -> None:
-            renewer = _Renewer(self._application, session.lease, step)
+            renewer = _Renewer(self._application, session.lease, step, session.grants.values())
             await renewer.repeat(lambda router: self._keep_alive(session, router))
 
         await self._hold_in_session(step, keep, is_punctual=True)
 
     async def attach(self, step: Step) -> None:
         async def keep(session: _Session) -> None:
-            renewer = _Renewer(self._application, session.lease, step)
+            renewer = _Renewer(self._application, session.lease, step, session.grants.values())
             await renewer.follow(lambda router: self._stay_attached(session, router, renewer))
 
         await self._hold_in_session(step, keep, is_punctual=True)

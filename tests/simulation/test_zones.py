@@ -102,6 +102,14 @@ def test_loss_outside_the_assumptions_is_excused(faults: list[Fault], excuse: st
     assert verdict.counts[f"{EXCUSED}, {excuse}"] == 1
 
 
+def test_holder_renews_a_lock_that_is_granted_after_its_session_seemed_to_have_expired() -> None:
+    """The cut begins between two grants and outlasts the TTL, while the router renews for the silent stream."""
+    verdict = run(spaced_plan(1, [("attach", (1,))], [cut(10.0, LASTS_S, ["client1"], "router1")]))
+    assert verdict.violation == ""
+    assert verdict.counts[f"{EXCUSED}, no path to a majority"] >= 1
+    assert verdict.counts[COVERED] >= 1
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_loss_that_no_recorded_fault_explains_fails_the_run(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
