@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 import holdfast
+from holdfast.protocol.messages import NO_TABLE
 from holdfast.protocol.tenants import Tenant
 from tests.simulation.pools import CONFINED
 from tests.simulation.processes import ClientMachine, RouterMachine, forever_connect
@@ -33,6 +34,12 @@ class MisledRouter(RouterMachine):
     def __init__(self, world: World, number: int, formation: FormationFile, join: Sequence[str], pool: int) -> None:
         super().__init__(world, number, formation, join)
         self._pool = pool
+
+    @property
+    def has_table(self) -> bool:
+        """Whether the router has the wrong pool's slot table, which a real tenant's pool always has."""
+        pools = self.router.directory.pools if self.router else ()
+        return self._pool < len(pools) and pools[self._pool].table != NO_TABLE
 
     def _prepare(self, router: Router) -> None:
         store = router.directory._store
@@ -71,6 +78,8 @@ class Stray:
         """Start the router and the client, and stop both when each call has been tried."""
         self._machine.key = key
         self._router.start()
+        while not self._router.has_table:
+            await asyncio.sleep(0.01)
         process = self._machine.boot()
         process.spawn(self._try_all(process), "main")
         while process.alive:
