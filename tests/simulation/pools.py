@@ -32,6 +32,8 @@ class Pools:
         self._groups: dict[int, int] = {}
         """The number of each group's pool, as the meta group first recorded it."""
         self._tenants: dict[int, int] = {}
+        self.count = 1
+        """The number of pools that the meta group has recorded."""
         self.slots: dict[int, Slots] = {}
         """The checks of the slots, by the number of each pool that has a table."""
         self._add_table(DEFAULT_POOL, list(unpack_slots(watch.formation.slots)))
@@ -58,6 +60,7 @@ class Pools:
             if tenant.number != OPERATOR:
                 self._keep("tenant", self._tenants, tenant.number, tenant.pool)
         move = meta.move
+        self.count = max(self.count, len(meta.pools))
         for pool in meta.pools:
             for group in pool.groups:
                 self._keep("group", self._groups, group, pool.number)

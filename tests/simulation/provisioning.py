@@ -37,7 +37,9 @@ class Provisioning:
             while self._operator.upgrades:
                 await asyncio.sleep(LOOK_S)
             request = {"type": "pool.create", "name": pool_name(number), "groups": pool.groups}
-            await self._operator.insist(request, unless="conflict")  # An earlier attempt may have succeeded.
+            # A conflict means that an earlier attempt succeeded, or that the router has yet to learn the new level.
+            while not await self._operator.insist(request, unless="conflict") and number >= self._pools.count:
+                await asyncio.sleep(LOOK_S)
 
     async def await_pool(self, number: int) -> None:
         while number not in self._pools.slots:
