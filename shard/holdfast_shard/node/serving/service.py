@@ -286,7 +286,19 @@ class GroupService:
             else:
                 for group_request in proposed.reads:
                     self._refuse_not_leader(group_request)
+        if entry.term > self._stamped_term and self._in_flight:
+            self._refuse_proposed_after(entry.index)
         return bool(self._writes or self._reads or self._ready_reads)
+
+    def _refuse_proposed_after(self, applied_index: int) -> None:
+        """Reject the proposals beyond an applied entry of a later term.
+
+        Terms never decrease along a log, so they cannot be committed, and the log may never reach their indices.
+        """
+        for index in [index for index in self._in_flight if index > applied_index]:
+            proposed = self._in_flight.pop(index)
+            for group_request in (*proposed.group_requests, *proposed.reads):
+                self._refuse_not_leader(group_request)
 
     # Work.
 
@@ -460,11 +472,6 @@ class GroupService:
                 self._refuse_not_leader(group_request)
             raise
         self._stamped_term, self._proposed_at = proposal.term, now
-        stale = self._in_flight.pop(proposal.index, None)
-        if stale is not None:
-            # This index was also proposed in an earlier term. That entry is in no log that could still win an election.
-            for group_request in (*stale.group_requests, *stale.reads):
-                self._refuse_not_leader(group_request)
         self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, len(entry), group_requests, reads)
 
     def _build_control(self) -> Control | None:

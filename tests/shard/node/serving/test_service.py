@@ -104,6 +104,37 @@ def test_proposal_overwritten_by_later_term_is_rejected() -> None:
     assert leader.codes() == [Code.NOT_LEADER]
 
 
+def _leader_with_proposals(count: int) -> Leader:
+    leader = Leader()
+    for number in range(count):
+        leader.service.write(GroupRequest("r", number, REGISTER))
+        leader.service.run_turn(0.0)
+    return leader
+
+
+def test_reelected_leader_does_not_wait_for_proposals_beyond_its_truncated_log() -> None:
+    leader = _leader_with_proposals(ENTRIES_IN_FLIGHT_MAX)
+    leader.log.clear()
+    leader.term, leader.last = 3, 3
+    leader.apply(2, 2, None)
+    leader.apply(3, 3, None)
+    assert leader.codes() == [Code.NOT_LEADER] * ENTRIES_IN_FLIGHT_MAX
+    leader.service.write(GroupRequest("r", 9, REGISTER))
+    leader.service.run_turn(0.0)
+    leader.commit()
+    assert leader.codes() == [None]
+
+
+def test_entry_of_later_term_does_not_reject_proposals_that_a_snapshot_covers() -> None:
+    leader = _leader_with_proposals(3)
+    leader.ready = False
+    leader.applied_index = 3
+    leader.service.on_applied(Applied(3, 2, EntryResult(), True), 0.0)
+    leader.service.run_turn(0.0)
+    codes = {reply.request_id: reply.refusal.code for reply in leader.service.replies if reply.refusal}
+    assert codes == {0: Code.OUTCOME_UNKNOWN, 1: Code.NOT_LEADER, 2: Code.NOT_LEADER}
+
+
 def test_entry_refused_by_state_machine_is_rejected_as_not_leader() -> None:
     leader = Leader()
     leader.service.write(GroupRequest("r", 1, REGISTER))
