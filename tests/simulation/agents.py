@@ -19,6 +19,7 @@ from holdfast.agent.locks import OwnLock
 from holdfast.agent.saved import SavedKey, SavedProcess
 from holdfast.agent.upstream import TIMEOUT_S, KeyTransport
 from holdfast.core.agent_hold import QUERY_TIMEOUT_MS
+from holdfast.core.grant import RELEASING, Grant
 from holdfast.core.lease import _BackgroundOperation
 from holdfast.errors import (
     AlreadyHeld,
@@ -32,7 +33,7 @@ from holdfast.protocol.agent import (
     AgentMsg,
     decode_lock_view,
 )
-from holdfast.protocol.frames import EventKind, Mode, Options, Reason, decode_events, encode
+from holdfast.protocol.frames import EventKind, Kind, Mode, Options, Reason, decode_events, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.messages import Msg
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
@@ -154,17 +155,33 @@ class Machine:
         if link._task is not None:
             link._task.cancel()
 
-    def _excuse_errands(self) -> None:
-        """Exempt the acquires that the agent was still cancelling, which it leaves behind like any client that dies."""
+    def _unfinished_callers(self) -> list[object]:
+        """Return the callers of the agent's operations that are queued, in flight or waiting for a retry."""
         core = self.link.core
         sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
         paused = [
             call.args[0].__self__ for _, _, call in core._timers if getattr(call, "func", None) == core._run_retry
         ]
-        names = {errand._name for errand in (*sent, *paused) if isinstance(errand, _BackgroundOperation)}
+        return [*sent, *paused]
+
+    def _excuse_errands(self) -> None:
+        """Exempt the acquires that the agent was still cancelling, which it leaves behind like any client that dies."""
+        names = {errand._name for errand in self._unfinished_callers() if isinstance(errand, _BackgroundOperation)}
         for (name, who), ask in self.watch.asked.items():
             if name in names and ask.process is self.process:
                 ask.runs_out |= self.watch.left.pop((name, who), None) is not None or ask.open
+
+    def _excuse_releases(self) -> None:
+        """Exempt the holds that the agent was still releasing. Like its other holds, they last until they expire."""
+        grants: set[tuple[str, int]] = set()
+        for caller in self._unfinished_callers():
+            if isinstance(caller, Grant) and caller.state is RELEASING:
+                grants.add((caller.name, caller.token))
+            elif isinstance(caller, _BackgroundOperation) and caller._kind == Kind.RELEASE:
+                grants.add((caller._name, caller._token))
+        for (name, _), ask in self.watch.asked.items():
+            if ask.process is self.process and (name, ask.lock._hold.token) in grants:
+                ask.runs_out = True
 
     def _excuse_requests(self) -> None:
         """Exempt the agent's holds and waiters, which no client can release before their leases expire."""
@@ -183,6 +200,7 @@ class Machine:
         self.watch.world.count("state: agent killed")
         self.application.machine.disturb(down_s)
         self._excuse_errands()
+        self._excuse_releases()
         self._excuse_requests()
         self._drop_link()
         self._inbox.clear()

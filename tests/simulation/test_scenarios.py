@@ -40,6 +40,17 @@ def test_holder_is_notified_of_loss_after_agent_is_killed() -> None:
     _check(_plan(Client(False, ((step,),), agent=True)), "loss reported", "an agent was silent until the deadline")
 
 
+def test_lock_is_left_to_expire_if_its_agent_is_killed_before_the_release_arrives() -> None:
+    """The agent is cut off, so the program that kills it needs a lock that is granted locally."""
+    holder = Step("hold_shared", "a", ttl=15.0, hold=0.6, think=START_S)
+    reuse = Step("hold", "b", ttl=10.0, think=0.01, number=1)
+    killer = (replace(reuse, think=START_S), reuse, reuse, replace(reuse, what="kill_agent", think=0.8))
+    thief = _client(Step("steal", "a", ttl=10.0, wait=20.0, think=3.0), sdk=True)
+    cut = Fault(1.5, "cut_client", seconds=1.0, amount=1.0)
+    agent = Client(False, ((holder,), killer), agent=True)
+    _check(_plan(agent, thief, faults=(cut,), seconds=5.0), "agent killed", "stolen")
+
+
 @pytest.mark.parametrize("robbery", ["steal_now", "force_now"])
 def test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_immediately(robbery: str) -> None:
     plan = with_robbed_agent(_plan(), robbery)
