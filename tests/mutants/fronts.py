@@ -51,8 +51,8 @@ def _as_if_clocks_agreed(self: Caller, until_ms: float) -> int:
     return max(int(until_ms - self.arrived_ms), 0)
 
 
-def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes) -> Answer | None:
-    answer = _AGAIN(self, lock, request)
+def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes, attempt: tuple[int, int]) -> Answer | None:
+    answer = _AGAIN(self, lock, request, attempt)
     for hold in lock.holders:
         hold.flags &= ~SEEN_BY_RETRY
     return answer

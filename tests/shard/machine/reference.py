@@ -454,6 +454,7 @@ class Reference(Book):
             if given is None or given[0] not in (Status.OK, Status.QUEUED):
                 return DONE
         lease = self.lease(client, asked.lease or target)
+        attempt = (client.number, target)
         for waiter in self.waiters_of(lease) if lease else []:
             if waiter.seq == target:
                 self.dequeue(waiter)
@@ -463,7 +464,7 @@ class Reference(Book):
                 return DONE
         for hold in self.holds_of(lease) if lease else []:
             if hold.seq == target or (given is not None and hold.token == given[1] and hold.name[1] == asked.name):
-                if hold.told:
+                if not self._cancel_attempt(hold, attempt):
                     return DONE
                 if hold.count > 1:
                     hold.count -= 1
@@ -472,15 +473,22 @@ class Reference(Book):
                     self.pass_on(hold.name)
                 return DONE
         for hold in self.holders((client.tenant, asked.name)):
-            if hold.origin == (client.number, target) and not hold.told:
-                # The hold now belongs to a session.
+            if attempt in (hold.origin, *hold.attempts) and self._cancel_attempt(hold, attempt):
+                # The hold now belongs to a session, or an earlier attempt acquired it.
                 if hold.count > 1:
                     hold.count -= 1
                     return DONE
-                self.lose(hold, Reason.CANCELLED)
+                if hold.origin:
+                    self.lose(hold, Reason.CANCELLED)
                 self.free(hold, Reason.CANCELLED)
                 self.pass_on(hold.name)
         return DONE
+
+    def _cancel_attempt(self, hold: Hold, attempt: tuple[int, int]) -> bool:
+        """Return whether no other attempt may rely on the hold."""
+        is_last = not hold.told or hold.attempts == {attempt}
+        hold.attempts -= {attempt}
+        return is_last
 
     def _settle_hold(self, client: Client, asked: Asked) -> Answer:
         name = (client.tenant, asked.name)
@@ -673,7 +681,7 @@ class Reference(Book):
         if not good_name(asked.name):
             return INVALID
         self.free_dead(name)
-        again = self._again(name, options.request) if options.request else None
+        again = self._again(name, options.request, (client.number, asked.seq)) if options.request else None
         if again is not None:
             return again
         holders, queue = self.holders(name), self.queue(name)
@@ -738,11 +746,15 @@ class Reference(Book):
         holder = [self.holder_of(name)] if self.holder_of(name) else []
         return (Status.BUSY, 0, 0, [*self._obstacle(name, len(self.queue(name))), *holder])
 
-    def _again(self, name: Name, request: bytes) -> Answer | None:
+    def _again(self, name: Name, request: bytes, attempt: tuple[int, int]) -> Answer | None:
         """Handle a repeated request from any client: return its existing hold, or remove its earlier copy from the
         queue."""
         for hold in self.holders(name):
             if hold.request == request and hold.revocation is None:
+                if self.level >= 6:
+                    first = hold.origin or (hold.lease.client.number, hold.seq)
+                    earlier = hold.attempts if hold.told else frozenset([first])
+                    hold.attempts = earlier | {attempt} if 0 < len(earlier) < 16 else frozenset()
                 hold.told = self.level >= 2
                 hold.kept = None if self.level >= 5 else hold.kept
                 return (Status.OK, hold.token, hold.lease.deadline - self.clock, None)

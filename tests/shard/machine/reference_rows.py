@@ -64,6 +64,7 @@ class Hold:
     request: bytes = b""
     believed: bool = False
     told: bool = False
+    attempts: frozenset[tuple[int, int]] = frozenset()
     origin: tuple[int, int] | None = None
     count: int = 1
     revocation: tuple[int, int] | None = None

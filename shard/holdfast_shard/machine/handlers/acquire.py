@@ -15,7 +15,7 @@ from holdfast.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
+from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast.protocol.limits import (
     CACHE_TTL_MS_MAX,
     DELEGATED_HOLDS_MAX,
@@ -33,6 +33,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.names import check_tree_name
 from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
+from holdfast_shard.machine.table.attempts import Attempt, add_attempt
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
@@ -124,9 +125,10 @@ class Acquire:
                 return refusal
         else:
             lock_table.free_ended_holds(lock)
-            earlier_grant = self._handle_repeated_request(lock, options.request) if lock.requests else None
-            if earlier_grant is not None:
-                return earlier_grant
+            if lock.requests:
+                earlier_grant = self._handle_repeated_request(lock, options.request, (client.number, seq))
+                if earlier_grant is not None:
+                    return earlier_grant
         if options is not DEFAULT_OPTIONS and options.request and lock_table.level >= HARDENED_LEVEL:
             past_request = client.tenant.request_ids.find(options.request, name, lock_table.clock)
             if past_request is not None and past_request.token:
@@ -276,7 +278,7 @@ class Acquire:
             return self._refuse_busy(lock)
         return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
 
-    def _handle_repeated_request(self, lock: Lock, request_id: bytes) -> Answer | None:
+    def _handle_repeated_request(self, lock: Lock, request_id: bytes, attempt: Attempt) -> Answer | None:
         """Return the existing grant if an earlier attempt of this request holds the lock, otherwise None.
 
         If an earlier attempt is still waiting, remove it from the queue, because the caller now waits for the new
@@ -292,6 +294,8 @@ class Acquire:
                 return None
             if lock_table.level >= REVOKING_LEVEL:
                 lock_table.before_lock_change(lock)
+                if lock_table.level >= DISTRIBUTED_LEVEL:
+                    add_attempt(item, attempt)
                 item.flags |= SEEN_BY_RETRY
             if lock_table.level >= HARDENED_LEVEL:
                 item.renewer = None  # the caller of this copy relies on the current deadline

@@ -16,6 +16,7 @@ from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import (
     METADATA_BYTES_MAX,
 )
+from holdfast_shard.machine.table.attempts import attempts_of, remove_attempt
 from holdfast_shard.machine.table.lease_table import RELEASED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
@@ -30,6 +31,7 @@ from holdfast_shard.machine.table.rows import (
     Waiter,
 )
 
+from .acquire import ROWS_PER_STEP
 from .responses import (
     CANCELLED,
     DONE,
@@ -203,8 +205,17 @@ class Release:
         item = None if lease is None else self._find_acquire(lease, acquire_seq, response, slot, name)
         if item is None:
             item = self._find_handed_over(client, acquire_seq, slot, name)
-        if item is None or (isinstance(item, Hold) and item.flags & SEEN_BY_RETRY):
+        if item is None and lock_table.level >= DISTRIBUTED_LEVEL:
+            item = self._find_retried(client, acquire_seq, slot, name)
+        if item is None:
             return DONE
+        if isinstance(item, Hold) and item.flags & SEEN_BY_RETRY:
+            if not item.attempts:
+                return DONE
+            lock_table.before_lock_change(item.lock)
+            remove_attempt(item, (client.number, acquire_seq))
+            if item.attempts:
+                return DONE
         lock = item.lock
         lock_table.before_lock_change(lock)
         if isinstance(item, Waiter):
@@ -222,6 +233,17 @@ class Release:
             lock_table.free(item, Reason.CANCELLED)
         lock_table.grant_next(lock)
         return DONE
+
+    def _find_retried(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
+        """Return the hold that the acquire ``seq`` got from an earlier attempt of the same request."""
+        lock = self._lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return None
+        self._lock_table.work_budget.charge_scan(client.tenant, len(lock.holders), ROWS_PER_STEP)
+        for hold in lock.holders:
+            if hold.attempts and (client.number, seq) in attempts_of(hold):
+                return hold
+        return None
 
     def _find_handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
         """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to

@@ -193,6 +193,8 @@ class HoldRow(Row):
     counted: bool = True
     # For the key of a Redis client, from level 5 on:
     key_type: int = 0
+    # For a hold that a retry got, from level 6 on:
+    attempts: bytes = b""
 
 
 class WaiterRow(Row):

@@ -351,6 +351,7 @@ class _SnapshotReader:
         hold.requested_at, hold.acquire_count, hold.metadata = row.asked, row.count, row.metadata
         hold.lock_delay, hold.grant_kind, hold.request_id = row.lock_delay, row.why, row.request
         hold.renewer, hold.caller, hold.arrival = row.kept, self._intern(row.caller), row.order
+        hold.attempts = row.attempts
         if hold.arrival:
             self._arrival_runs[hold.arrival // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:

@@ -383,6 +383,8 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
     if level >= COORDINATING_LEVEL:
         delegation = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
         row = (*row, *delegation, hold.renewer, hold.caller, hold.arrival, hold.needs_quota)
+        if hold.attempts:
+            return (*row, hold.key_type, hold.attempts)
         return (*row, hold.key_type) if hold.key_type else row
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.recall_deadline)

@@ -52,8 +52,8 @@ GRANTED_BY_STEAL: Final = 2
 """The values of ``Hold.grant_kind``, which records how a hold was obtained."""
 
 SEEN_BY_RETRY: Final = 2
-"""The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, no
-attempt of the request can cancel the hold.
+"""The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, the
+hold is cancelled only with the last of ``Hold.attempts``.
 
 The lowest bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
 Other clients cannot free such a hold until that client releases it or its deadline passes.
@@ -714,6 +714,7 @@ class Hold(Timed):
     __slots__ = (
         "acquire_count",
         "arrival",
+        "attempts",
         "caller",
         "flags",
         "grant_kind",
@@ -747,6 +748,9 @@ class Hold(Timed):
         self.lock_delay = 0
         self.request_id = b""
         """The caller's request id, which lets a retry through another client find this hold."""
+        self.attempts = b""
+        """The encoded attempts that got a ``SEEN_BY_RETRY`` hold and are not cancelled (level 6 and later). It is
+        empty if they are not all known."""
         self.flags = 0
         """A combination of the bits ``SDK_HELD`` and ``SEEN_BY_RETRY`` (level 2 and later), or the type of a key."""
         self.grant_kind = GRANTED_AT_ONCE

@@ -1,10 +1,13 @@
 """Requests that arrive again after their hold or session has ended (``docs/internals/protocol.md``)."""
 
+from itertools import permutations
+
 import msgspec
 import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import SDK_HELD, HoldsView, Kind, MarkKind, Options, Status
+from holdfast_shard.machine.table.attempts import ATTEMPTS_MAX
 
 REQUEST, SESSION = b"r" * 16, b"s" * 16
 FIRST, SECOND = SESSION + b"1" * 8, SESSION + b"2" * 8
@@ -33,6 +36,36 @@ def test_duplicate_of_a_cancelled_request_counts_as_a_new_attempt(one):
     first = one.acquire("a", request=REQUEST).token
     one.op(Kind.CANCEL, "a", token=one.seq)
     assert one.acquire("a", request=REQUEST).token > first
+
+
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_hold_is_freed_when_the_last_attempt_that_got_it_is_cancelled(cluster, one, two, three, order, in_session):
+    three.op(Kind.OPEN, ttl=10_000, options=Options(session=SESSION))
+    attempts = []
+    for client in (one, two, two):
+        token = client.acquire("a", request=REQUEST).token
+        attempts.append((client, client.seq))
+        if in_session:
+            assert client.op(Kind.RENEW, "a", token=token, options=Options(session=SESSION)).status == Status.OK
+    for client, seq in (attempts[at] for at in order):
+        assert three.check("a", token)
+        cluster.restart()
+        client.op(Kind.CANCEL, "a", token=seq)
+        client.op(Kind.CANCEL, "a", token=seq)
+    assert not three.check("a", token)
+    assert three.acquire("a", request=REQUEST).token > token
+
+
+@pytest.mark.parametrize("count", [ATTEMPTS_MAX, ATTEMPTS_MAX + 1, ATTEMPTS_MAX + 2])
+def test_hold_with_more_attempts_than_it_can_list_is_not_cancelled(one, count):
+    seqs = []
+    for _ in range(count):
+        token = one.acquire("a", request=REQUEST).token
+        seqs.append(one.seq)
+    for seq in seqs:
+        one.op(Kind.CANCEL, "a", token=seq)
+    assert one.check("a", token) == (count > ATTEMPTS_MAX)
 
 
 def test_release_by_a_third_party_waits_for_the_deadline_that_a_duplicate_request_was_told(cluster, one, two, three):
