@@ -7,6 +7,7 @@ from itertools import combinations, compress
 from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.records import LAPSED
+from holdfast_shard.machine.table.attempts import decode_attempts
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CLAIM_POOL_SLOT,
@@ -68,6 +69,7 @@ def check_rows(machine: LockMachine) -> None:
     held: dict[int, int] = {}
     waiting: dict[int, int] = {}
     handed_over: dict[tuple[int, int, int], Hold] = {}
+    retried: dict[tuple[int, int, int], Hold] = {}
     delegated: dict[int, set[Hold]] = {}
     for slot, table in compress(enumerate(lock_table.locks_by_slot), lock_table.locks_by_slot):
         for tenant, names in table.items():
@@ -92,7 +94,9 @@ def check_rows(machine: LockMachine) -> None:
                 assert Mode.PERMITS not in modes or lock.used <= lock.capacity
                 for hold in lock.holders:
                     if isinstance(hold.lease, Session) and hold.token in hold.lease.original_acquires:
-                        handed_over[(tenant, *hold.lease.original_acquires[hold.token])] = hold
+                        assert handed_over.setdefault((tenant, *hold.lease.original_acquires[hold.token]), hold) is hold
+                    for attempt in decode_attempts(hold.attempts):
+                        assert retried.setdefault((tenant, *attempt), hold) is hold
                     assert hold in hold.lease.holds()
                     if isinstance(hold, DelegatedHold):
                         assert hold.token <= hold.last_token <= lock.tenant.last_token
@@ -116,6 +120,7 @@ def check_rows(machine: LockMachine) -> None:
                         "whoever can be granted is granted"
                     )
     assert lock_table.handed_over_holds == handed_over
+    assert lock_table.retried_holds == retried
     _check_moves(machine)
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.held == held.get(number, 0)

@@ -33,7 +33,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.names import check_tree_name
 from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
-from holdfast_shard.machine.table.attempts import Attempt, add_attempt
+from holdfast_shard.machine.table.attempts import Attempt, with_attempt
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
@@ -295,7 +295,7 @@ class Acquire:
             if lock_table.level >= REVOKING_LEVEL:
                 lock_table.before_lock_change(lock)
                 if lock_table.level >= DISTRIBUTED_LEVEL:
-                    add_attempt(item, attempt)
+                    lock_table.set_attempts(item, with_attempt(item, attempt))
                 item.flags |= SEEN_BY_RETRY
             if lock_table.level >= HARDENED_LEVEL:
                 item.renewer = None  # the caller of this copy relies on the current deadline

@@ -16,7 +16,7 @@ from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import (
     METADATA_BYTES_MAX,
 )
-from holdfast_shard.machine.table.attempts import attempts_of, remove_attempt
+from holdfast_shard.machine.table.attempts import without_attempt
 from holdfast_shard.machine.table.lease_table import RELEASED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
@@ -31,7 +31,6 @@ from holdfast_shard.machine.table.rows import (
     Waiter,
 )
 
-from .acquire import ROWS_PER_STEP
 from .responses import (
     CANCELLED,
     DONE,
@@ -204,16 +203,13 @@ class Release:
         lease = client.leases.get(lease_number or acquire_seq)
         item = None if lease is None else self._find_acquire(lease, acquire_seq, response, slot, name)
         if item is None:
-            item = self._find_handed_over(client, acquire_seq, slot, name)
-        if item is None and lock_table.level >= DISTRIBUTED_LEVEL:
-            item = self._find_retried(client, acquire_seq, slot, name)
+            item = self._find_in_other_lease(client, acquire_seq, slot, name)
         if item is None:
             return DONE
         if isinstance(item, Hold) and item.flags & SEEN_BY_RETRY:
             if not item.attempts:
                 return DONE
-            lock_table.before_lock_change(item.lock)
-            remove_attempt(item, (client.number, acquire_seq))
+            lock_table.set_attempts(item, without_attempt(item, (client.number, acquire_seq)))
             if item.attempts:
                 return DONE
         lock = item.lock
@@ -234,21 +230,12 @@ class Release:
         lock_table.grant_next(lock)
         return DONE
 
-    def _find_retried(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
-        """Return the hold that the acquire ``seq`` got from an earlier attempt of the same request."""
-        lock = self._lock_table.find(client.tenant, slot, name)
-        if lock is None:
-            return None
-        self._lock_table.work_budget.charge_scan(client.tenant, len(lock.holders), ROWS_PER_STEP)
-        for hold in lock.holders:
-            if hold.attempts and (client.number, seq) in attempts_of(hold):
-                return hold
-        return None
-
-    def _find_handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
-        """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to
-        a session."""
-        hold = self._lock_table.handed_over_holds.get((client.tenant.number, client.number, seq))
+    def _find_in_other_lease(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
+        """Return the hold of the acquire ``seq`` if a session has taken it over, or an earlier attempt made it."""
+        key = (client.tenant.number, client.number, seq)
+        hold = self._lock_table.handed_over_holds.get(key)
+        if hold is None:
+            hold = self._lock_table.retried_holds.get(key)
         return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
 
     def _find_acquire(

@@ -19,6 +19,7 @@ from holdfast.protocol.levels import (
 )
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.table.account import Account, EndedHold
+from holdfast_shard.machine.table.attempts import decode_attempts
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
@@ -351,7 +352,8 @@ class _SnapshotReader:
         hold.requested_at, hold.acquire_count, hold.metadata = row.asked, row.count, row.metadata
         hold.lock_delay, hold.grant_kind, hold.request_id = row.lock_delay, row.why, row.request
         hold.renewer, hold.caller, hold.arrival = row.kept, self._intern(row.caller), row.order
-        hold.attempts = row.attempts
+        if row.attempts:
+            self._lock_table.set_attempts(hold, decode_attempts(row.attempts))
         if hold.arrival:
             self._arrival_runs[hold.arrival // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:

@@ -20,19 +20,22 @@ Attempt = tuple[int, int]
 _DECODER: Final = Decoder(list[Attempt])
 
 
-def attempts_of(hold: Hold) -> list[Attempt]:
-    return _DECODER.decode(hold.attempts) if hold.attempts else []
+def decode_attempts(encoded: bytes) -> list[Attempt]:
+    return _DECODER.decode(encoded) if encoded else []
 
 
-def add_attempt(hold: Hold, retry: Attempt) -> None:
-    """Record that a retry gets the hold. Call this before setting ``SEEN_BY_RETRY``."""
-    earlier = attempts_of(hold) if hold.flags & SEEN_BY_RETRY else [_first_attempt(hold)]
-    hold.attempts = encode([*earlier, retry]) if 0 < len(earlier) < ATTEMPTS_MAX else b""
+def encode_attempts(attempts: list[Attempt]) -> bytes:
+    return encode(attempts) if attempts else b""
 
 
-def remove_attempt(hold: Hold, attempt: Attempt) -> None:
-    others = [other for other in attempts_of(hold) if other != attempt]
-    hold.attempts = encode(others) if others else b""
+def with_attempt(hold: Hold, retry: Attempt) -> list[Attempt]:
+    """Return the attempts that a hold lists once a retry gets it. Call this before setting ``SEEN_BY_RETRY``."""
+    earlier = decode_attempts(hold.attempts) if hold.flags & SEEN_BY_RETRY else [_first_attempt(hold)]
+    return [*earlier, retry] if 0 < len(earlier) < ATTEMPTS_MAX else []
+
+
+def without_attempt(hold: Hold, attempt: Attempt) -> list[Attempt]:
+    return [other for other in decode_attempts(hold.attempts) if other != attempt]
 
 
 def _first_attempt(hold: Hold) -> Attempt:

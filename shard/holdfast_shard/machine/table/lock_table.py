@@ -34,6 +34,7 @@ from holdfast_shard.machine.records import NEVER_RESTORED, Job, Restored
 
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
+from .attempts import Attempt, decode_attempts, encode_attempts
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, LeaseTable
 from .rows import (
     CACHE,
@@ -69,6 +70,8 @@ class LockTable(LeaseTable):
         self.handed_over_holds: dict[tuple[int, int, int], Hold] = {}
         """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
         the inverse of ``Session.original_acquires``."""
+        self.retried_holds: dict[tuple[int, int, int], Hold] = {}
+        """The holds by the (tenant, client, seq) of each of their ``Hold.attempts``."""
         self.work_budget = WorkBudget()
         self.restore_guards: Restored = NEVER_RESTORED
         self.owned_slots = bytes(SLOTS)
@@ -312,9 +315,30 @@ class LockTable(LeaseTable):
         self.notify_changed(hold.lock)
 
     def record_original_acquire(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
-        """Record the (client, seq) of the original acquire of a hold that was handed over to the session."""
+        """Record the (client, seq) of the original acquire of a hold that was handed over to the session.
+
+        A new client may have chosen the number of a forgotten one, whose acquire can then no longer be cancelled.
+        """
+        key = (hold.lock.tenant.number, origin[0], origin[1])
+        earlier = self.handed_over_holds.get(key)
+        if earlier is not None and isinstance(earlier.lease, Session):
+            self.before_lock_change(earlier.lock)
+            del earlier.lease.original_acquires[earlier.token]
         session.original_acquires[hold.token] = origin
-        self.handed_over_holds[(hold.lock.tenant.number, *origin)] = hold
+        self.handed_over_holds[key] = hold
+
+    def set_attempts(self, hold: Hold, attempts: list[Attempt]) -> None:
+        """Replace the attempts that a hold lists. Treat a reused client number like :meth:`record_original_acquire`."""
+        self.before_lock_change(hold.lock)
+        tenant = hold.lock.tenant.number
+        for client, seq in decode_attempts(hold.attempts):
+            self.retried_holds.pop((tenant, client, seq), None)
+        for client, seq in attempts:
+            earlier = self.retried_holds.get((tenant, client, seq))
+            if earlier is not None and earlier is not hold:
+                self.set_attempts(earlier, [])
+            self.retried_holds[tenant, client, seq] = hold
+        hold.attempts = encode_attempts(attempts)
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """Remove a hold. The caller must call :meth:`grant_next` afterwards."""
@@ -324,6 +348,8 @@ class LockTable(LeaseTable):
             self.before_lease_change(lease)
         if hold.request_id:
             lock.forget_request(hold)
+            if hold.attempts:
+                self.set_attempts(hold, [])
             if reason != CANCELLED:  # No caller has learned of a cancelled hold, so the request may be retried.
                 self._remember_request(hold)
         lock.remove(hold)

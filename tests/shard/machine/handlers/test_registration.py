@@ -10,7 +10,7 @@ from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, REGISTRATION_INDEX, Kind
 from holdfast.protocol.levels import HARDENED_LEVEL
 from holdfast.protocol.limits import CLIENT_IDLE_MS, TOKEN_MAX
 from holdfast_shard.machine import LockMachine
-from tests.shard.machine.driver import GENESIS, Answer, Cluster, Op, frame, section, unpack
+from tests.shard.machine.driver import GENESIS, Answer, Client, Cluster, Op, frame, section, unpack
 
 
 def acquire(
@@ -35,6 +35,30 @@ def test_late_first_batch_does_not_bring_a_forgotten_client_back(cluster: Cluste
     assert acquire(cluster).status == Status.UNREGISTERED
     assert acquire(cluster, tenant=2).status == Status.OK
     assert acquire(cluster, TOKEN_MAX, chosen_ms=1001).status == Status.OK
+
+
+@pytest.mark.parametrize("how", ["handed over", "retried"])
+def test_client_with_the_number_of_a_forgotten_one_cancels_only_its_own_acquire(cluster: Cluster, how: str) -> None:
+    owner, session, tokens = cluster.client(), Options(session=b"s" * 16), {}
+    owner.op(Kind.OPEN, ttl=3 * CLIENT_IDLE_MS, options=session)
+    for chosen_ms, name in enumerate("bc", start=1000):
+        for ms in (1000, CLIENT_IDLE_MS, 0):
+            cluster.pass_time(ms)
+        assert acquire(cluster, chosen_ms=chosen_ms).status == Status.OK
+        client, request = Client(cluster, 1, CHOSEN_CLIENT_MIN), name.encode() * 16
+        client.seq = 1
+        if how == "retried":
+            owner.acquire(name, ttl=3 * CLIENT_IDLE_MS, request=request)
+        tokens[name] = client.acquire(name, request=request).token
+        if how == "retried":
+            owner.op(Kind.CANCEL, name, token=owner.seq)
+        else:
+            assert client.op(Kind.RENEW, name, token=tokens[name], options=session).status == Status.OK
+    cluster.restart()
+    for name in tokens:
+        client.op(Kind.CANCEL, name, token=2)
+    assert [name for name, token in tokens.items() if owner.check(name, token)] == ["b"]
+    assert owner.op(Kind.RELEASE, "b", token=tokens["b"]).status == Status.OK
 
 
 def test_second_client_with_the_same_number_does_not_get_the_grant_of_the_first(cluster: Cluster) -> None:
