@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from holdfast.core.grant import Grant
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.client_table import ClientTable
 
@@ -22,7 +23,16 @@ def _ignores_the_nonce(self: LockMachine, tenant: int, number: int, registration
     return self._lock_table.client(tenant, number) or _REGISTER(self, tenant, number, registration)
 
 
+def _cancels_under_any_number(self: Grant) -> None:
+    self.group.cancel(self.seq, self.name, self.lease_number)
+
+
 MUTANTS = (
+    Mutant(
+        "registration: a late undo cancels an acquire of the next registration", Promise.ONE_HOLDER,
+        patch(Grant, "release_grant", _cancels_under_any_number),
+        (Selection(("tests/sdk/core/test_registration.py",)),),
+    ),
     Mutant(
         "registration: a late first batch brings a forgotten client back", Promise.ONCE,
         patch(ClientTable, "forget_client", _forgets_without_a_trace), _TESTS,

@@ -70,6 +70,7 @@ class Grant(AbstractHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
+        "_client_number",
         "_is_released",
         "_listener",
         "_releasing_lease",
@@ -104,6 +105,8 @@ class Grant(AbstractHold):
         self.renews = renews
         self.state = IDLE
         self.token = 0
+        self._client_number = 0
+        """The client number to which ``seq`` belongs. After a new registration, ``seq`` names another acquire."""
         self.lease: LockLease | None = None
         self.reason: Reason = NO_REASON
         self.reason_text = ""
@@ -267,10 +270,10 @@ class Grant(AbstractHold):
 
     def release_grant(self) -> None:
         """Release a grant that the caller cannot use, unless the grant belongs to a duplicate of the request."""
-        if self._may_be_duplicate:
-            self.group.cancel(self.seq, self.name, self.lease_number)
-        else:
+        if not self._may_be_duplicate:
             self.group.release_grant(self.name, self.token)
+        elif self._client_number == self.group.writes.client:
+            self.group.cancel(self.seq, self.name, self.lease_number)
 
     def release(self, waiter: Waiter | None) -> None:
         """Release the lock. A lost lock is released too, so that its next holder need not wait for the old deadline.

@@ -376,7 +376,7 @@ class Hold(Grant):
             return
         assert self.state is ACQUIRING, "a cancelled acquire must not get a response"
         batch, self._batch = self._batch, None
-        self.seq = seq
+        self._client_number, self.seq = self.group.writes.client, seq
         if status == OK:
             if self.session is None:
                 self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
@@ -628,7 +628,7 @@ class Hold(Grant):
         if saved.reason:
             self.state, self.reason, self.reason_text = LOST, Reason(saved.reason), saved.text
             return
-        self._listener = listener
+        self._client_number, self._listener = self.group.writes.client, listener
         lease = self.lease = PlainLease(self, saved.seq, saved.renewed_ms, 0)
         lease.until_ms, lease.change_number = saved.until_ms, saved.change
         if self.token:

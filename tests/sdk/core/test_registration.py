@@ -65,3 +65,18 @@ def test_forgotten_client_needs_a_separate_registration_only_if_the_router_clock
     lock.acquire()
     world.pass_time(100)
     assert (lock.state(), Kind.REGISTER in world.kinds()) == (State.HELD, is_behind)
+
+
+def test_late_undo_of_a_grant_does_not_cancel_an_acquire_of_the_next_registration(world: World) -> None:
+    peer = world.peer()
+    undelivered = held(peer.lock(NAME, request=b"r" * 16)).hold
+    undelivered.disown()
+    for _ in range(2):
+        world.step(CLIENT_IDLE_MS + 1000)
+    other = peer.lock(name_in(1, "other"))
+    other.acquire()
+    world.pass_time(100)
+    assert other.hold.seq == undelivered.seq
+    undelivered.release_grant()
+    world.settle()
+    assert world.held(1, other.hold.name, other.hold.token)
