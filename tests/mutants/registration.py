@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast.core.grant import Grant
+from holdfast.core.session import SessionPart
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.client_table import ClientTable
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _TESTS = (Selection(("tests/shard/machine/handlers/test_registration.py",)),)
+_SDK_TESTS = (Selection(("tests/sdk/core/test_registration.py",)),)
 _FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_with_number
 
 
@@ -30,8 +32,11 @@ def _cancels_under_any_number(self: Grant) -> None:
 MUTANTS = (
     Mutant(
         "registration: a late undo cancels an acquire of the next registration", Promise.ONE_HOLDER,
-        patch(Grant, "release_grant", _cancels_under_any_number),
-        (Selection(("tests/sdk/core/test_registration.py",)),),
+        patch(Grant, "release_grant", _cancels_under_any_number), _SDK_TESTS,
+    ),
+    Mutant(
+        "registration: a retried END ends a lease of the next registration", Promise.ONE_HOLDER,
+        patch(SessionPart, "_end_again", SessionPart._send_end), _SDK_TESTS,
     ),
     Mutant(
         "registration: a late first batch brings a forgotten client back", Promise.ONCE,

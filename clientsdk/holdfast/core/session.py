@@ -227,6 +227,7 @@ class SessionPart(LockLease):
 
     __slots__ = (
         "_active_holds",
+        "_client_number",
         "_deferred_acquires",
         "_ending",
         "_fetched_tokens",
@@ -264,6 +265,8 @@ class SessionPart(LockLease):
         They are kept because the response to an earlier acquire may still arrive and grant a token that is already
         lost.
         """
+        self._client_number = 0
+        """The client number to which ``number`` belongs. After a new registration, it names another lease."""
         self._opening = False
         self._may_take_count = False
         """Whether this lease was opened uncounted, and has yet to ask to count. A rejection is not repeated."""
@@ -341,7 +344,7 @@ class SessionPart(LockLease):
             return
         self._opening = False
         self.group.opening_leases.pop(self, None)
-        self.number = seq
+        self._client_number, self.number = self.group.writes.client, seq
         self.until_ms = valid_until(sent_ms, deadline_ms)
         self.renewed_ms = sent_ms
         self.group.leases[seq] = self
@@ -592,7 +595,7 @@ class SessionPart(LockLease):
     def _end_again(self) -> None:
         # Retry without a time limit. The clock of a group without a leader stops, so the lease may still exist there
         # after it has expired here, and the group would refuse to open a new part.
-        if self.group.runtime.closed:
+        if self.group.runtime.closed or self._client_number != self.group.writes.client:
             self._finish_ending()
         else:
             self._send_end()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.grant import State
+from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import REGISTRATION_INDEX, Kind, decode_batch
 from holdfast.protocol.levels import HARDENED_LEVEL, NEWEST
 from holdfast.protocol.limits import CLIENT_IDLE_MS
+from tests.sdk.core.refusals import accept, refuse
 from tests.sdk.service import Leader, name_in
 from tests.sdk.world import Peer, World, held
 
@@ -79,4 +81,21 @@ def test_late_undo_of_a_grant_does_not_cancel_an_acquire_of_the_next_registratio
     assert other.hold.seq == undelivered.seq
     undelivered.release_grant()
     world.settle()
+    assert world.held(1, other.hold.name, other.hold.token)
+
+
+def test_retried_end_of_a_session_does_not_end_a_lease_of_the_next_registration(world: World) -> None:
+    peer = world.peer()
+    session = peer.session()
+    held(peer.lock(NAME, session=session))
+    refuse(world, Code.UNAVAILABLE)
+    session.core.end(None)
+    world.pass_time(CLIENT_IDLE_MS + 30_000, 1000)
+    while not peer.core.group(1).writes.is_idle:  # Recover in the pause between two attempts to end the session.
+        world.pass_time(20)
+    accept(world)
+    other = peer.lock(name_in(1, "other"))
+    other.acquire()
+    world.pass_time(1500, 5)
+    assert other.believed
     assert world.held(1, other.hold.name, other.hold.token)

@@ -317,7 +317,7 @@ class LockTable(LeaseTable):
     def record_original_acquire(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
         """Record the (client, seq) of the original acquire of a hold that was handed over to the session.
 
-        A new client may have chosen the number of a forgotten one, whose acquire can then no longer be cancelled.
+        A faulty client can choose the number of a forgotten one. The earlier hold then gives up the shared key.
         """
         key = (hold.lock.tenant.number, origin[0], origin[1])
         earlier = self.handed_over_holds.get(key)
