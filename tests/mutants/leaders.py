@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from math import inf
 
 from holdfast._client.recipes import election, sigterm
@@ -18,6 +19,12 @@ def _signalled(test: str) -> tuple[Selection]:
 
 async def _does_not_wait(*_: object) -> None:
     """Let the client close at once."""
+
+
+def _never_skips() -> bool:
+    """Pause as the test's slow exit handler would. That one runs too early, because a mutant imports the SDK first."""
+    time.sleep(0.3)
+    return False
 
 
 _FINISHED = _signalled("test_interrupted_leader_resigns_after_its_threads_have_finished")
@@ -39,7 +46,7 @@ MUTANTS = (
     Mutant(
         "leader: exit handlers ignore its threads",
         Promise.LEADER,
-        patch(exit_handlers, "_reasons_to_skip", []),
+        patch(exit_handlers, "_reasons_to_skip", [_never_skips]),
         _signalled("test_exit_handlers_release_nothing_while_a_daemon_thread_works"),
     ),
     Mutant(

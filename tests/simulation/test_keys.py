@@ -70,7 +70,7 @@ def test_reentrant_lock_outlasts_a_repeated_release_and_is_renewed_with_another(
 
 
 def test_transactions_that_race_for_a_key_have_one_winner() -> None:
-    racers = (_redis(Step("transact", "a", hold=0.1)) for _ in range(3))
+    racers = (_redis(*[Step("transact", "a", hold=0.02)] * 10) for _ in range(5))
     _check(*racers, reaches=("key set by a transaction", "key refused"))
 
 

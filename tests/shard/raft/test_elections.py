@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_shard.raft import NotLeader, Role
 from holdfast_shard.raft.elections import LAGGING_ENTRIES
-from holdfast_shard.raft.messages import PreVote
+from holdfast_shard.raft.messages import PreVote, RequestVote
 from tests.shard.raft.cluster import Cluster, Node
 
 
@@ -131,6 +131,24 @@ def test_unsolicited_pre_vote_starts_no_election() -> None:
     cluster.run(0.1)
     assert cluster.leader() is leader
     assert replica.role is Role.FOLLOWER
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_replica_votes_for_one_candidate_in_a_term(restarts: bool) -> None:
+    cluster = Cluster(3)
+    first = cluster.elect()
+    cluster.settle()
+    voter, second = others(cluster, first)
+    replica = replica_of(voter)
+    request = RequestVote(1, replica.term + 1, replica.log.last_index, replica.log.last_term)
+    cluster.filter = lambda *_: False
+    replica.receive(first.number, request, cluster.now)
+    cluster.run(0.1)
+    if restarts:
+        cluster.crash(voter.number)
+        replica = replica_of(cluster.start(voter.number))
+    replica.receive(second.number, request, cluster.now)
+    assert (replica.term, replica.log.voted_for) == (request.term, first.number)
 
 
 def test_leadership_transfer_keeps_in_flight_entries() -> None:

@@ -131,6 +131,15 @@ def test_request_ids_are_kept_for_their_whole_time_and_then_freed(cluster: Clust
     assert bytes_of(cluster.machine, 1) < before + 20 * len(ids)
 
 
+def test_expiry_of_a_request_id_leaves_a_younger_one(cluster: Cluster, one: Client) -> None:
+    older, younger = (number.to_bytes(limits.REQUEST_ID_BYTES) for number in range(2))
+    for request in (older, younger):
+        cycle(one, request=request)
+        cluster.pass_time(limits.REQUEST_ID_MS // 2)
+    cycle(one)
+    assert [one.acquire("a", request=request).status for request in (younger, older)] == [Status.NOT_HELD, Status.OK]
+
+
 def test_tenant_without_clients_keeps_no_memory_of_a_burst(cluster: Cluster, one: Client) -> None:
     names = [f"{{t}}/{number}" for number in range(500)]
     one.batch([Op(Kind.ACQUIRE, name=name, wait=100) for name in names * 2])
