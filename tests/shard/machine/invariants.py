@@ -7,7 +7,6 @@ from itertools import combinations, compress
 from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.records import LAPSED
-from holdfast_shard.machine.table.attempts import decode_attempts
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CLAIM_POOL_SLOT,
@@ -95,7 +94,7 @@ def check_rows(machine: LockMachine) -> None:
                 for hold in lock.holders:
                     if isinstance(hold.lease, Session) and hold.token in hold.lease.original_acquires:
                         assert handed_over.setdefault((tenant, *hold.lease.original_acquires[hold.token]), hold) is hold
-                    for attempt in decode_attempts(hold.attempts):
+                    for attempt in lock_table.attempts.get(hold, ()):
                         assert retried.setdefault((tenant, *attempt), hold) is hold
                     assert hold in hold.lease.holds()
                     if isinstance(hold, DelegatedHold):
@@ -121,6 +120,7 @@ def check_rows(machine: LockMachine) -> None:
                     )
     assert lock_table.handed_over_holds == handed_over
     assert lock_table.retried_holds == retried
+    assert set(lock_table.attempts) == set(retried.values())
     _check_moves(machine)
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.held == held.get(number, 0)

@@ -295,7 +295,7 @@ class Acquire:
             if lock_table.level >= REVOKING_LEVEL:
                 lock_table.before_lock_change(lock)
                 if lock_table.level >= DISTRIBUTED_LEVEL:
-                    lock_table.set_attempts(item, with_attempt(item, attempt))
+                    lock_table.set_attempts(item, with_attempt(item, lock_table.attempts.get(item, []), attempt))
                 item.flags |= SEEN_BY_RETRY
             if lock_table.level >= HARDENED_LEVEL:
                 item.renewer = None  # the caller of this copy relies on the current deadline

@@ -16,7 +16,6 @@ from holdfast.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast.protocol.limits import (
     METADATA_BYTES_MAX,
 )
-from holdfast_shard.machine.table.attempts import without_attempt
 from holdfast_shard.machine.table.lease_table import RELEASED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
@@ -207,10 +206,11 @@ class Release:
         if item is None:
             return DONE
         if isinstance(item, Hold) and item.flags & SEEN_BY_RETRY:
-            if not item.attempts:
+            if item not in lock_table.attempts:
                 return DONE
-            lock_table.set_attempts(item, without_attempt(item, (client.number, acquire_seq)))
-            if item.attempts:
+            others = [attempt for attempt in lock_table.attempts[item] if attempt != (client.number, acquire_seq)]
+            lock_table.set_attempts(item, others)
+            if others:
                 return DONE
         lock = item.lock
         lock_table.before_lock_change(lock)

@@ -195,6 +195,7 @@ class HoldRow(Row):
     key_type: int = 0
     # For a hold that a retry got, from level 6 on:
     attempts: bytes = b""
+    """The hold's ``LockTable.attempts`` as MessagePack."""
 
 
 class WaiterRow(Row):

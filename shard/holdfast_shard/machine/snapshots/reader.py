@@ -19,7 +19,7 @@ from holdfast.protocol.levels import (
 )
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.table.account import Account, EndedHold
-from holdfast_shard.machine.table.attempts import decode_attempts
+from holdfast_shard.machine.table.attempts import Attempt
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
@@ -79,6 +79,7 @@ _decode_globals = decoder(GlobalsRow)
 _decode_clients = decoder(list[ClientRow])
 _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
+_decode_attempts = decoder(list[Attempt])
 _decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
 _decode_history = decoder(list[HistoryRow])
 _decode_moves = decoder(MoveState)
@@ -353,7 +354,7 @@ class _SnapshotReader:
         hold.lock_delay, hold.grant_kind, hold.request_id = row.lock_delay, row.why, row.request
         hold.renewer, hold.caller, hold.arrival = row.kept, self._intern(row.caller), row.order
         if row.attempts:
-            self._lock_table.set_attempts(hold, decode_attempts(row.attempts))
+            self._lock_table.set_attempts(hold, _decode_attempts(row.attempts))
         if hold.arrival:
             self._arrival_runs[hold.arrival // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:

@@ -19,6 +19,7 @@ from holdfast.protocol.frames import SDK_HELD, encode
 from holdfast.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.records import NEVER_RESTORED
+from holdfast_shard.machine.table.attempts import Attempt
 from holdfast_shard.machine.table.client_table import bucket_of
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
@@ -168,7 +169,7 @@ class Export:
             self._write_lock(slot, names.pop(name))
 
     def _write_lock(self, slot: int, lock: Lock) -> None:
-        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.request_count)
+        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level, self._lock_table.attempts), 1 + lock.request_count)
         if self._pending_frees:
             items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
             self._present_at_start.update(items, [item.lease for item in items if not item.lease.session])
@@ -340,7 +341,7 @@ def _session_row(lease: Session, level: int) -> _Fields:
     return hardened if lease.is_counted else (*hardened, False)
 
 
-def _lock_row(lock: Lock, level: int) -> _Fields:
+def _lock_row(lock: Lock, level: int, attempts: dict[Hold, list[Attempt]]) -> _Fields:
     """Return the fields of a :class:`LockRow`. Tuples are used because holds and waiters dominate a snapshot and have
     fewer fields at level 1."""
     row = (
@@ -348,7 +349,7 @@ def _lock_row(lock: Lock, level: int) -> _Fields:
         lock.name,
         lock.capacity,
         lock.delayed_until,
-        () if lock.held is None else [_hold_row(hold, level) for hold in lock.holders],
+        () if lock.held is None else [_hold_row(hold, level, attempts.get(hold)) for hold in lock.holders],
         () if lock.queue is None else [_waiter_row(waiter, level) for waiter in lock.queue.values()],
     )
     marks: list[_Fields] = []
@@ -367,7 +368,7 @@ def _lease_row(lease: Lease) -> _Fields:
     return (lease.client.number, lease.number, plain)
 
 
-def _hold_row(hold: Hold, level: int) -> _Fields:
+def _hold_row(hold: Hold, level: int, attempts: list[Attempt] | None) -> _Fields:
     """Return the fields of a :class:`HoldRow` that the snapshot format of this level has."""
     revocation = hold.revocation
     row: _Fields = (
@@ -383,8 +384,8 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
     if level >= COORDINATING_LEVEL:
         delegation = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
         row = (*row, *delegation, hold.renewer, hold.caller, hold.arrival, hold.needs_quota)
-        if hold.attempts:
-            return (*row, hold.key_type, hold.attempts)
+        if attempts:
+            return (*row, hold.key_type, encode(attempts))
         return (*row, hold.key_type) if hold.key_type else row
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.recall_deadline)
@@ -417,6 +418,6 @@ def canonical_rows(lock_table: LockTable) -> Iterator[bytes]:
     for table in lock_table.locks_by_slot:
         for _, names in sorted(table.items()):
             for _, lock in sorted(names.items()):
-                yield encode(_lock_row(lock, lock_table.level))
+                yield encode(_lock_row(lock, lock_table.level, lock_table.attempts))
     yield from map(encode, _history_rows(lock_table))
     yield from map(encode, _request_id_rows(lock_table))

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.msgpack import Decoder, encode
-
 from .rows import SEEN_BY_RETRY, Hold, Session
 
 ATTEMPTS_MAX: Final = 16
@@ -17,25 +15,11 @@ ATTEMPTS_MAX: Final = 16
 Attempt = tuple[int, int]
 """The (client, seq) of an acquire."""
 
-_DECODER: Final = Decoder(list[Attempt])
 
-
-def decode_attempts(encoded: bytes) -> list[Attempt]:
-    return _DECODER.decode(encoded) if encoded else []
-
-
-def encode_attempts(attempts: list[Attempt]) -> bytes:
-    return encode(attempts) if attempts else b""
-
-
-def with_attempt(hold: Hold, retry: Attempt) -> list[Attempt]:
+def with_attempt(hold: Hold, listed: list[Attempt], retry: Attempt) -> list[Attempt]:
     """Return the attempts that a hold lists once a retry gets it. Call this before setting ``SEEN_BY_RETRY``."""
-    earlier = decode_attempts(hold.attempts) if hold.flags & SEEN_BY_RETRY else [_first_attempt(hold)]
+    earlier = listed if hold.flags & SEEN_BY_RETRY else [_first_attempt(hold)]
     return [*earlier, retry] if 0 < len(earlier) < ATTEMPTS_MAX else []
-
-
-def without_attempt(hold: Hold, attempt: Attempt) -> list[Attempt]:
-    return [other for other in decode_attempts(hold.attempts) if other != attempt]
 
 
 def _first_attempt(hold: Hold) -> Attempt:

@@ -54,6 +54,7 @@ def _clear_indexes(lock_table: LockTable) -> None:
         lock_table.sessions,
         lock_table.pending_frees,
         lock_table.handed_over_holds,
+        lock_table.attempts,
         lock_table.retried_holds,
         lock_table.request_index,
     ):

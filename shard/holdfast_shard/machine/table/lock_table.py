@@ -34,7 +34,7 @@ from holdfast_shard.machine.records import NEVER_RESTORED, Job, Restored
 
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
-from .attempts import Attempt, decode_attempts, encode_attempts
+from .attempts import Attempt
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, LeaseTable
 from .rows import (
     CACHE,
@@ -70,8 +70,11 @@ class LockTable(LeaseTable):
         self.handed_over_holds: dict[tuple[int, int, int], Hold] = {}
         """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
         the inverse of ``Session.original_acquires``."""
+        self.attempts: dict[Hold, list[Attempt]] = {}
+        """The attempts that got a ``SEEN_BY_RETRY`` hold and are not cancelled, if they are all known (level 6 and
+        later). Few holds have any, and a field would enlarge every hold."""
         self.retried_holds: dict[tuple[int, int, int], Hold] = {}
-        """The holds by the (tenant, client, seq) of each of their ``Hold.attempts``."""
+        """The holds by the (tenant, client, seq) of each of their ``attempts``."""
         self.work_budget = WorkBudget()
         self.restore_guards: Restored = NEVER_RESTORED
         self.owned_slots = bytes(SLOTS)
@@ -331,14 +334,15 @@ class LockTable(LeaseTable):
         """Replace the attempts that a hold lists. Treat a reused client number like :meth:`record_original_acquire`."""
         self.before_lock_change(hold.lock)
         tenant = hold.lock.tenant.number
-        for client, seq in decode_attempts(hold.attempts):
+        for client, seq in self.attempts.pop(hold, []):
             self.retried_holds.pop((tenant, client, seq), None)
         for client, seq in attempts:
             earlier = self.retried_holds.get((tenant, client, seq))
             if earlier is not None and earlier is not hold:
                 self.set_attempts(earlier, [])
             self.retried_holds[tenant, client, seq] = hold
-        hold.attempts = encode_attempts(attempts)
+        if attempts:
+            self.attempts[hold] = attempts
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         """Remove a hold. The caller must call :meth:`grant_next` afterwards."""
@@ -348,7 +352,7 @@ class LockTable(LeaseTable):
             self.before_lease_change(lease)
         if hold.request_id:
             lock.forget_request(hold)
-            if hold.attempts:
+            if hold in self.attempts:
                 self.set_attempts(hold, [])
             if reason != CANCELLED:  # No caller has learned of a cancelled hold, so the request may be retried.
                 self._remember_request(hold)

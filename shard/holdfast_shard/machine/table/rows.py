@@ -53,7 +53,7 @@ GRANTED_BY_STEAL: Final = 2
 
 SEEN_BY_RETRY: Final = 2
 """The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, the
-hold is cancelled only with the last of ``Hold.attempts``.
+hold is cancelled only with the last of its ``LockTable.attempts``.
 
 The lowest bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
 Other clients cannot free such a hold until that client releases it or its deadline passes.
@@ -714,7 +714,6 @@ class Hold(Timed):
     __slots__ = (
         "acquire_count",
         "arrival",
-        "attempts",
         "caller",
         "flags",
         "grant_kind",
@@ -748,9 +747,6 @@ class Hold(Timed):
         self.lock_delay = 0
         self.request_id = b""
         """The caller's request id, which lets a retry through another client find this hold."""
-        self.attempts = b""
-        """The encoded attempts that got a ``SEEN_BY_RETRY`` hold and are not cancelled (level 6 and later). It is
-        empty if they are not all known."""
         self.flags = 0
         """A combination of the bits ``SDK_HELD`` and ``SEEN_BY_RETRY`` (level 2 and later), or the type of a key."""
         self.grant_kind = GRANTED_AT_ONCE
