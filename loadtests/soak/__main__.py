@@ -4,8 +4,8 @@ The exit code is 0 if the soak has passed, 1 if it has failed, and 2 if it could
 
 To pass, the quiet tenants must complete enough operations, none of which may fail or be rejected. Only the users who
 poll for jobs may find a lock held. The noisy tenant must be both served and rejected in each half of the run. The grant
-checker must find no violation, the cluster must settle with equal replicas and without a traceback, and every process
-must level off.
+checker must find no violation, the cluster must settle with equal replicas and without a traceback, the history must
+show the run, and every process must level off.
 """
 
 from __future__ import annotations
@@ -47,10 +47,13 @@ def run(options: argparse.Namespace, out: Path) -> None:
     with SoakCluster(options.segment_mib * MIB) as cluster, local_agent(cluster) as (agent, agent_url):
         asyncio.run(add_pools(cluster, plan.POOLS))
 
-        def replace_node(monitor: Monitor) -> None:
-            time.sleep(plan.REPLACED_AT * options.seconds)
+        def meanwhile(monitor: Monitor) -> None:
+            began = time.time()
             try:
+                time.sleep(plan.REPLACED_AT * options.seconds)
                 course.replacement = cluster.replace_node(monitor)
+                time.sleep(max(began + plan.HISTORY_AT * options.seconds - time.time(), 0))
+                course.history = asyncio.run(cluster.history(int(began * 1000)))
             except (ClusterError, HoldfastError) as error:
                 course.troubles.append(str(error))
 
@@ -58,7 +61,7 @@ def run(options: argparse.Namespace, out: Path) -> None:
         variables = {plan.AGENT_VARIABLE: agent_url, "HOLDFAST_HELD_BY": "agent"}
         try:
             servers, words = [*cluster.watched(), watched_agent], _locust_options(options)
-            run_locust(cluster, servers, words, options.seconds, out, variables=variables, meanwhile=replace_node)
+            run_locust(cluster, servers, words, options.seconds, out, variables=variables, meanwhile=meanwhile)
         finally:
             shutil.copytree(cluster.directory / "logs", out / "logs", dirs_exist_ok=True)
             shutil.copy(agent.log, out / "logs")

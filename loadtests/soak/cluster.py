@@ -1,4 +1,4 @@
-"""The cluster of a soak, and the replacement of one of its nodes."""
+"""The cluster of a soak: its processes, the replacement of one of its nodes, and its history."""
 
 from __future__ import annotations
 
@@ -7,17 +7,24 @@ import shutil
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from os import environ
 from pathlib import Path
+
+import psutil
 
 from holdfast.cluster import ClusterError, LocalCluster
 from holdfast_shard.machine import META_GROUP
 from loadtests.locust.monitor import Monitor, Watched
 
+from .verdict import History
+
 SMALL_SEGMENTS_NODE = Path(__file__).parents[1] / "harness" / "small_segments_node.py"
 DOWN_S = 5.0
 """The time between the kill and the start of the replacement, in which the cluster must serve without the node."""
 TIMEOUT_S = 120.0
+SAMPLED_TENANTS = 20
+"""The number of tenants whose history is read."""
 
 
 class SoakCluster(LocalCluster):
@@ -31,8 +38,9 @@ class SoakCluster(LocalCluster):
         return [sys.executable, str(SMALL_SEGMENTS_NODE), str(self._segment_bytes)]
 
     def watched(self) -> list[Watched]:
-        """Return the running servers with their files."""
-        return [Watched(self.router.name, self.router.pid, (self.router.log,)), *map(self._watched_node, self.nodes)]
+        """Return the running servers with their files, and the nodes' recorders. Raises ``ClusterError``."""
+        router = Watched(self.router.name, self.router.pid, (self.router.log,))
+        return [router, *map(self._watched_node, self.nodes), *map(self._watched_recorder, self.nodes)]
 
     def replace_node(self, monitor: Monitor) -> str:
         """Kill the controller's node, delete its data, and replace it as docs/operations/recovery.md describes.
@@ -47,12 +55,34 @@ class SoakCluster(LocalCluster):
         new = self.add_node(token, replaces=lost, timeout_s=TIMEOUT_S)
         monitor.add(self._watched_node(new))
         self._holdfast("cluster", "wait", "--timeout", f"{TIMEOUT_S:g}s")
+        monitor.add(self._watched_recorder(new))
         members = sorted(node.node for node in self.status(TIMEOUT_S).nodes if node.up)
         if members != sorted(self.nodes):
             raise ClusterError(f"the working nodes must be {sorted(self.nodes)} after the replacement, got {members}")
         return (
             f"node {new} replaced node {lost}, and the cluster settled {time.monotonic() - began:.0f} s after the kill"
         )
+
+    async def history(self, since_ms: int) -> History:
+        """Return what the history shows of the time since ``since_ms``. Raises ``HoldfastError``."""
+        async with self.admin() as admin:
+            tenants = [tenant.id async for tenant in admin.tenants()]
+            sample = tenants[:: max(len(tenants) // SAMPLED_TENANTS, 1)][-SAMPLED_TENANTS:]
+            found = [await admin.stats(tenant, since_ms=since_ms) for tenant in sample]
+            kinds = {event.kind async for event in admin.events(since_ms=since_ms)}
+        operations = sum(stats.total.operations for stats in found if stats.total)
+        gap_ms = max(sum(gap.to_ms - gap.from_ms for gap in stats.gaps) for stats in found)
+        return History(len(sample), operations, gap_ms / 1000, "members" in kinds)
+
+    def _watched_recorder(self, number: int) -> Watched:
+        node, deadline = self.nodes[number], time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline:
+            for child in psutil.Process(node.pid).children():
+                with suppress(psutil.Error):  # A child that writes a snapshot has ended.
+                    if "holdfast_shard.recorder.launch" in child.cmdline():
+                        return Watched(f"recorder {number}", child.pid)
+            time.sleep(0.1)
+        raise ClusterError(f"{node.name} has not started a recorder")
 
     def _watched_node(self, number: int) -> Watched:
         node = self.nodes[number]

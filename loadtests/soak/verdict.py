@@ -23,6 +23,18 @@ INTERFACES: Final = ("sdk", "agent local", "agent", "http", "grpc")
 """The labels of the quiet users. A label precedes any shorter one with which it begins."""
 GONE_S: Final = 10.0
 """The time without a sample after which a process counts as ended."""
+GAP_S_MAX: Final = 60.0
+"""The gap in the history that the killed node may leave."""
+
+
+class History(msgspec.Struct):
+    """What the cluster's history shows of a soak, for a sample of the tenants."""
+
+    tenants: int = 0
+    operations: int = 0
+    gap_s: float = 0.0
+    """The total length of the gaps."""
+    has_replacement: bool = False
 
 
 class Course(msgspec.Struct):
@@ -36,6 +48,7 @@ class Course(msgspec.Struct):
     """The servers that had to be running at the end."""
     troubles: list[str] = []
     """The errors of the cluster, such as a traceback in a log."""
+    history: History = msgspec.field(default_factory=History)
 
 
 class Check(NamedTuple):
@@ -52,6 +65,7 @@ def checks(figures: Figures, course: Course) -> list[Check]:
         _grants(figures),
         Check(bool(course.replacement), course.replacement or "no node was replaced"),
         Check(not course.troubles, f"errors of the cluster: {'; '.join(course.troubles) or 'none'}"),
+        _history(course.history),
         _resources(figures, course),
     ]
 
@@ -97,6 +111,14 @@ def _noisy_tenant(figures: Figures) -> Check:
 def _grants(figures: Figures) -> Check:
     violations = together(row for row in figures.rows if row.verb.endswith(VIOLATION)).asked
     return Check(not violations, f"violations found by the grant checker: {violations:,}")
+
+
+def _history(history: History) -> Check:
+    text = (
+        f"the history shows {history.operations:,} operations of {history.tenants} sampled tenants, "
+        f"gaps of {history.gap_s:.0f} s, and {'the' if history.has_replacement else 'no'} replacement"
+    )
+    return Check(history.operations > 0 and history.gap_s <= GAP_S_MAX and history.has_replacement, text)
 
 
 def _resources(figures: Figures, course: Course) -> Check:

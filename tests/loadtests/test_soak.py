@@ -14,7 +14,7 @@ from loadtests.locust.plans import Turn
 from loadtests.locust.timeline import Cell, Row
 from loadtests.soak import __main__ as soak
 from loadtests.soak.growth import MIB, growths
-from loadtests.soak.verdict import INTERFACES, Course, checks
+from loadtests.soak.verdict import INTERFACES, Course, History, checks
 
 SECONDS = 1800
 Curve = Callable[[int], float]
@@ -35,7 +35,9 @@ def good() -> tuple[Figures, Course]:
     used = [*samples("router"), *samples("clients 1"), *samples("killed node", until=300)]
     used += samples("locust 1", curve=lambda second: second * MIB)
     figures = Figures("", "", "soak", rows, [Turn(0, 200)], [], SECONDS, used=used)
-    return figures, Course(100 * len(INTERFACES), "node 4 replaced node 1", ["router"])
+    return figures, Course(
+        100 * len(INTERFACES), "node 4 replaced node 1", ["router"], history=History(20, 900, 20, True)
+    )
 
 
 def failures(figures: Figures, course: Course) -> str:
@@ -124,6 +126,20 @@ def test_missing_replacement_and_errors_of_the_cluster_fail_the_soak() -> None:
 
 
 @pytest.mark.parametrize(
+    ("history", "why"),
+    [
+        (History(20, 0, 20, True), "shows 0 operations"),
+        (History(20, 900, 70, True), "gaps of 70 s"),
+        (History(20, 900, 20, False), "no replacement"),
+    ],
+)
+def test_incomplete_history_fails_the_soak(history: History, why: str) -> None:
+    figures, course = good()
+    course.history = history
+    assert why in failures(figures, course)
+
+
+@pytest.mark.parametrize(
     ("used", "why"),
     [
         (samples("agent", curve=lambda second: second * MIB), "agent: memory rose from 1,140.0 to 1,740.0 MiB"),
@@ -143,11 +159,12 @@ def test_process_that_grows_or_is_not_observed_fails_the_soak(used: list[Used], 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_short_soak_fails_only_because_it_is_short(tmp_path: Path) -> None:
-    soak.run(soak.parse_options(["--seconds", "45", "--rate", "1.5", "--operations", "1000"]), tmp_path)
+    soak.run(soak.parse_options(["--seconds", "75", "--rate", "1.5", "--operations", "1000"]), tmp_path)
     assert not soak.judge(tmp_path)
     figures = Figures.read(tmp_path / "figures.json")
     *others, resources = checks(figures, msgspec.json.decode((tmp_path / "course.json").read_bytes(), type=Course))
     assert [check for check in others if not check.passed] == []
     assert "node 4 must be observed" in resources.text
+    assert "recorder 4 must be observed" in resources.text
     last = next(each for each in reversed(figures.used) if each.process == "node 4")
     assert min(last.memory, last.descriptors, last.journal, last.files) > 0
