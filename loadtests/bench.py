@@ -147,8 +147,8 @@ def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
 
 
 def hand_off_table(reports: Sequence[Report]) -> Table:
-    table = table_of("Hand-off of one lock, from the release call to the next grant", [])
-    numbers(table, ("clients", "hand-offs/s", "min to max", "hand-off p50 ms", "min to max", "p99 ms", "errors"))
+    table = table_of("Hand-over of one lock, from the release call to the next grant", [])
+    numbers(table, ("clients", "hand-overs/s", "min to max", "hand-over p50 ms", "min to max", "p99 ms", "errors"))
     for some in by_spec(reports, Mode.CONTENDED):
         rate = Spread.of(report.cycles_per_s for report in some)
         p50 = Spread.of(report.handoff_ms.p50 if report.handoff_ms else None for report in some)

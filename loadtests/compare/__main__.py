@@ -92,7 +92,7 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
         nargs="*",
         type=float,
         default=usual.hold_ms,
-        help="hold times for the hand-off test, in milliseconds",
+        help="hold times for the hand-over test, in milliseconds",
     )
     parser.add_argument(
         "--kills", type=int, default=usual.kills, help="number of leaders to kill with SIGKILL per repetition"

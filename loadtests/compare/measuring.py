@@ -119,7 +119,7 @@ class Bench:
         return _sample(before, after, every, entries_per_s)
 
     def hand_offs(self, kind: Kind, hold_s: float, seconds: float) -> list[float]:
-        """Return the sorted hand-off times in seconds. Raises :class:`LoadFailed`."""
+        """Return the sorted hand-over times in seconds. Raises :class:`LoadFailed`."""
         part = msgspec.structs.replace(self._part(kind, Mode.HAND_OFF), hold_s=hold_s, seconds=seconds)
         return sorted(self._alone(part).handoffs)
 

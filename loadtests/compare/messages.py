@@ -15,7 +15,7 @@ class Mode(enum.StrEnum):
     """Each worker acquires and releases its own locks until the process receives the measurement window."""
     FORKED = "forked"
     """Like ``CYCLE``, but each worker is a forked process that calls from its main thread."""
-    HAND_OFF = "hand-off"
+    HAND_OFF = "hand-over"
     """Two clients take turns holding one lock."""
     PROOF = "proof"
     """Two clients check that a grant excludes the other client and that a release frees the lock."""
@@ -28,8 +28,8 @@ class Part(msgspec.Struct, frozen=True):
         workers: The number of workers. They are numbered from ``first_worker``.
         clients: The number of clients that the workers share.
         names_each: The number of names that each worker reuses, or 0 to use each name once.
-        hold_s: The time for which a lock is held, in hand-offs and by blocking workers.
-        seconds: The duration of the hand-off test.
+        hold_s: The time for which a lock is held, in hand-overs and by blocking workers.
+        seconds: The duration of the hand-over test.
     """
 
     mode: Mode
@@ -55,7 +55,7 @@ class Timings(msgspec.Struct):
     Attributes:
         acquires, cycles: The sorted durations of the cycles that ended within the window.
         granted: For each worker that completed a cycle, the times of its grants on CLOCK_MONOTONIC.
-        handoffs: The durations of the hand-offs.
+        handoffs: The durations of the hand-overs.
         errors: The number of failed calls by exception type. A failed call does not count as a cycle.
         wake_ups: How often the threads of a forked worker went to sleep and woke up again, per cycle.
     """

@@ -29,7 +29,7 @@ class Cycles(msgspec.Struct):
 
 
 class HandOffs(msgspec.Struct):
-    """The hand-off times with one hold time, ``hold_s``. ``times_s`` has one sorted list per repetition."""
+    """The hand-over times with one hold time, ``hold_s``. ``times_s`` has one sorted list per repetition."""
 
     peer: str
     kind: str
@@ -191,7 +191,7 @@ def _divided(ours: Sequence[float | None], theirs: Sequence[float | None]) -> li
 
 
 def _hand_off_ratio(hand_offs: Sequence[HandOffs], peer: str, kind: str) -> Spread | None:
-    """Return the ratio of hand-off times at the shortest hold time with which both services were measured."""
+    """Return the ratio of hand-over times at the shortest hold time with which both services were measured."""
     ours = {each.hold_s: each for each in hand_offs if each.peer == OURS}
     theirs = {each.hold_s: each for each in hand_offs if (each.peer, each.kind) == (peer, kind)}
     both = sorted(ours.keys() & theirs.keys())

@@ -43,7 +43,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         work_ms: The times for which single-caller processes sleep under each lock.
         seconds: The duration of each measurement. It follows ``warm_up_s`` seconds of the same load.
         warm_servers: Give each service the full warm-up that it needs after a start.
-        hold_ms: The hold times for the hand-off test.
+        hold_ms: The hold times for the hand-over test.
         kills, stops: The numbers of leaders to kill and to suspend in each repetition.
     """
 
@@ -189,7 +189,7 @@ class Run:
             try:
                 entry.times_s.append(bench.hand_offs(kind, hold_ms / 1000, self._options.seconds))
             except LoadFailed as error:
-                self._leave_out(f"{peer.title}, {kind.name}, hand-off, repetition {number + 1}: {error}")
+                self._leave_out(f"{peer.title}, {kind.name}, hand-over, repetition {number + 1}: {error}")
 
     def _fail_overs(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:
         faults = [Fault.KILL] * self._options.kills + [Fault.STOP] * self._options.stops

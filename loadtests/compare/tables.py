@@ -108,8 +108,8 @@ def layout_table(found: Comparison) -> Table:
 
 
 def hand_off_table(found: Comparison, titles: Mapping[str, str]) -> Table:
-    table = table_of("Hand-off between two clients, from the release call to the next grant", ["service", "client"])
-    numbers(table, ("held ms", "hand-offs", "p50 ms", "p99 ms"))
+    table = table_of("Hand-over between two clients, from the release call to the next grant", ["service", "client"])
+    numbers(table, ("held ms", "hand-overs", "p50 ms", "p99 ms"))
     for each in found.hand_offs:
         if (figures := each.quantiles()) is not None:
             count = sum(map(len, each.times_s))
@@ -136,7 +136,7 @@ def ratio_table(found: Sequence[Ratio], titles: Mapping[str, str]) -> Table:
     numbers(table, ["throughput: best", "min to max", "vs servers only"])
     numbers(table, [f"at {each:,}" for each in concurrencies], [f"at {each:,} apart" for each in apart])
     numbers(table, [f"CPU at {each:,}" for each in concurrencies])
-    numbers(table, ("acquire p50 at 1", "hand-off p50"), [f"gap after {fault}" for fault in Fault])
+    numbers(table, ("acquire p50 at 1", "hand-over p50"), [f"gap after {fault}" for fault in Fault])
     for ratio in found:
         table.add_row(
             titles.get(ratio.peer, ratio.peer),

@@ -94,7 +94,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 
     what("names", "measure the memory that remains after locking many distinct names", count=1_000_000)
     what(
-        "waiters", "measure hand-offs with few and with many waiters, and the fairness of the queue",
+        "waiters", "measure hand-overs with few and with many waiters, and the fairness of the queue",
         few=10, many=1000, repetitions=5, seconds=4.0, long=50, long_seconds=30.0,
     )  # fmt: skip
     what(
@@ -103,7 +103,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     what("sessions", "measure the CPU cost of idle sessions", count=100_000, processes=4, ttl=30.0, seconds=60.0)
     what("expiring", "measure the latency of other callers while many leases expire at once", count=10_000, rounds=5)
     what(
-        "agent", "measure the cost of idle holders behind an agent, and the hand-off from a killed holder",
+        "agent", "measure the cost of idle holders behind an agent, and the hand-over from a killed holder",
         processes=64, locks=20, ttl=30.0, seconds=30.0, kills=30,
     )  # fmt: skip
     what(

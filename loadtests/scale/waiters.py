@@ -1,4 +1,4 @@
-"""Measure the cost, latency and fairness of hand-offs with few and with many waiters for one lock."""
+"""Measure the cost, latency and fairness of hand-overs with few and with many waiters for one lock."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TIMEOUT_S = 30.0
 
 
 class Turns(msgspec.Struct, frozen=True):
-    """The results of one run. ``cpu_us`` is the CPU time of all processes per hand-off, including the requeueing."""
+    """The results of one run. ``cpu_us`` is the CPU time of all processes per hand-over, including the requeueing."""
 
     waiters: int
     hand_offs_per_s: float
@@ -39,7 +39,7 @@ class Waiters(msgspec.Struct, frozen=True):
     few: list[Turns]
     many: list[Turns]
     cost_of_many: Spread | None
-    """The CPU time of a hand-off with many waiters, divided by the time with few in the same repetition."""
+    """The CPU time of a hand-over with many waiters, divided by the time with few in the same repetition."""
     long: Turns
     """The results of a long run in which each client has its own connection."""
 
@@ -49,7 +49,7 @@ class Waiters(msgspec.Struct, frozen=True):
         return facts(
             "Many waiters for one lock",
             {
-                f"CPU µs per hand-off with {few:,} waiters": with_span(Spread.of(each.cpu_us for each in self.few)),
+                f"CPU µs per hand-over with {few:,} waiters": with_span(Spread.of(each.cpu_us for each in self.few)),
                 f"the cost with {many:,} waiters, as a multiple of that": with_span(self.cost_of_many, 2),
                 f"grants to each of {long.waiters} clients": f"{long.grants_min:,} to {long.grants_max:,}",
             },

@@ -40,7 +40,7 @@ def test_bench_saves_every_repetition_and_prints_medians(
     alone = [report.work for report in reports if report.spec == reports[0].spec]
     assert all(work is not None and 0.7 < (work.operations_per_entry or 0) < 1.3 for work in alone)
     assert shown.count("\n|       8 |") == 2, "one row for the cycles, and one for their work"
-    assert "hand-off p50" in shown
+    assert "hand-over p50" in shown
     if os.geteuid() == 0:
         drawn = sorted(flames.iterdir())
         assert [each.name for each in drawn] == ["node-1.svg", "node-2.svg", "node-3.svg", "router.svg"]

@@ -39,7 +39,7 @@ class Kind:
         needs: The Python modules that the client requires. The ``load`` extra installs all of them.
         clients_max: The most connections or sessions per process. If it is large, each worker has its own.
         workers_max: The most workers that the peer can handle with this client.
-        waits: Whether an acquire waits for a held lock, which the hand-off test requires.
+        waits: Whether an acquire waits for a held lock, which the hand-over test requires.
         alone: Whether each worker is a separate process, as in web servers and job queues.
     """
 

@@ -129,10 +129,10 @@ def test_group_that_is_not_busy_delays_nothing(every_s, round_trip_s) -> None:
 @pytest.mark.parametrize(
     ("kind", "is_own", "at", "is_delayed"),
     [
-        pytest.param(EventKind.GRANTED, True, 9.5, False, id="hand-off"),
+        pytest.param(EventKind.GRANTED, True, 9.5, False, id="hand-over"),
         pytest.param(EventKind.RECALL, True, 9.5, False, id="recall"),
-        pytest.param(EventKind.GRANTED, True, 8.5, True, id="old hand-off"),
-        pytest.param(EventKind.GRANTED, False, 9.5, True, id="hand-off of another tenant"),
+        pytest.param(EventKind.GRANTED, True, 8.5, True, id="old hand-over"),
+        pytest.param(EventKind.GRANTED, False, 9.5, True, id="hand-over of another tenant"),
         pytest.param(EventKind.LOST, True, 9.5, True, id="expired lock"),
     ],
 )
