@@ -94,3 +94,5 @@ async def test_error_explains_the_fix_when_connect_is_not_awaited(service: Servi
     connecting: Any = holdfast.connect(service.url, KEY)
     with pytest.raises(AttributeError, match=r"await holdfast\.connect"):
         connecting.lock("a")
+    with pytest.raises(TypeError, match=r"'async with'.*holdfast\.sync\.connect"), connecting:
+        pass

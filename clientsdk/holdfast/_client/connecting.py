@@ -46,6 +46,11 @@ class Connecting:
                 "holdfast.connect() as client'; without asyncio, use holdfast.sync.connect()"
             )
 
+        def __enter__(self, *_: object) -> NoReturn:
+            raise TypeError("holdfast.connect() needs 'async with'; without asyncio, use holdfast.sync.connect()")
+
+        __exit__ = __enter__  # Python calls __enter__ only if this exists too.
+
     async def _open(self) -> Client:
         transport = cast(AsyncTransport, self._transport.latest())
         if transport.origin is not None and transport.origin.is_deferred:
