@@ -34,6 +34,7 @@ POLL_S = 0.5
 GRACE_S = 5.0
 NODES_MAX = 256
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+PORT_TAKEN_ADVICE = "Stop the program that uses the port, or pass --listen 127.0.0.1:0 to give the router free ports."
 
 
 def up(
@@ -97,7 +98,9 @@ def up(
                 note(f"the servers are not compiled; {advice}")
             return asyncio.run(_serve(cluster, directory))
     except ClusterError as error:
-        raise CommandError(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
+        if error.port_taken:
+            raise CommandError(Exit.UNAVAILABLE, f"{error}\n{PORT_TAKEN_ADVICE}") from None
+        raise CommandError(Exit.CONFIG, str(error)) from None
 
 
 def _shape_from_options(nodes: int | None, groups: int | None, replicas: int | None) -> Shape | None:

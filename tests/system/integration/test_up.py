@@ -133,6 +133,7 @@ def test_up_exits_with_code_69_when_its_port_is_in_use(up: Up, tmp_path: Path) -
     done = holdfast("up", "--listen", listen, "--", "true", environment=environment_in(tmp_path / "other"))
     assert done.returncode == 69
     assert f"cannot listen on {listen}" in done.stderr
+    assert "pass --listen 127.0.0.1:0" in done.stderr
     assert '"event"' not in done.stderr, "people get no lines for programs"
 
 
