@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from datetime import timedelta
 from typing import Annotated
 
 import typer
 
 from holdfast_cli.output import format_time
+from holdfast_common.protocol.limits import TTL_MS_MAX
 from holdfast_common.protocol.text.durations import parse_duration_s, parse_time_ms
 
 Since = Annotated[
@@ -25,6 +27,16 @@ def parse_seconds(text: str, option: str | None = None) -> float:
         return parse_duration_s(text)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint=option) from None
+
+
+def parse_ttl(text: str) -> float | timedelta:
+    """Parse a lock's ``--ttl`` for the SDK. Raises ``typer.BadParameter``.
+
+    A TTL with a unit becomes a timedelta, because the SDK warns that a number such as 3000 may mean milliseconds.
+    """
+    seconds = parse_seconds(text, "--ttl")
+    has_unit = any(character.isalpha() for character in text)
+    return timedelta(seconds=seconds) if has_unit and 1 <= seconds <= TTL_MS_MAX / 1000 else seconds
 
 
 def parse_time_option_ms(text: str, now_ms: int, option: str | None = None) -> int:

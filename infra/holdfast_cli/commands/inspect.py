@@ -13,7 +13,7 @@ import holdfast
 from holdfast._client.info import MarkInfo
 from holdfast.errors import NotHeld
 from holdfast_cli import credentials
-from holdfast_cli.durations import parse_seconds
+from holdfast_cli.durations import parse_seconds, parse_ttl
 from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.output import Json, note, print_json, print_rows, printable
 from holdfast_common.protocol.admin.requests import HolderDetail, LockDetail
@@ -89,7 +89,7 @@ def steal(
         run_under_lock(
             name,
             lambda client, metadata: client.steal(
-                name, reason=reason, now=now, ttl=ttl_s, wait=wait_s, metadata=metadata
+                name, reason=reason, now=now, ttl=parse_ttl(ttl), wait=wait_s, metadata=metadata
             ),
             command,
             ttl_s,

@@ -22,7 +22,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast.cluster import Guardian
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
 from holdfast_cli import credentials
-from holdfast_cli.durations import parse_seconds
+from holdfast_cli.durations import parse_seconds, parse_ttl
 from holdfast_cli.exits import CommandError, Exit, SignalExitCode
 from holdfast_cli.job.foreground import FORWARDED_SIGNALS, KILL_AFTER_S, Foreground, handle
 from holdfast_cli.job.lease_watch import LeaseWatch, margin_s, renew_early
@@ -114,13 +114,19 @@ def lock(
                 offset=offset_s,
                 tolerance=tolerance_s,
                 retry=retry,
-                ttl=ttl_s,
+                ttl=parse_ttl(ttl),
                 wait=wait_s,
                 metadata=metadata,
                 max_duration=max_duration_s,
             ).acquire()
         return await client.lock(
-            name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata, max_duration=max_duration_s
+            name,
+            ttl=parse_ttl(ttl),
+            wait=wait_s,
+            shared=shared,
+            tree=tree,
+            metadata=metadata,
+            max_duration=max_duration_s,
         ).acquire()
 
     return asyncio.run(run_under_lock(name, acquire, command, ttl_s, parse_seconds(kill_after, "--kill-after")))

@@ -53,6 +53,15 @@ def test_token_increases_between_lock_commands(settings: dict[str, str], name: s
     assert int(first.stdout) < int(second.stdout)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("command", [["lock"], ["lock", "--once-per", "1h"], ["steal"]], ids=" ".join)
+def test_ttl_with_a_unit_is_not_mistaken_for_milliseconds(
+    settings: dict[str, str], name: str, command: list[str]
+) -> None:
+    done = holdfast(*command, name, "--ttl", "50m", "--", "true", environment=settings)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_command_receives_lock_variables_and_exit_code_is_passed_on(settings: dict[str, str], name: str) -> None:
     script = f'echo $HOLDFAST_LOCK_NAME; {HOLDFAST} check "$HOLDFAST_LOCK_ID" && exit 7'
     done = holdfast("lock", name, "--", "sh", "-c", script, environment=settings)
