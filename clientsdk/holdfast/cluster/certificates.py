@@ -1,6 +1,6 @@
-"""Creates development CAs, and certificates signed by them for the servers and clients of one cluster.
+"""Creates private CAs, and certificates signed by them for the servers and clients of one cluster.
 
-In production, any CA works that puts the names from ``protocol.security.tls`` into the server certificates.
+Any other CA works too, if it puts the names from ``protocol.security.tls`` into the server certificates.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:
     if cert_path.exists() or key_path.exists():
         return _read_ca(cert_path, key_path)
     private_key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Holdfast development {stem} {cluster}"[:64])])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Holdfast {stem} {cluster}"[:64])])
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,

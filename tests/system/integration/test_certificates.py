@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 import holdfast
 from holdfast.cluster import LocalCluster, Shape
@@ -237,6 +238,7 @@ def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None
     assert {path.name for path in made.glob("*.pem")} == {f"{n}.pem" for n in names} | {f"{n}-key.pem" for n in names}
     assert {path.stat().st_mode & 0o777 for path in made.glob("*-key.pem")} == {0o600}
     authority, node = (made / "authority.pem").read_bytes(), (made / "node-1.pem").read_bytes()
+    assert x509.load_pem_x509_certificate(authority).subject.rfc4514_string().startswith("CN=Holdfast authority ")
     for name in ("tenant-authority", "tenant-authority-key", "tenant", "tenant-key"):
         (made / f"{name}.pem").unlink()  # as release 0.4.0 left the directory
     assert command(*arguments).returncode == 0
