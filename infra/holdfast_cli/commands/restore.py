@@ -64,7 +64,10 @@ def restore(
             print_summary(_read_summary(file, path), as_json)
         return Exit.OK
     if nodes is None or out is None:
-        raise typer.BadParameter("--nodes and --out are required; to only verify the backup, use --check")
+        raise typer.BadParameter(
+            "--nodes and --out are required. To only verify the backup, use --check. To restore it onto nodes that "
+            "wait for a cluster, use 'holdfast init --from'"
+        )
     addresses, directory, closed_ms = parse_nodes(nodes), parse_out(out), parse_closed_ms(closed_for)
     if not yes and not sys.stdin.isatty():
         raise typer.BadParameter("standard input is not a terminal: confirm with --yes that the old cluster is stopped")

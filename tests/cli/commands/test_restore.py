@@ -80,6 +80,11 @@ def test_invalid_options_are_refused_before_anything_is_written(
     assert not Path("out").exists()
 
 
+def test_restore_without_options_names_init(capfd: pytest.CaptureFixture[str]) -> None:
+    assert run_program(["restore", "backup"]) == 64
+    assert "holdfast init --from" in capfd.readouterr().err
+
+
 def test_truncated_backup_is_refused_before_anything_is_written(capfd: pytest.CaptureFixture[str]) -> None:
     Path("backup").write_bytes(Path("backup").read_bytes()[:-1])
     assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 78
