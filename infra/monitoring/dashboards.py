@@ -466,7 +466,7 @@ GROUP_ROWS: list[Row] = [
         ),
         lines(
             "Voters",
-            "The replicas that count towards each group's majority, and the number that lock groups should have.",
+            "The replicas that count towards each group's majority, and the number that shard groups should have.",
             {
                 OF_GROUP: f"max by (group) (holdfast_group_members{GROUP} and holdfast_group_leading == 1)",
                 "wanted": "max(holdfast_controller_wanted_replicas)",

@@ -62,7 +62,7 @@ def describe_moves(state: ClusterInfo, pool: str, count: int) -> Iterator[str]:
 
 
 def _describe_group_change(state: ClusterInfo, pool: str, groups: int, subject: str) -> str:
-    text = f"{subject[0].upper()}{subject[1:]} will spread its slots over {pluralize(groups, 'lock group')}"
+    text = f"{subject[0].upper()}{subject[1:]} will spread its slots over {pluralize(groups, 'shard group')}"
     before = next((each.wanted_groups for each in state.pools if each.name == pool), state.wanted.groups)
     if groups == before:
         return f"{text}, as before."
@@ -74,7 +74,7 @@ def _describe_group_change(state: ClusterInfo, pool: str, groups: int, subject: 
 
 
 def _describe_replica_change(state: ClusterInfo, replicas: int) -> str:
-    text = f"Each lock group of cluster {state.cluster} will have {pluralize(replicas, 'replica')}"
+    text = f"Each shard group of cluster {state.cluster} will have {pluralize(replicas, 'replica')}"
     if replicas == state.wanted.replicas:
         return f"{text}, as before."
     tolerance = f"keeps serving without {replicas // 2} of its nodes"

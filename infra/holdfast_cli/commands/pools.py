@@ -47,7 +47,7 @@ def create(
 
     def describe(state: ClusterInfo) -> str:
         return (
-            f"Cluster {state.cluster} will get the pool {name} with {pluralize(groups, 'new lock group')}.\n"
+            f"Cluster {state.cluster} will get the pool {name} with {pluralize(groups, 'new shard group')}.\n"
             "A pool cannot be renamed or deleted."
         )
 

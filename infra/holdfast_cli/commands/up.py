@@ -197,7 +197,7 @@ def _print_banner(cluster: LocalCluster, state: ClusterInfo, data_dir: Path | No
     nodes, shape, program = len(state.nodes), state.wanted, _program_name()
     groups = sum(pool.wanted_groups for pool in state.pools) or shape.groups
     print(
-        f"Holdfast is up: {nodes} nodes, {groups} lock groups of {shape.replicas} replicas, router on "
+        f"Holdfast is up: {nodes} nodes, {groups} shard groups of {shape.replicas} replicas, router on "
         f"{cluster.url.partition('://')[2]}.\n\n"
         f"In a browser: {cluster.http_url}/console\n"
         f"  Sign in with HOLDFAST_OPERATOR_KEY (below) to see everything, including the Cluster and Tenants pages.\n"

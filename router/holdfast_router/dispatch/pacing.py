@@ -61,7 +61,7 @@ class Pacer:
         self.send_by = -inf
 
     def on_contention(self, now: float, tenant: int) -> None:
-        """Record that clients of a tenant wait for locks in this group. A delay would slow down every hand-off."""
+        """Record that clients of a tenant wait for locks in this group. A delay would slow down every hand-over."""
         if now >= self._prune_at:
             self._contended_until = {each: until for each, until in self._contended_until.items() if until > now}
             self._prune_at = now + CONTENDED_S

@@ -310,7 +310,7 @@ class Listener:
         service = self._services.get(group)
         if service is None or service.watches is None:
             self._refuse_watch(
-                caller, group, request_id, Code.NO_SUCH_GROUP, f"this node has no replica of lock group {group}"
+                caller, group, request_id, Code.NO_SUCH_GROUP, f"this node has no replica of shard group {group}"
             )
             return
         try:

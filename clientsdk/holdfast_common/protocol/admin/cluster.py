@@ -33,9 +33,9 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     This requires the operator key. The response does not wait until the cluster has settled.
     """
 
-    replicas: Annotated[int, Meta(description="The number of replicas of each lock group: 1, 3 or 5.")] | None = None
+    replicas: Annotated[int, Meta(description="The number of replicas of each shard group: 1, 3 or 5.")] | None = None
     leader_zone: Annotated[str, Meta(description="The region or zone for leaders; empty for any.")] | None = None
-    groups: Annotated[int, Meta(description="The number of lock groups that share the slots.")] | None = None
+    groups: Annotated[int, Meta(description="The number of shard groups that share the slots.")] | None = None
     pause_ms: Annotated[int, Meta(description="How long a move may postpone acquires in its slots.")] | None = None
     end_old_claims: (
         Annotated[bool, Meta(description="Whether to cancel the waiting claims of SDK 0.4.0 so that slots can move.")]

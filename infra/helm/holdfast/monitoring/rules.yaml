@@ -223,7 +223,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} leads lock groups and has used over 80 % of a core for 5 minutes.
+            summary: Node {{ $labels.instance }} leads shard groups and has used over 80 % of a core for 5 minutes.
             runbook: docs/operations/runbooks.md#holdfastleadersshortofcpu
 
         - alert: HoldfastClockWrong
