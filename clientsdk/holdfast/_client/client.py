@@ -76,7 +76,8 @@ class Client(LocalObject):
     async def close(self) -> None:
         """Release all locks of this client and disconnect.
 
-        If the service cannot be reached within a second, the locks stay held until their leases expire.
+        If the service cannot be reached within a second, the locks stay held until their leases expire. So does a lock
+        that was broken or stolen, unless its holder has left the block or called ``release()``.
         """
         try:
             await step_down(self._transport, self._terms)

@@ -62,7 +62,7 @@ def _print_report(report: Report) -> None:
         table.add_row("servers' work", _format_work(report.work))
     if report.errors:
         table.add_row("errors", ", ".join(f"{count} {name}" for name, count in sorted(report.errors.items())))
-    table.add_row("cluster", f"{report.nodes} nodes, {report.groups} lock groups")
+    table.add_row("cluster", f"{report.nodes} nodes, {report.groups} shard groups")
     table.add_row(
         "machine", f"{machine.cores} cores of {machine.processor}, {machine.memory_gib:g} GiB, {machine.system}"
     )
