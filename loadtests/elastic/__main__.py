@@ -5,6 +5,9 @@ HTTP session holds locks. The exit code is 1 if a call fails, a lock or an offer
 cluster does not settle, or replicas differ. It is also 1 unless the p99 of a cycle during a planned change is under
 three times its usual value, apart from names in a moving slot.
 
+A case repeats its changes, and a quiet turn follows each changing turn. The quiet turns give the usual value. Both p99s
+leave out the one turn that raises them most, so that one pause of the machine decides nothing.
+
 The cases whose names start with ``kill-`` repeat a change, and kill a node at another step each time. To hit that step
 exactly, the test pauses the node that logs it until the victim is dead. `cases` describes each case.
 """
@@ -13,9 +16,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import sys
-import time
 from contextlib import ExitStack
+from itertools import chain
+from math import nan
+from statistics import median
 from typing import NamedTuple
 
 import uvloop
@@ -23,13 +29,14 @@ from rich.table import Table
 
 import holdfast
 from loadtests.harness.local_agent import local_agent
-from loadtests.harness.mixed_load import Load, connected, mixed_load, parse_with_load_options, released_worker
+from loadtests.harness.mixed_load import Cycle, connected, mixed_load, parse_with_load_options, released_worker
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import numbers, show, span, table_of
 
 from .cases import CASES
 from .moves import Moves
-from .stage import TIMEOUT_S, Change, Cluster, Stage
+from .stage import TIMEOUT_S, Cluster, Stage
+from .turns import p99, recurring_p99
 
 RATIO_MAX = 3.0
 OFFERS_PER_CALL = 1000
@@ -49,51 +56,46 @@ async def offer_all(client: holdfast.Client, marks: int) -> int:
     return sum([await client.offer(*names[at : at + OFFERS_PER_CALL]) for at in range(0, marks, OFFERS_PER_CALL)])
 
 
-def add_rows(tables: Tables, name: str, load: Load, moves: Moves, usual: Change, changes: list[Change]) -> list[str]:
-    """Add a row for each change to the tables. Return a problem for each planned change that missed the target."""
-
-    def times_ms(change: Change, *, moving: bool = False) -> list[float]:
-        end = change.began + (max(change.seconds, usual.seconds) if change.is_planned else change.seconds)
-        return sorted(
-            took_ms
-            for began, slot, took_ms in load.cycles
-            if change.began <= began < end and moves.overlap(slot, began, began + took_ms / 1000) == moving
-        )
-
-    usual_ms, problems = p99(times_ms(usual)), []
-    if kills := [change for change in changes if not change.is_planned]:
-        settled, slow = Spread.of(each.seconds for each in kills), Spread.of(p99(times_ms(each)) for each in kills)
-        tables.kills.add_row(name, str(len(kills)), span(settled, 1), f"{usual_ms:.1f}", span(slow, 1))
-    for change in changes:
-        times, moving = times_ms(change), times_ms(change, moving=True)
-        figures = (f"{value:.1f}" for value in (change.seconds, usual_ms, p99(times), times[-1]))
-        in_moving_slots = f"{len(moving)}, up to {moving[-1]:.1f} ms" if moving else ""
-        tables.changes.add_row(change.title, f"{len(times):,}", *figures, in_moving_slots)
-        if change.is_planned and p99(times) >= RATIO_MAX * usual_ms:
-            problems.append(f"{change.title}: the p99 is {p99(times) / usual_ms:.1f} times its usual value")
+def add_rows(table: Table, stage: Stage, in_place: list[Cycle], moving: list[Cycle]) -> list[str]:
+    """Add a row for each change to the table. Return a problem for each planned change that missed the target."""
+    quiet = [turn.times_ms(in_place) for turn in stage.quiet]
+    usual_ms, problems = recurring_p99(quiet), []
+    for title, turns in stage.changing.items():
+        times = [turn.times_ms(in_place) for turn in turns]
+        moved = [took_ms for turn in turns for took_ms in turn.times_ms(moving)]
+        p99_ms, slowest_ms = recurring_p99(times), max(chain(*times), default=nan)
+        settled_s = median(turn.seconds for turn in turns)
+        counts = (f"{count:,}" for count in (len(turns), sum(map(len, times)), sum(map(len, quiet))))
+        figures = (f"{value:.1f}" for value in (settled_s, usual_ms, p99_ms, p99(chain(*times)), slowest_ms))
+        table.add_row(title, *counts, *figures, f"{len(moved)}, up to {max(moved):.1f} ms" if moved else "")
+        if title not in stage.unplanned and p99_ms >= RATIO_MAX * usual_ms:
+            problems.append(f"{title}: the p99 is {p99_ms / usual_ms:.1f} times its usual value")
     return problems
 
 
-def p99(times: list[float]) -> float:
-    return times[int(0.99 * len(times))]
+def add_kills(table: Table, name: str, stage: Stage, cycles: list[Cycle]) -> None:
+    if kills := [turn for title in stage.unplanned for turn in stage.changing[title]]:
+        usual_ms = recurring_p99([turn.times_ms(cycles) for turn in stage.quiet])
+        settled = Spread.of(turn.seconds for turn in kills)
+        slow = Spread.of(p99(turn.times_ms(cycles)) for turn in kills)
+        table.add_row(name, str(len(kills)), span(settled, 1), f"{usual_ms:.1f}", span(slow, 1))
 
 
 async def measure(
     name: str, cluster: Cluster, agent_url: str, options: argparse.Namespace, tables: Tables
 ) -> list[str]:
     async with cluster.admin() as admin, connected(cluster, agent_url) as clients:
-        stage = Stage(cluster, admin, options.seconds)
+        stage = Stage(cluster, admin, options.rounds, options.seconds)
         await offer_all(clients.holder, options.marks)
         await stage.settled()
         async with mixed_load(cluster, clients, options.rate) as load:
-            usual = Change("usual", time.monotonic(), options.seconds, is_planned=True)
-            await asyncio.sleep(options.seconds)
             await CASES[name].run(stage)
         if lost := await offer_all(clients.holder, options.marks):
             load.problems.append(f"{lost} offers were lost")
     diverged = (await asyncio.to_thread(cluster.status, TIMEOUT_S)).diverged()
-    moves = Moves(cluster.directory / "logs")
-    return [*load.problems, *stage.problems, *diverged, *add_rows(tables, name, load, moves, usual, stage.changes)]
+    in_place, moving = Moves(cluster.directory / "logs").split(load.cycles)
+    add_kills(tables.kills, name, stage, in_place)
+    return [*load.problems, *stage.problems, *diverged, *add_rows(tables.changes, stage, in_place, moving)]
 
 
 def run(name: str, options: argparse.Namespace, tables: Tables) -> list[str]:
@@ -108,17 +110,19 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m loadtests.elastic", description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)} (default: all)")
     parser.add_argument("--marks", type=int, default=10_000, help="number of stored offers (default: 10,000)")
-    parser.add_argument("--seconds", type=float, default=10.0, help="shortest time for a p99 (default: 10)")
+    parser.add_argument("--rounds", type=int, default=3, help="fewest repetitions of a change (default: 3)")
+    parser.add_argument(
+        "--seconds", type=float, default=7.5, help="total time to measure each planned change (default: 7.5)"
+    )
     options = parse_with_load_options(parser, arguments)
     if unknown := [name for name in options.cases if name not in CASES]:
         parser.error(f"CASE must be one of {', '.join(CASES)}, got {unknown[0]}")
-    for name in ("marks", "seconds"):
-        if not getattr(options, name) >= 1:
-            parser.error(f"--{name} must be at least 1, got {getattr(options, name)}")
+    for name, least in (("marks", 1), ("rounds", 1), ("seconds", 0)):
+        if not getattr(options, name) >= least:
+            parser.error(f"--{name} must be at least {least}, got {getattr(options, name)}")
     tables = Tables(table_of("Lock cycles during each change", ["change"]), table_of("Changes with a kill", ["case"]))
-    numbers(
-        tables.changes, ["cycles", "settled after, s", "usual p99, ms", "p99, ms", "slowest, ms", "in moving slots"]
-    )
+    numbers(tables.changes, ["turns", "cycles", "quiet cycles", "settled after, s", "usual p99, ms", "p99, ms"])
+    numbers(tables.changes, ["p99 of all turns, ms", "slowest, ms", "in moving slots"])
     numbers(tables.kills, ["kills", "settled after, s", "usual p99, ms", "p99, ms"])
     problems = [f"{name}: {each}" for name in options.cases or CASES for each in run(name, options, tables)]
     show(*tables)
@@ -129,4 +133,5 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # A scan of all modules would pause the clients, and count as the cluster's latency.
     sys.exit(main())

@@ -53,23 +53,26 @@ class Case(NamedTuple):
 
 
 async def change_replicas(stage: Stage) -> None:
-    for before, after in ((3, 5), (5, 3)):
-        async with stage.change(f"{before} to {after} replicas"):
-            await stage.admin.set_cluster(replicas=after)
+    for _ in stage.rounds():
+        for before, after in ((3, 5), (5, 3)):
+            async with stage.change(f"{before} to {after} replicas"):
+                await stage.admin.set_cluster(replicas=after)
 
 
 async def change_groups(stage: Stage) -> None:
-    for before, after in ((2, 8), (8, 4)):
-        async with stage.change(f"{before} to {after} groups"):
-            await stage.admin.set_cluster(groups=after)
+    for _ in stage.rounds():
+        for before, after in ((2, 8), (8, 2)):
+            async with stage.change(f"{before} to {after} groups"):
+                await stage.admin.set_cluster(groups=after)
 
 
 async def add_pool(stage: Stage) -> None:
     """Add a pool while many locks are held, and acquire a lock as its first tenant."""
     holders = Holders(stage.cluster, POOL_HELD, ttl_s=15.0, per_session=100, first=HELD)
+    title = f"add a pool while {POOL_HELD:,} locks are held"
     await asyncio.to_thread(holders.__enter__)
     try:
-        async with stage.change(f"add a pool while {POOL_HELD:,} locks are held"):
+        async with stage.change(title):
             await stage.admin.create_pool("added", groups=2)
             await stage.settled()
             key = (await stage.admin.create_tenant("first", pool="added")).api_key
@@ -79,29 +82,27 @@ async def add_pool(stage: Stage) -> None:
         lost = POOL_HELD - await asyncio.to_thread(holders.release)
     if lost:
         stage.problems.append(f"{lost:,} of the held locks were lost")
-    if (took_s := stage.changes[-1].seconds) > POOL_S_MAX:
+    if (took_s := stage.changing[title][0].seconds) > POOL_S_MAX:
         stage.problems.append(f"a pool must be added within {POOL_S_MAX:g} s, got {took_s:.1f} s")
 
 
 async def replace_dead_node(stage: Stage) -> None:
-    dead = (await stage.settled()).groups[META_GROUP].leader
-    async with stage.change("the controller's node dies", is_planned=False):
-        stage.cluster.kill(dead)
-        await asyncio.sleep(DOWN_S)
-    async with stage.change("replace the dead node", nodes=3):
-        await stage.add_node(replaces=dead)
+    for _ in stage.rounds():
+        dead = (await stage.settled()).groups[META_GROUP].leader
+        async with stage.change("the controller's node dies", is_planned=False):
+            stage.cluster.kill(dead)
+            await asyncio.sleep(DOWN_S)
+        await stage.join("replace the dead node", nodes=3, replaces=dead)
 
 
-async def grow(stage: Stage) -> None:
-    async with stage.change("3 to 6 nodes", nodes=6):
-        for _ in range(3):
-            await stage.add_node()
-
-
-async def remove_node(stage: Stage) -> None:
-    leaving = (await stage.settled()).groups[META_GROUP].leader
-    async with stage.change("remove the controller's node", nodes=3):
-        await stage.admin.remove_node(leaving)
+async def change_nodes(stage: Stage) -> None:
+    for _ in stage.rounds():
+        for nodes in (4, 5, 6):
+            await stage.join("add a node, from 3 to 6", nodes=nodes)
+        for nodes in (5, 4, 3):
+            leaving = (await stage.settled()).groups[META_GROUP].leader
+            async with stage.change("remove the controller's node, from 6 to 3", nodes=nodes):
+                await stage.admin.remove_node(leaving)
 
 
 async def kill_in_lock_group(victim: Victim, stage: Stage) -> None:
@@ -143,8 +144,8 @@ async def kill_at(
     async with stage.change(title, is_planned=False), asyncio.TaskGroup() as tasks:
         # The node may pause before the request has its response.
         tasks.create_task(request())
-        async with cluster.paused() as (paused, record):
-            node = node_of(victim, before, paused, record)
+        async with cluster.paused() as record:
+            node = node_of(victim, before, cluster.node_with(record["pid"]), record)
             cluster.kill(node)
         await asyncio.sleep(DOWN_S)
         await asyncio.to_thread(cluster.restart, node, TIMEOUT_S)
@@ -165,8 +166,7 @@ def node_of(victim: Victim, before: ClusterInfo, paused: int, record: dict[str, 
 
 CASES = {
     "replace": Case(Shape(nodes=3, groups=4), replace_dead_node),
-    "grow": Case(Shape(nodes=3, groups=4), grow),
-    "remove": Case(Shape(nodes=4, groups=4), remove_node),
+    "nodes": Case(Shape(nodes=3, groups=4), change_nodes),
     "replicas": Case(Shape(nodes=5, groups=4), change_replicas),
     "groups": Case(Shape(nodes=3, groups=2), change_groups),
     "pool": Case(Shape(nodes=3, groups=2), add_pool),

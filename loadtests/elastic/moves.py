@@ -6,8 +6,11 @@ import json
 import math
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
+
+from loadtests.harness.mixed_load import Cycle
 
 
 class Moves:
@@ -25,6 +28,14 @@ class Moves:
             for slot in record["slots"] if record["event"] == "moving slots" else ():
                 self._periods[slot].append((record["at"], ends.get(record["move"], math.inf)))
 
-    def overlap(self, slot: int, start: float, end: float) -> bool:
-        """Return whether the slot was being moved at any time between ``start`` and ``end``."""
-        return any(began <= end and start <= ended for began, ended in self._periods.get(slot, ()))
+    def split(self, cycles: Iterable[Cycle]) -> tuple[list[Cycle], list[Cycle]]:
+        """Return the cycles whose slots stayed in place, and those whose slots were being moved meanwhile."""
+        in_place: list[Cycle] = []
+        moving: list[Cycle] = []
+        for cycle in cycles:
+            (moving if self._overlaps(cycle) else in_place).append(cycle)
+        return in_place, moving
+
+    def _overlaps(self, cycle: Cycle) -> bool:
+        end = cycle.began + cycle.took_ms / 1000
+        return any(began <= end and cycle.began <= ended for began, ended in self._periods.get(cycle.slot, ()))
