@@ -45,7 +45,7 @@ class Cluster(LocalCluster):
         return self.directory / f"slow-{node}"
 
     def node_prefix(self, number: int) -> list[str]:
-        return [sys.executable, str(HARNESS / "slow_node.py"), str(self.switch(number)), str(SYNC_S)]
+        return [sys.executable, str(HARNESS / "slow_node.py"), str(self.switch(number))]
 
     def restart_gracefully(self, node: int) -> None:
         self.kill(node, signal.SIGTERM)
@@ -89,7 +89,7 @@ async def inject(cluster: Cluster) -> tuple[float, list[int], dict[str, tuple[fl
     leaders = [await asyncio.to_thread(leader_of, cluster, group) for group in range(SHAPE.groups + 1)]
     # The hardest case is that the controller itself runs on the slow node.
     slow, slow_at = leaders[0], time.monotonic()
-    cluster.switch(slow).touch()
+    cluster.switch(slow).write_text(str(SYNC_S))
     left_s = await cluster.seconds_until(lambda led: led[slow - 1] == 0, SLOW_S)
     print(f"leaders per node {left_s:.1f} s after node {slow} became slow: {await cluster.led()}")
     await asyncio.sleep(slow_at + SLOW_S - time.monotonic())

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import gc
 import secrets
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
+from typing import NamedTuple
 
 import holdfast
 from holdfast.cluster import LocalCluster
@@ -26,25 +27,38 @@ RETRY_S = 0.1
 CHANGE_EVERY_S = 0.05
 
 
-class Flooders:
-    """The connections of all tenants of a flood. They open first, and then begin to send at the same moment."""
+class Sender(NamedTuple):
+    """A tenant's key, the address that it floods, and the address from which it connects, if that matters."""
 
-    def __init__(self, cluster: LocalCluster, flood: Flood) -> None:
+    key: str
+    router: tuple[str, int]
+    source: tuple[str, int] | None = None
+
+
+class Flooders:
+    """The connections of all tenants of a flood. They open first, and then begin to send at the same moment.
+
+    A connection waits for ``pause_s`` before it replaces a request or connects again, which limits the flood's rate.
+    """
+
+    def __init__(self, cluster: LocalCluster, flood: Flood, pause_s: float = 0.0) -> None:
         self.tally = Tally()
         self._cluster = cluster
         self._kind, self._interface = KINDS[flood.kind], INTERFACES[flood.interface]
-        self._address = self._interface.address(cluster)
+        self._pause_s = pause_s
         self._tenants = flood.tenants
         self._opening = asyncio.Semaphore(OPENING_MAX)
         self._all_open, self._begun = asyncio.Event(), asyncio.Event()
 
     @contextlib.asynccontextmanager
-    async def flooding(self) -> AsyncIterator[None]:
-        """Send the flood during the block. If the connections do not open in time, begin with those that have."""
+    async def flooding(self, senders: Sequence[Sender] = ()) -> AsyncIterator[None]:
+        """Send the flood during the block. If the connections do not open in time, begin with those that have.
+
+        ``senders`` has one item for each of the flood's tenants. By default, new tenants flood the cluster's router.
+        """
         async with asyncio.TaskGroup() as group:
-            # Each tenant has its own address. The first shares that of the quiet tenant, as behind a gateway.
-            keys = enumerate(await self._create_tenants(), 1)
-            tasks = [group.create_task(work) for number, key in keys for work in self._work(key, f"127.0.0.{number}")]
+            senders = senders or await self._create_tenants()
+            tasks = [group.create_task(work) for sender in senders for work in self._work(sender)]
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._all_open.wait(), OPENING_S_MAX)
             self.tally.served = self.tally.refused = 0
@@ -53,43 +67,47 @@ class Flooders:
             for task in tasks:
                 task.cancel()
 
-    async def _create_tenants(self) -> list[str]:
+    async def _create_tenants(self) -> list[Sender]:
         plan, shares = ("free", self._tenants) if self._kind.is_refused else ("standard", 1)
         rate, burst = PLANS[plan].quotas.rate // shares, PLANS[plan].quotas.burst // shares
         async with self._cluster.admin() as admin:
             names = [f"flooder-{secrets.token_hex(6)}" for _ in range(self._tenants)]
             keys = [(await admin.create_tenant(name, plan=plan, rate=rate, burst=burst)).api_key for name in names]
         await asyncio.sleep(SETTLE_S)
-        return keys
+        # Each tenant has its own address. The first shares that of the quiet tenant, as behind a gateway.
+        router = self._interface.address(self._cluster)
+        return [Sender(key, router, (f"127.0.0.{number}", 0)) for number, key in enumerate(keys, 1)]
 
-    def _work(self, key: str, host: str) -> Iterator[Coroutine[object, object, None]]:
+    def _work(self, sender: Sender) -> Iterator[Coroutine[object, object, None]]:
         """Yield the coroutines of one tenant."""
-        line, key = self._interface.line, _spoiled(key) if self._kind.request is Request.LOGIN else key
+        line, key = self._interface.line, _spoiled(sender.key) if self._kind.request is Request.LOGIN else sender.key
         new_line = partial(line, key, line.encode(self._kind.request, key), self.tally)
         for _ in range(self._kind.connections // self._tenants):
-            yield self._keep_connected(new_line, host)
+            yield self._keep_connected(new_line, sender)
         if self._kind.request is Request.WATCH:
             yield self._change_watched_lock(key)
 
-    async def _keep_connected(self, new_line: Callable[[], Line], host: str) -> None:
+    async def _keep_connected(self, new_line: Callable[[], Line], sender: Sender) -> None:
         while True:
-            with contextlib.closing(await self._open(new_line, host)) as line:
+            with contextlib.closing(await self._open(new_line, sender)) as line:
                 self.tally.connections += 1
                 if self.tally.connections == self._kind.connections:
                     self._all_open.set()
                 await self._begun.wait()
                 if self._kind.depth:
-                    line.repeat(self._kind.depth)
+                    line.repeat(self._kind.depth, self._pause_s)
                 await line.closed.wait()
             self.tally.connections -= 1
+            if self._pause_s:
+                await asyncio.sleep(self._pause_s)
 
-    async def _open(self, new_line: Callable[[], Line], host: str) -> Line:
+    async def _open(self, new_line: Callable[[], Line], sender: Sender) -> Line:
         """Open a connection, and start its watch if the flood has watches. Retry until that succeeds."""
         loop = asyncio.get_running_loop()
         while True:
-            with contextlib.suppress(ConnectionError):
+            with contextlib.suppress(OSError):  # A link without a route gives no ConnectionError.
                 async with self._opening:
-                    _, line = await loop.create_connection(new_line, *self._address, local_addr=(host, 0))
+                    _, line = await loop.create_connection(new_line, *sender.router, local_addr=sender.source)
                     with contextlib.ExitStack() as unless_opened:
                         unless_opened.callback(line.close)
                         await line.await_greeting()

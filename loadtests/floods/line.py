@@ -64,6 +64,7 @@ class Line(asyncio.Protocol, ABC):
         self._requests = cycle(requests)
         self._tally = tally
         self._repeats = False
+        self._pause_s = 0.0
         self._response: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._transport: asyncio.Transport
 
@@ -95,9 +96,9 @@ class Line(asyncio.Protocol, ABC):
         self._send(1)
         return await self._response
 
-    def repeat(self, depth: int) -> None:
-        """Keep ``depth`` requests in flight until the connection closes, whatever the router responds."""
-        self._repeats = True
+    def repeat(self, depth: int, pause_s: float = 0.0) -> None:
+        """Send ``depth`` requests, and another ``pause_s`` after each response, until the connection closes."""
+        self._repeats, self._pause_s = True, pause_s
         self._send(depth)
 
     def close(self) -> None:
@@ -115,7 +116,9 @@ class Line(asyncio.Protocol, ABC):
             self._tally.served += served
             self._tally.refused += refused
             self._set_response(is_served=not refused)
-            if self._repeats:
+            if self._pause_s:
+                asyncio.get_running_loop().call_later(self._pause_s, self._send, served + refused)
+            elif self._repeats:
                 self._send(served + refused)
 
     def connection_lost(self, error: Exception | None) -> None:

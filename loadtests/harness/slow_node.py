@@ -1,26 +1,35 @@
-"""Runs a node whose syncs are delayed while a file exists: ``slow_node.py FILE SECONDS PYTHON -m holdfast_shard …``."""
+"""Runs a node whose syncs are delayed by the seconds in a file: ``slow_node.py FILE PYTHON -m holdfast_shard …``.
+
+The node runs in this process. While the file is missing or empty, its syncs are not delayed.
+"""
 
 from __future__ import annotations
 
 import os
 import runpy
+import select
 import sys
-import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 
-def main() -> None:
-    switch, delay_s, sync = Path(sys.argv[1]), float(sys.argv[2]), os.fdatasync
-
-    def delayed(descriptor: int) -> None:
-        if switch.exists():
-            time.sleep(delay_s)
+def delayed(sync: Callable[[int], None], delay: Path) -> Callable[[int], None]:
+    def call(descriptor: int) -> None:
+        with suppress(FileNotFoundError):
+            select.select([], [], [], float(delay.read_text() or 0))  # time.sleep fails under libfaketime.
         sync(descriptor)
 
-    # The node looks the function up when it is imported, so this also works with compiled modules.
-    os.fdatasync = delayed  # type: ignore[assignment]  # injects the slow disk
-    del sys.argv[1:6]
-    runpy.run_module("holdfast_shard", run_name="__main__")
+    return call
+
+
+def main() -> None:
+    # The node looks the functions up when it is imported, so this also works with compiled modules.
+    for name in ("fsync", "fdatasync"):
+        setattr(os, name, delayed(getattr(os, name), Path(sys.argv[1])))
+    module = sys.argv[4]
+    del sys.argv[1:5]
+    runpy.run_module(module, run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from pathlib import Path
 from typing import Final
 
 from holdfast.cluster import LocalCluster, ServerProcess, Shape
+from loadtests.harness import slow_node
 
 from .network import HUB, Links
 
@@ -32,7 +34,7 @@ class ChaosCluster(LocalCluster):
 
     ``links`` is set up and torn down with the cluster; without it, all processes use the loopback interface.
     ``routers`` is 1 or 2, and the second router runs on its own host. With ``clocks``, libfaketime makes one node's
-    clocks drift and lets another node's wall clock jump.
+    clocks drift and lets another node's wall clock jump. With ``slow_disks``, the nodes' syncs can be delayed.
     """
 
     def __init__(
@@ -43,11 +45,13 @@ class ChaosCluster(LocalCluster):
         links: Links | None = None,
         routers: int = 1,
         clocks: Path | None = None,
+        slow_disks: bool = False,
     ) -> None:
         super().__init__(data, shape=shape)
         self.links = links
         self._router_count = routers
         self._clocks = clocks
+        self._slow_disks = slow_disks
         self._second: ServerProcess | None = None
         self._second_address = ""
         self._second_fronts: dict[str, str] = {}
@@ -55,6 +59,7 @@ class ChaosCluster(LocalCluster):
         self._joining = 0
         """The host of the node that has joined last, or is joining."""
         self._tenant_key = ""
+        self.flooder_keys: list[str] = []
 
     @property
     def api_key(self) -> str:
@@ -121,7 +126,9 @@ class ChaosCluster(LocalCluster):
 
     def node_prefix(self, number: int) -> list[str]:
         host = self.node_host(number)
-        return [*(self.links.prefix(host) if self.links is not None else []), *self._clock_of(host)]
+        # The disk's wrapper comes last, because it runs the node in its own process.
+        disk = [sys.executable, slow_node.__file__, str(self._delay_file(host))] if self._slow_disks else []
+        return [*(self.links.prefix(host) if self.links is not None else []), *self._clock_of(host), *disk]
 
     def node_arguments(self, number: int) -> list[str]:
         if self.links is None:
@@ -146,6 +153,14 @@ class ChaosCluster(LocalCluster):
         part.write_text(offset + "\n")
         part.replace(part.with_name(CLOCK_FILE))
 
+    def delay_syncs(self, host: int, seconds: float) -> None:
+        """Make each further sync on ``host`` take ``seconds`` longer."""
+        assert self._slow_disks, "this fault needs slow_disks"
+        self._delay_file(host).write_text(str(seconds))
+
+    def _delay_file(self, host: int) -> Path:
+        return self.directory.with_name(f"sync-delay-{host}").absolute()
+
     def _clock_of(self, host: int) -> list[str]:
         if self._clocks is None or host not in (DRIFTING, JUMPING):
             return []
@@ -155,6 +170,8 @@ class ChaosCluster(LocalCluster):
         file = self.directory.with_name(CLOCK_FILE).absolute()
         # What is promised is that jumps of the *wall* clock do not matter; the monotonic one has none to begin with.
         settings = ["FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
+        # libfaketime would still convert monotonic timeouts, so that a thread spins while it waits for the GIL.
+        settings.append("FAKETIME_FORCE_MONOTONIC_FIX=0")
         return [*clock, f"FAKETIME_TIMESTAMP_FILE={file}", *settings]
 
     def _start_second(self) -> None:

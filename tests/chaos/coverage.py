@@ -15,8 +15,12 @@ from .workers import Kind
 FRONTS: Final = {"hold": "HTTP", "resumable hold": "HTTP", "attach": "gRPC", REDIS_PY: "Redis protocol"}
 """The interface of each way in which the process without an SDK holds a lock."""
 INTERFACES: Final = (Kind.ASYNCIO, Kind.BLOCKING, Kind.AGENT, *FRONTS.values())
-EVENTS: Final = {"changes of voters": b'"recorded the voters"', "moves of slots": b'"moved slots"'}
-"""The log event that completes each kind of change."""
+EVENTS: Final = {
+    "changes of voters": b'"recorded the voters"',
+    "moves of slots": b'"moved slots"',
+    "reports of a slow disk": b"the disk is slow",
+}
+"""The log event that shows each kind of change."""
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Faults that fill a disk or corrupt a journal.
+"""Faults that slow down or fill a disk, or corrupt a journal.
 
 Only one disk is damaged at a time, and only after the previous node has caught up, because the service is not
 guaranteed to survive more.
@@ -22,6 +22,41 @@ from .scene import READY_S, FaultFailed, Scene
 
 EXIT_DATA: Final = 3
 EXIT_DISK: Final = 4
+SLOW_S: Final = (0.05, 0.4)
+VERY_SLOW_S: Final = (1.0, 1.4)
+"""The ranges of a sync's delay. They end 0.1 s below the two bounds of guarantee 8, because the real sync follows."""
+
+
+async def slow_disk(scene: Scene) -> None:
+    await _delay_syncs(scene, [await scene.node_host()], SLOW_S)
+
+
+async def slow_all_disks(scene: Scene) -> None:
+    await _delay_syncs(scene, scene.cluster.node_hosts, SLOW_S)
+
+
+async def very_slow_disk(scene: Scene) -> None:
+    with scene.silent_router():  # A commit can take longer than an agent has to respond to a recall.
+        await _delay_syncs(scene, [await scene.node_host()], VERY_SLOW_S)
+
+
+async def very_slow_all_disks(scene: Scene) -> None:
+    with scene.silent_router():
+        await _delay_syncs(scene, scene.cluster.node_hosts, VERY_SLOW_S)
+
+
+async def _delay_syncs(scene: Scene, hosts: list[int], range_s: tuple[float, float]) -> None:
+    delay_s = round(scene.chance.uniform(*range_s), 2)
+    scene.say(f"{delay_s} s per sync")
+    try:
+        for host in hosts:
+            scene.cluster.delay_syncs(host, delay_s)
+        await scene.pause(2.0, 6.0)
+    finally:
+        for host in hosts:
+            scene.cluster.delay_syncs(host, 0)
+    await asyncio.sleep(delay_s)  # The last slow sync ends.
+    await scene.ready()
 
 
 async def fill_disk(scene: Scene) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 
-from . import agent_faults, changes, damage, disk_faults, link_faults, network, process_faults
+from . import agent_faults, changes, damage, disk_faults, floods, link_faults, network, process_faults
 from .cluster import libfaketime
 from .scene import Scene
+from .steady import SHORT_SYNC_S, SYNC_S
 
 
 class Lane(Enum):
@@ -22,6 +23,7 @@ class Lane(Enum):
     CLIENTS = "clients"
     AGENTS = "agents"
     SLOTS = "slots"
+    TENANTS = "tenants"
 
 
 class Need(Enum):
@@ -50,6 +52,8 @@ class Fault:
     need: Need | None = None
     is_tolerated: bool = False
     """Whether the fault alone leaves every holder a router that reaches a connected majority."""
+    sync_s: float = 0.0
+    """The longest time that a sync takes, if the fault slows down disks."""
 
     @property
     def name(self) -> str:
@@ -98,4 +102,11 @@ CHANGES = (
     Fault(changes.change_groups, Lane.SLOTS, 3),
     Fault(changes.add_pool, Lane.SLOTS, 1),
 )
-FAULTS = FAILURES + CHANGES
+SLOW_DISKS = (
+    Fault(disk_faults.slow_disk, Lane.NODES, 2, is_tolerated=True, sync_s=SHORT_SYNC_S),
+    Fault(disk_faults.slow_all_disks, Lane.NODES, 2, is_tolerated=True, sync_s=SHORT_SYNC_S),
+    Fault(disk_faults.very_slow_disk, Lane.NODES, 2, is_tolerated=True, sync_s=SYNC_S),
+    Fault(disk_faults.very_slow_all_disks, Lane.NODES, 2, is_tolerated=True, sync_s=SYNC_S),
+)
+FLOOD = Fault(floods.flood, Lane.TENANTS, 1)
+FAULTS = (*FAILURES, *CHANGES, *SLOW_DISKS, FLOOD)

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from loadtests.floods.line import Tally
+
 from .cluster import ChaosCluster
 from .events import now
 from .faults import Fault, Lane
@@ -21,6 +23,7 @@ PAUSES_S = {
     Lane.CLIENTS: (1.0, 6.0),
     Lane.AGENTS: (1.0, 6.0),
     Lane.SLOTS: (2.0, 30.0),
+    Lane.TENANTS: (10.0, 40.0),
 }
 HURRIED = 0.3
 """The factor by which pauses are shortened when a run is limited by its number of faults rather than by time."""
@@ -38,6 +41,7 @@ class Span(msgspec.Struct):
     is_tolerated: bool = False
     lasts_s: float = 0.0
     """A lower bound of the time from the fault to its repair."""
+    sync_s: float = 0.0
 
 
 class Nemesis:
@@ -53,27 +57,36 @@ class Nemesis:
         self._seed = seed
         self._enough = enough
         self.spans: list[Span] = []
+        self.flooded: dict[str, list[Tally]] = {}
 
     async def _run_spaced(self, count: int) -> None:
-        """Inject faults that guarantee 8 covers, one at a time. Each lasts long enough for a lease to expire."""
+        """Inject faults that guarantee 8 covers, one at a time. Each lasts long enough for a lease to expire.
+
+        No kind of fault comes twice before all have come once.
+        """
         chance = random.Random(f"{self._seed}/spaced")
         faults = [fault for fault in self._faults if fault.is_tolerated]
         for number in range(count if faults else 0):
             await asyncio.sleep(SPACING_S if number else 0)
-            await self._do(faults, chance, OUTAGE_S)
+            seen = {span.fault for span in self.spans}
+            await self._do([fault for fault in faults if fault.name not in seen] or faults, chance, OUTAGE_S)
 
     async def run(self, until: float, spaced: int) -> None:
-        """Inject ``spaced`` single faults, then overlapping ones until ``until``, and wait until all are repaired."""
+        """Inject ``spaced`` single faults, then overlapping ones until ``until``, and wait until all are repaired.
+
+        Floods come from the start, because guarantee 8 also covers a fault during a flood.
+        """
         async with asyncio.TaskGroup() as lanes:
+            lanes.create_task(self._run_lane(Lane.TENANTS, until))
             await self._run_spaced(spaced)
             for lane in Lane:
-                if any(fault.lane == lane for fault in self._faults):
+                if lane != Lane.TENANTS:
                     lanes.create_task(self._run_lane(lane, until))
 
     async def _run_lane(self, lane: Lane, until: float) -> None:
         chance = random.Random(f"{self._seed}/{lane.value}")
         faults = [fault for fault in self._faults if fault.lane == lane]
-        while True:
+        while faults:
             pause_s = chance.uniform(*PAUSES_S[lane]) * (HURRIED if self._enough else 1.0)
             await asyncio.sleep(min(pause_s, until - now()))
             if now() >= until or 0 < self._enough <= len(self.spans):
@@ -82,14 +95,16 @@ class Nemesis:
 
     async def _do(self, faults: Sequence[Fault], chance: random.Random, lasts_s: float = 0.0) -> None:
         (fault,) = chance.choices(faults, [fault.weight for fault in faults])
-        span = Span(fault.lane.value, fault.name, now(), is_tolerated=fault.is_tolerated, lasts_s=lasts_s)
+        span = Span(
+            fault.lane.value, fault.name, now(), is_tolerated=fault.is_tolerated, lasts_s=lasts_s, sync_s=fault.sync_s
+        )
         self.spans.append(span)
 
         def say(what: str) -> None:
             span.chose = f"{span.chose}, {what}" if span.chose else what
 
         # Its own chance, so that what one fault uses up does not change what the next one is.
-        scene = Scene(self._cluster, self._workers, random.Random(chance.random()), say, lasts_s)
+        scene = Scene(self._cluster, self._workers, random.Random(chance.random()), say, lasts_s, self.flooded)
         try:
             await fault.act(scene)
         except Exception as error:

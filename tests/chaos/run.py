@@ -18,6 +18,7 @@ from typing import Final
 import holdfast
 from holdfast.cluster import ClusterError, ClusterStatus
 from holdfast.errors import HoldfastError
+from loadtests.floods.line import Tally
 from loadtests.harness.relays import Relays
 
 from .agents import Agent, AgentFailed
@@ -25,7 +26,8 @@ from .changes import create_pool_with_tenant
 from .cluster import NODE_HOSTS, ChaosCluster, libfaketime
 from .coverage import Coverage, coverage_of
 from .events import EventFile, now, read_events
-from .faults import FAULTS, Fault, Lane, Need, missing_needs
+from .faults import FAULTS, FLOOD, Fault, Lane, Need, missing_needs
+from .floods import create_flooders
 from .history import History
 from .judge import violations
 from .keeping import Keeping, check_keeping
@@ -105,6 +107,9 @@ class Report:
     """The number of grants that the agents made locally, without a request to the service."""
     coverage: Coverage = field(default_factory=Coverage)
     keeping: Keeping = field(default_factory=Keeping)
+    starved_s: float = 0.0
+    flooded: dict[str, list[Tally]] = field(default_factory=dict)
+    """The results of the floods, by interface."""
 
     def gaps_s(self, lane: str) -> list[float]:
         """Return the longest time without a grant for each fault in the lane."""
@@ -118,11 +123,16 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     links = Relays(HOSTS) if needs_relays else Network(HOSTS)
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
-    cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())
+    slow_disks = any(fault.sync_s for fault in plan.faults)
+    cluster = ChaosCluster(
+        plan.directory / "cluster", links=links, routers=2, clocks=libfaketime(), slow_disks=slow_disks
+    )
     with cluster, ExitStack() as running:
         if isinstance(links, Relays):
             _shape(links, plan)
         steady_key = _place_tenants(cluster, plan.in_pool)
+        if FLOOD in plan.faults:
+            cluster.flooder_keys = asyncio.run(create_flooders(cluster))
         agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
         fronts = {
             "HOLDFAST_HTTP_URL": cluster.http_url,
@@ -191,12 +201,14 @@ class _Run:
             pass  # told below, with what it was done to
         report.ended = now()
         telling.cancel()
-        report.spans = self._nemesis.spans
+        report.spans, report.flooded = self._nemesis.spans, self._nemesis.flooded
         for span in report.spans:
             if span.trouble:
                 self._broken(f"{span.fault} ({span.chose}) at {span.began:.6f} did not end well", span.trouble)
         holds = await asyncio.to_thread(self._steady.finish)
-        report.keeping = check_keeping(holds, report.spans, self._starvation.periods)
+        starved = self._starvation.periods
+        report.starved_s = sum(ended - began for began, ended in starved if began >= report.began)
+        report.keeping = check_keeping(holds, report.spans, starved, is_distant=self._plan.round_trip_ms > 0)
         report.violations += report.keeping.violations
         await self._come_to_an_end()
         self._judge()

@@ -6,11 +6,12 @@ import asyncio
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.cluster import ServerProcess
 from holdfast.errors import HoldfastError
+from loadtests.floods.line import Tally
 
 from .agents import Agent
 from .cluster import ChaosCluster
@@ -39,6 +40,8 @@ class Scene:
     say: Callable[[str], None]
     lasts_s: float = 0.0
     """The minimum length of a pause, and therefore of the fault."""
+    flooded: dict[str, list[Tally]] = field(default_factory=dict)
+    """The results of the run's floods, by interface."""
 
     @property
     def links(self) -> Links:

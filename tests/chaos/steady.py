@@ -19,6 +19,10 @@ CALL_S: Final = 2
 """The time after which a caller that renews its own lock tries the next router."""
 SPACING_S: Final = 10.0
 """The time that the guarantee assumes between one fault or repair and the next."""
+SYNC_S: Final = 1.5
+"""The longest sync that the guarantee covers."""
+SHORT_SYNC_S: Final = 0.5
+"""The same for callers that abandon a request after ``CALL_S``. It applies only within one region."""
 OUTAGE_S: Final = TTL_S + 1.0
 """The length of a fault that no holder can wait out."""
 PATIENCE_S: Final = 120.0
@@ -33,6 +37,8 @@ class Hold(msgspec.Struct):
     least_left_s: float = TTL_S
     """The shortest remaining lease that the holder saw. It is 0 if the lock was lost."""
     uses_agent: bool = False
+    abandons_calls: bool = False
+    """Whether the holder closes a slow request or stream when it tries the next router."""
 
     @property
     def is_lost(self) -> bool:

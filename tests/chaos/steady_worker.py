@@ -110,11 +110,12 @@ async def _prefixes(url: str) -> dict[int, str]:
 
 
 async def _hold_forever(holder: str, way: Way, prefix: str, holds: list[Hold]) -> None:
+    uses_agent, abandons_calls = "through agent" in holder, holder.startswith(tuple(LEASES))
     while True:
         await asyncio.sleep(random.uniform(0, RENEW_S))  # A fault then meets every phase of the renewal cycle.
         try:
             async with way(prefix + uuid.uuid4().hex) as remaining:
-                holds.append(hold := Hold(holder, now(), uses_agent="through agent" in holder))
+                holds.append(hold := Hold(holder, now(), uses_agent=uses_agent, abandons_calls=abandons_calls))
                 while not hold.is_lost:
                     hold.least_left_s, hold.ended = min(hold.least_left_s, remaining()), now()
                     await asyncio.sleep(CHECK_S - now() % CHECK_S)

@@ -24,6 +24,7 @@ def summary(report: Report) -> str:
     lines.append("not ok: " + (", ".join(f"{what} {n}" for what, n in history.errors().most_common()) or "none"))
     lines += _faults(report)
     lines.append(f"guarantee 8: {report.keeping}")
+    lines.append(f"covered faults: {_listed(report.keeping.covered)}; starved for {report.starved_s:.0f} s")
     for name, added in report.added.items():
         lines.append(f"{name} set: {added} additions acknowledged, {report.lost[name]} lost")
     for need, why in report.missing.items():
@@ -33,9 +34,16 @@ def summary(report: Report) -> str:
     return "\n".join(lines)
 
 
+def _listed(kinds: Counter[str]) -> str:
+    return ", ".join(f"{kind} {number}" for kind, number in sorted(kinds.items())) or "none"
+
+
 def _faults(report: Report) -> list[str]:
     kinds = Counter(span.fault for span in report.spans)
-    lines = [f"{len(report.spans)} faults: " + ", ".join(f"{kind} {number}" for kind, number in sorted(kinds.items()))]
+    lines = [f"{len(report.spans)} faults: {_listed(kinds)}"]
+    for interface, tallies in sorted(report.flooded.items()):
+        refused, served = sum(each.refused for each in tallies), sum(each.served for each in tallies)
+        lines.append(f"{len(tallies)} floods over {interface}: {refused} requests refused, {served} served")
     for lane in Lane:
         gaps = report.gaps_s(lane.value)
         if gaps:

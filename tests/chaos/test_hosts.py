@@ -79,6 +79,20 @@ def test_links_can_be_cut_and_restored_and_can_lose_or_delay_packets(network: Ne
 
 
 @needs(Need.CLOCKS)
+@pytest.mark.parametrize("host", [DRIFTING, JUMPING])
+def test_syncs_are_delayed_on_a_host_with_a_faulty_clock(tmp_path: Path, host: int) -> None:
+    cluster = ChaosCluster(tmp_path / "cluster", clocks=libfaketime(), slow_disks=True)
+    cluster.turn_clock("+1000000")
+    cluster.delay_syncs(host, 0.1)
+    (tmp_path / "syncs.py").write_text(
+        "import os, time\nfile, began = os.open(__file__, os.O_RDWR), time.monotonic()\n"
+        "os.fsync(file)\nos.fdatasync(file)\nprint(time.monotonic() - began)"
+    )
+    command = ["env", f"PYTHONPATH={tmp_path}", *cluster.node_prefix(host), sys.executable, "-m", "syncs"]
+    assert float(subprocess.check_output(command)) > 0.19
+
+
+@needs(Need.CLOCKS)
 def test_clock_faults_speed_up_one_node_and_offset_another(tmp_path: Path) -> None:
     cluster = ChaosCluster(tmp_path / "cluster", clocks=libfaketime())
     cluster.turn_clock("+1000000")

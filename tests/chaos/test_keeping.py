@@ -4,19 +4,32 @@ from __future__ import annotations
 
 import pytest
 
-from .faults import Lane
+from .faults import FLOOD, SLOW_DISKS, Lane
 from .keeping import check_keeping
 from .nemesis import Span
 from .steady import Hold
 
 LOST = Hold("holder", began=0, ended=108, least_left_s=0)
+ABANDONING = Hold("holder", began=0, ended=108, least_left_s=0, abandons_calls=True)
 
 
 def _fault(began: float, lasts_s: float = 11, lane: Lane = Lane.NODES, *, is_tolerated: bool = True) -> Span:
     return Span(lane.value, "fault", began, began + lasts_s, is_tolerated=is_tolerated, lasts_s=lasts_s)
 
 
+def _slow(began: float, sync_s: float) -> Span:
+    return Span(Lane.NODES.value, "slow", began, began + 11, is_tolerated=True, lasts_s=11, sync_s=sync_s)
+
+
+def _flood(began: float) -> Span:
+    return _fault(began, 20, FLOOD.lane, is_tolerated=FLOOD.is_tolerated)
+
+
 FORBIDDEN = {
+    "a flood": [_flood(95)],
+    "a fault during a flood": [_flood(95), _fault(100)],
+    "slow disks during a flood": [_flood(95), _slow(100, 1.5)],
+    **{fault.name: [_slow(100, fault.sync_s)] for fault in SLOW_DISKS},
     "no fault": [],
     "one fault": [_fault(100)],
     "its repair": [_fault(89)],
@@ -27,6 +40,8 @@ FORBIDDEN = {
     "moving slots": [_fault(100, lane=Lane.SLOTS, is_tolerated=False)],
 }
 UNCOVERED = {
+    "disks that are slower than the bound": [_slow(100, 1.6)],
+    "a fault while disks are slow": [_slow(95, 0.5), _fault(100, lane=Lane.ROUTERS)],
     "an outage": [_fault(100, is_tolerated=False)],
     "overlapping faults": [_fault(95), _fault(100, lane=Lane.ROUTERS)],
     "a fault soon after a repair": [_fault(80), _fault(100)],
@@ -48,6 +63,22 @@ def test_loss_outside_the_assumptions_is_only_counted(case: str) -> None:
 def test_failed_agent_excuses_the_loss_of_its_client() -> None:
     hold = Hold("holder", began=0, ended=108, least_left_s=0, uses_agent=True)
     assert check_keeping([hold], [_fault(100, lane=Lane.AGENTS)], []).uncovered == 1
+
+
+def test_caller_that_abandons_calls_is_covered_only_for_short_syncs_within_one_region() -> None:
+    assert check_keeping([ABANDONING], [_slow(100, 0.5)], []).violations
+    assert check_keeping([ABANDONING], [_slow(100, 1.5)], []).uncovered == 1
+    assert check_keeping([ABANDONING], [_slow(100, 0.5)], [], is_distant=True).uncovered == 1
+    assert check_keeping([LOST], [_slow(100, 1.5)], [], is_distant=True).violations
+
+
+def test_slow_disks_excuse_no_loss_of_a_lease_that_began_after_their_repair() -> None:
+    assert check_keeping([ABANDONING], [_slow(79, 1.5), _fault(100)], []).violations
+
+
+def test_flood_counts_as_covered_unless_it_meets_an_uncovered_fault() -> None:
+    result = check_keeping([Hold("kept", 0, 300)], [_flood(100), _flood(200), _fault(205, is_tolerated=False)], [])
+    assert (result.faults, result.kept) == (1, 1)
 
 
 def test_only_starvation_during_the_last_lease_excuses_a_loss() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 import holdfast
 from holdfast.cluster import LocalCluster, Shape
+from loadtests.harness import slow_node
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="macOS syncs with fcntl")]
 
@@ -25,7 +26,7 @@ class SlowCluster(LocalCluster):
         self.delay.touch()
 
     def node_prefix(self, number: int) -> list[str]:
-        return [sys.executable, str(Path(__file__).with_name("slow_node.py")), str(self.delay)]
+        return [sys.executable, slow_node.__file__, str(self.delay)]
 
 
 @pytest.fixture
