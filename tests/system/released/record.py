@@ -17,7 +17,7 @@ from unittest import mock
 import msgspec
 
 from holdfast_common.protocol import changes, usage
-from holdfast_common.protocol.frames import Kind, OperationBatch, Options, Stamped, encode
+from holdfast_common.protocol.frames import Kind, OperationBatch, Options, Reason, Stamped, encode
 from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast_common.protocol.redis_keys import HASH_PREFIX, KeyType
 from holdfast_common.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
@@ -54,6 +54,35 @@ def with_hash(step: Any) -> Any:
     return replace(step, options=msgspec.structs.replace(step.options, metadata=HASH_PREFIX + step.options.metadata))
 
 
+def with_loss(rng: Random, step: Any) -> Any:
+    """Make a release, or the end of a session, report a random reason. Keep any other step."""
+    if not isinstance(step, trace_steps.Do) or step.kind not in (Kind.RELEASE, Kind.END):
+        return step
+    options = msgspec.structs.replace(step.options or Options(), reason=rng.choice(["", "hung", "r" * 257]))
+    return replace(step, wait=rng.choice(list(Reason)).value, options=options)
+
+
+def steps_of(seed: int, level: int) -> list[Any]:
+    """Return the random steps of a lock log."""
+    coordinates = level >= 4 and seed % 4 != 0
+    drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
+    if level >= 5 and seed % 2:
+        make = traces.polls_trace if level >= 7 else traces.keys_trace
+        drawn = [*make(Random(seed), 60), trace_steps.Rise()]
+    if level >= 6 and seed % 3 == 0:
+        make = traces.jobs_trace if coordinates else traces.sessions_trace
+        drawn = [*make(Random(seed), 80), trace_steps.Rise()]
+    steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
+    if level >= 6 and seed % 4 == 1:
+        steps = [with_hash(step) for step in steps]
+    if level >= 7 and seed % 5 < 3:
+        rng = Random(seed)
+        steps = [with_loss(rng, step) for step in steps]
+    if level > 1 and not coordinates:
+        steps.insert(seed % 10, trace_steps.Rise())
+    return steps
+
+
 def locks(seed: int, level: int) -> dict[str, Any]:
     """Record a lock log and its digests from a live replica. No replica restored from a snapshot is involved."""
     log: list[Entry] = []
@@ -67,21 +96,9 @@ def locks(seed: int, level: int) -> dict[str, Any]:
             digests[index] = machine.digest
         return result
 
-    coordinates = level >= 4 and seed % 4 != 0
-    drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
-    if level >= 5 and seed % 2:
-        drawn = [*traces.keys_trace(Random(seed), 60), trace_steps.Rise()]
-    if level >= 6 and seed % 3 == 0:
-        make = traces.jobs_trace if coordinates else traces.sessions_trace
-        drawn = [*make(Random(seed), 80), trace_steps.Rise()]
-    steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
-    if level >= 6 and seed % 4 == 1:
-        steps = [with_hash(step) for step in steps]
-    if level > 1 and not coordinates:
-        steps.insert(seed % 10, trace_steps.Rise())
     with mock.patch.object(LockMachine, "apply", noting):
         world = World(compared=False)
-        world.run(steps)
+        world.run(steps_of(seed, level))
     genesis = world.genesis
     born = [
         genesis.cluster,

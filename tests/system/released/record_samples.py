@@ -6,6 +6,8 @@ Run this once for each release, on Linux. It writes ``samples/VERSION.tar.xz``, 
 - ``cluster.backup``, and the directory ``restored`` that ``holdfast restore`` makes from it
 - ``founded`` and ``refounded``: the settings, record and node of ``holdfast init``, without and with that backup
 - ``formed``: the directories of ``holdfast node form``, of which the first is marked as started late
+- ``history``: the history file of one of the cluster's nodes, with a floor as if it had been full
+- ``tenants.toml``: a file with a plan of its own, which has been applied to the cluster
 - ``agent.state``: the file that an agent passes on when it reloads
 - ``.total.fence``: the guard file of a fenced write
 - ``expected.json``: the API keys, and what this release reads from all of the above
@@ -18,12 +20,14 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
-from contextlib import ExitStack, chdir, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, chdir, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -38,11 +42,17 @@ from holdfast_agent.saved import Passed, SavedAgent
 from holdfast_common.protocol.security.join_tokens import new_join_token
 from holdfast_shard.node.cluster.late_start import LATE_AFTER_S, note_late_start
 from holdfast_shard.raft.disk import RealDisk
+from holdfast_shard.recorder import retention
+from holdfast_shard.recorder.channel import FILE, WAL_FILE
+from tests.shard.recorder.store import Store
+from tests.support.history import await_records, await_traces
 from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
+from .history import served_by
 from .samples import (
     LONE_NODE,
+    LOST_NAMES,
     NAMES,
     PORTS,
     PREFIXES,
@@ -59,7 +69,18 @@ from .samples import (
 
 HOUR_S = 3600
 YEAR_S = 365 * 24 * HOUR_S
-DIRECTORIES = ("cluster", "restored", "founded", "refounded", "formed")
+DIRECTORIES = ("cluster", "restored", "founded", "refounded", "formed", "history")
+FILES = ("cluster.backup", "tenants.toml", "agent.state", ".total.fence", "expected.json")
+TENANTS = """
+[plans.gold]
+base = "standard"
+weight = 50
+quotas = { rate = 20_000, held = 500_000 }
+
+[tenants.bank]
+plan = "gold"
+quotas.sessions = 50_000
+"""
 AGENT = f"""
 import os, sys
 from holdfast.cli import main
@@ -88,6 +109,15 @@ sys.stdin.read()
 class SampleCluster(LocalCluster):
     def node_addresses(self, count: int) -> list[str]:
         return [f"127.0.0.1:{port}" for port in PORTS[len(self.nodes) :][:count]]
+
+
+@contextmanager
+def started(cluster: LocalCluster) -> Iterator[LocalCluster]:
+    cluster.start(120)
+    try:
+        yield cluster
+    finally:
+        cluster.stop()
 
 
 def command(*arguments: str | Path, **settings: str) -> None:
@@ -140,6 +170,51 @@ async def grow(cluster: LocalCluster) -> dict[str, str]:
     return {"shop": key, "pooled": pooled, "expired": expired.api_key, "operator": cluster.operator_key}
 
 
+async def change_tenants(cluster: LocalCluster) -> str:
+    """Apply the tenants file, delete one tenant and suspend another. Return the API key of the suspended one."""
+    command("tenant", "apply", "tenants.toml", **cluster.environment)
+    async with cluster.admin() as admin:
+        await admin.create_tenant("gone", display="Gone")
+        await admin.suspend_tenant("gone")
+        await admin.delete_tenant("gone")
+        key = (await admin.create_tenant("paused")).api_key
+        await admin.suspend_tenant("paused", reason="unpaid bill")
+    return key
+
+
+def cause_incidents(cluster: LocalCluster, key: str) -> None:
+    """Time out, poll a Redis key and lose two holds. Wait until the history has all of that."""
+    hung, overwritten = LOST_NAMES
+    with holdfast.sync.connect(cluster.url, key, timeout=60) as client:
+        with suppress(holdfast.LockTimeout):
+            client.lock("early/held", wait=0.3).acquire()
+        with suppress(holdfast.LockLost), client.lock(hung, max_duration=0.2, metadata=b"order 8"):
+            time.sleep(1)
+    with redis.Redis.from_url(f"redis://:{key}@{cluster.resp_address}") as keys:
+        assert keys.set(overwritten, "first", ex=HOUR_S)
+        assert not any(keys.set(overwritten, "rival", nx=True, ex=HOUR_S) for _ in range(20))
+        assert keys.set(overwritten, "second", ex=HOUR_S)
+    await_records(cluster, "lock.lost", len(LOST_NAMES), key, prefix="lost/")
+    await_records(cluster, "lock.timeouts", 1, key)
+    await_traces(cluster, 2, key)
+
+
+def keep_history(data: Path) -> dict[str, Any]:
+    """Copy a node's history file into the folder ``history``, and return what a recorder serves from it."""
+    source, folder = min(data.glob(f"*/{FILE}")), Path("history")
+    assert not source.with_name(WAL_FILE).exists(), "the recorder must have closed its file"
+    folder.mkdir()
+    with closing(sqlite3.connect(shutil.copy(source, folder))) as db, db:
+        (floor_ms,) = db.execute("SELECT min(at) FROM points WHERE step = ?", (retention.FINEST_MS,)).fetchone()
+        retention.raise_floor(db, retention.FINEST_MS, floor_ms)  # A file that is really full would be too large.
+    store = Store(folder)
+    store.now_ms = time.time_ns() // 10**6
+    with closing(store.recorder):
+        served = served_by(store, floor_ms)
+    assert all(served["records"].values()), "the history must have every kind of record"
+    return {"now_ms": store.now_ms, "floor_ms": floor_ms, "served": served}
+
+
 def reload_agent(cluster: LocalCluster) -> Any:
     """Reload an agent that has a held, an awaited and an idle lock, and return the state that it has passed on."""
     Path("agent.py").write_text(AGENT)
@@ -158,11 +233,17 @@ def reload_agent(cluster: LocalCluster) -> Any:
         for _ in range(3):
             client.lock("agent/idle", ttl=60).acquire().release()
         agent.send_signal(signal.SIGHUP)
-        wait_until(lambda: state.exists() and state.stat().st_size > 0, "the reload", 60)
+        wait_until(lambda: has_reloaded(client, state), "the reload", 120, interval_s=1)
     passed = msgspec.msgpack.decode(state.read_bytes(), type=Passed)
     saved = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
-    assert any(key.idle for key in saved.keys), "the reload was too slow to keep the idle lock: use a less busy machine"
+    assert any(key.idle for key in saved.keys), "the lock was not idle during the reload: record again"
     return named(saved)
+
+
+def has_reloaded(client: holdfast.sync.Client, state: Path) -> bool:
+    """Return whether the agent has passed on its state. Use the idle lock too, or a slow agent would release it."""
+    client.lock("agent/idle", ttl=60).acquire().release()
+    return state.exists() and state.stat().st_size > 0
 
 
 def replace_disk(data: Path, nodes: dict[int, Path], voters: list[set[int]]) -> None:
@@ -197,15 +278,18 @@ def with_settings(folder: Path) -> Path:
 
 def record() -> None:
     """Write all samples into the working directory."""
-    data, cluster = Path("cluster"), SampleCluster(data=Path("cluster"))
-    cluster.start(120)
-    try:
+    Path("tenants.toml").write_text(TENANTS)
+    data = Path("cluster")
+    with started(SampleCluster(data, history_interval=2)) as cluster:
         keys = asyncio.run(grow(cluster))
+    # A new router takes an hourly reading of the usage.
+    with started(SampleCluster(data, history_interval=2, trace_ratio=1)) as cluster:
+        keys["paused"] = asyncio.run(change_tenants(cluster))
+        cause_incidents(cluster, keys["shop"])
         expected = {"keys": keys, "agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
         command("backup", "cluster.backup", **cluster.environment)
         expected["cluster"] = asyncio.run(contents(cluster.url, keys))
-    finally:
-        cluster.stop()
+    expected["history"] = keep_history(data)
     (joined,) = (file.parent for file in data.glob("*/joined"))
     nodes = {1: data / "node-1", 2: data / "node-2", 3: data / "node-3", 4: joined}
     replace_disk(data, nodes, [set(each) for each in expected["voters"]])
@@ -234,13 +318,20 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-def main(version: str) -> None:
+def hide_host_name(folder: Path) -> None:
+    """Give all processes a made-up host name, because locks and the history store it."""
     os.environ["HOLDFAST_PROCESS"] = "host=web-1,program=shop"
+    (folder / "sitecustomize.py").write_text("import socket\nsocket.gethostname = lambda: 'server-1'\n")
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
+
+
+def main(version: str) -> None:
     SAMPLES.mkdir(exist_ok=True)
     with reserved_ports(), tempfile.TemporaryDirectory() as directory, chdir(directory):
+        hide_host_name(Path(directory))
         record()
         with tarfile.open(SAMPLES / f"{version}.tar.xz", "w:xz") as archive:
-            for name in (*DIRECTORIES, "cluster.backup", "agent.state", ".total.fence", "expected.json"):
+            for name in (*DIRECTORIES, *FILES):
                 archive.add(name, filter=without_owner)
 
 

@@ -31,6 +31,8 @@ NAMES = [
 ]
 COLLECTIONS = [f"{prefix}/{kind}" for prefix in PREFIXES for kind in ("hash", "zset")]
 """The names of Redis hashes and large sorted sets, which the samples have from 0.6.0 on."""
+LOST_NAMES = ("lost/hung", "lost/key")
+"""The names whose holds only level 7 and later count as lost."""
 RESTORE_OPTIONS = ("--closed-for", "0s", "--yes")
 LONE_NODE = f"127.0.0.1:{PORTS[-1]}"
 """The address of the node in each sample cluster that has only one."""
@@ -125,6 +127,12 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
                 pool.name: [pool.groups, pool.tenants, pool.for_new_tenants] for pool in await admin.pools()
             }
             found["expiries"] = {key.id: [key.expires_ms, key.replaced] for key in (await admin.tenant("shop")).keys}
+        if "paused" in keys:  # The samples have the following from 0.7.0 on.
+            found["plans"] = {each.id: [each.plan, each.weight, each.state] async for each in admin.tenants()}
+            found["reasons"] = [reason async for each in admin.audit() if (reason := each["after"].get("reason"))]
+            found["endings"] = {
+                name: [past.reason for past in (await admin.history(name, "shop")).past] for name in LOST_NAMES
+            }
     return json.loads(msgspec.json.encode(found))
 
 
@@ -134,4 +142,6 @@ def named(value: object) -> Any:
         return {field: named(getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, list | tuple):
         return [named(each) for each in value]
+    if isinstance(value, dict):
+        value = {key: named(each) for key, each in value.items()}
     return json.loads(msgspec.json.encode(value))
