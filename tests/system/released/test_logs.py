@@ -16,6 +16,7 @@ import pytest
 from holdfast_common.protocol.changes import Action, ExpiryAction, PoolAction, decode_change
 from holdfast_common.protocol.frames import (
     ALLOWS_HANDOVERS,
+    ENDED_BY_OWNER,
     FIRST_READ_KIND,
     REGISTRATION_INDEX,
     Kind,
@@ -24,9 +25,10 @@ from holdfast_common.protocol.frames import (
     Status,
     decode_answer_list,
     decode_stamped_with_caller,
+    is_loss,
 )
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, OLDEST, REPORTING_LEVEL
-from holdfast_common.protocol.limits import METADATA_BYTES_MAX
+from holdfast_common.protocol.limits import METADATA_BYTES_MAX, REASON_BYTES_MAX
 from holdfast_common.protocol.redis_keys import redis_type_name
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.machine.meta_state.layout import Record, decode_arrangement
@@ -36,21 +38,26 @@ from holdfast_shard.machine.move_records import ImportSlots, MovedJob, MovedRow,
 from .record import LOGS
 from .replay import LIMITS, can_set_limits, limits_set_to, machine_for, read
 
-RELEASED = range(OLDEST, DISTRIBUTED_LEVEL + 1)
+RELEASED = range(OLDEST, REPORTING_LEVEL + 1)
 """The levels that a release has shipped. A later one may still change, so its logs are not kept."""
 WITH_CASES = range(HARDENED_LEVEL, RELEASED.stop)
 """The released levels that also have recorded cases, and a file with the limits that they added."""
 VARIANTS = {
-    "registration in a batch",
-    "uncounted session",
-    "quota hand-over",
-    "hash",
-    "large sorted set",
-    "TTL from a read",
+    "registration in a batch": DISTRIBUTED_LEVEL,
+    "uncounted session": DISTRIBUTED_LEVEL,
+    "quota hand-over": DISTRIBUTED_LEVEL,
+    "hash": DISTRIBUTED_LEVEL,
+    "large sorted set": DISTRIBUTED_LEVEL,
+    "TTL from a read": DISTRIBUTED_LEVEL,
+    "release of a lost hold": REPORTING_LEVEL,
+    "loss with too long a text": REPORTING_LEVEL,
+    "end of a lost session": REPORTING_LEVEL,
+    "session ended by its owner": REPORTING_LEVEL,
+    "overwritten key": REPORTING_LEVEL,
 }
-"""The uses of older operations that have no kind or record of their own."""
+"""The uses of older operations that have no kind or record of their own, each with the level that added it."""
 ADDED_AT = {
-    DISTRIBUTED_LEVEL: {Kind.COUNT, MovedJob, *get_args(ExpiryAction), *get_args(PoolAction), *VARIANTS},
+    DISTRIBUTED_LEVEL: {Kind.COUNT, MovedJob, *get_args(ExpiryAction), *get_args(PoolAction)},
     REPORTING_LEVEL: {Kind.POLLED},
 }
 META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
@@ -82,8 +89,9 @@ def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> N
 @pytest.mark.parametrize("level", WITH_CASES)
 def test_every_operation_of_a_level_succeeds_in_a_recorded_log(kind: str, level: int) -> None:
     writes = {each for each in Kind if each < FIRST_READ_KIND}
+    variants = {variant for variant, added_at in VARIANTS.items() if added_at <= level}
     expected = {
-        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow), *VARIANTS},
+        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow), *variants},
         "meta": {*META_KINDS, Kind.MOVE, *get_args(Action | ExpiryAction | PoolAction | Record), Move, MoveEnd},
     }
     later = {each for added_at, added in ADDED_AT.items() if added_at > level for each in added}
@@ -107,13 +115,14 @@ def successes(kind: str, known: dict[str, Any], level: int) -> Iterator[object]:
                             operation = Kind(batch.kinds[position])
                             yield operation
                             yield from map(type, records_in(kind, operation, batch.options.get(position)))
-                            if level >= DISTRIBUTED_LEVEL:
-                                yield from variants_of(batch, position)
+                            yield from variants_of(batch, position, level)
 
 
-def variants_of(batch: OperationBatch, position: int) -> list[str]:
+def variants_of(batch: OperationBatch, position: int, level: int) -> list[str]:
     operation, options = batch.kinds[position], batch.options.get(position, Options())
     key_type = redis_type_name(options.mode, options.metadata) if operation in (Kind.CREATE, Kind.UPDATE) else ""
+    is_lost = is_loss(batch.waits[position])
+    ends_at_once = operation == Kind.END and bool(options.session) and options.now
     applies = {
         "registration in a batch": REGISTRATION_INDEX in batch.options,
         "uncounted session": operation == Kind.OPEN and batch.tokens[position] > 0,
@@ -121,8 +130,13 @@ def variants_of(batch: OperationBatch, position: int) -> list[str]:
         "hash": key_type == "hash",
         "large sorted set": key_type == "zset" and len(options.metadata) > METADATA_BYTES_MAX,
         "TTL from a read": operation == Kind.UPDATE and options.limit > 0 and batch.ttls[position] > 0,
+        "release of a lost hold": operation == Kind.RELEASE and is_lost,
+        "loss with too long a text": operation == Kind.RELEASE and is_lost and len(options.reason) > REASON_BYTES_MAX,
+        "end of a lost session": operation == Kind.END and is_lost and not options.session,
+        "session ended by its owner": ends_at_once and options.mode == ENDED_BY_OWNER,
+        "overwritten key": operation == Kind.UPDATE and key_type == "string" and options.steal,
     }
-    return [variant for variant in VARIANTS if applies[variant]]
+    return [variant for variant, added_at in VARIANTS.items() if added_at <= level and applies[variant]]
 
 
 def records_in(kind: str, operation: Kind, options: Options) -> list[object]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import sqlite3
 from contextlib import closing
 
 import msgspec
@@ -20,12 +22,15 @@ from holdfast_shard.node.cluster.known_tokens import TOKENS_FILE, KnownTokens
 from holdfast_shard.node.cluster.late_start import LATE_MARKER_FILE
 from holdfast_shard.node.cluster.members import read_members
 from holdfast_shard.raft.disk import RealDisk
+from holdfast_shard.recorder.channel import FILE
+from tests.shard.recorder.store import Store
 from tests.support.polling import until
 from tests.support.ports import free_addresses
 from tests.support.tenants import meta_of
 
 from ..integration import running
 from .checkout import ROOT
+from .history import served_by
 from .samples import (
     NAMES,
     RESTORE_OPTIONS,
@@ -39,10 +44,9 @@ from .samples import (
     unpack,
 )
 
-VERSIONS = ("0.5.0", "0.6.0")
-UNRELEASED_FILES = {"`history.sqlite*`"}
-"""The files in the manual's table that no release has stored yet."""
+VERSIONS = ("0.5.0", "0.6.0", "0.7.0")
 since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
+since_0_7 = pytest.mark.parametrize("expected", VERSIONS[2:], indirect=True)
 
 
 @pytest.fixture(params=VERSIONS)
@@ -52,13 +56,17 @@ def expected(request, tmp_path):
     return json.loads((tmp_path / "expected.json").read_text())
 
 
-def test_sample_cluster_has_every_file_that_the_manual_lists(expected, tmp_path):
+@pytest.mark.parametrize("expected", VERSIONS[-1:], indirect=True)
+def test_newest_sample_cluster_has_every_file_that_the_manual_lists(expected, tmp_path):
     page = (ROOT / "docs/internals/journal-format.md").read_text()
     table = page.partition("## The data directory")[2].partition("\n## ")[0]
     listed = [name for cell in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in cell.split(", ")]
-    found = [set(tmp_path.glob(f"cluster/*/{name.strip('`')}")) for name in listed if name not in UNRELEASED_FILES]
+    found = [set(tmp_path.glob(f"cluster/*/{name.strip('`')}")) for name in listed]
     assert all(found), listed
     assert set(tmp_path.glob(f"cluster/*/{TOKENS_FILE}")).union(*found) == set(tmp_path.glob("cluster/*/*"))
+
+
+def test_sample_cluster_has_deleted_a_replica(expected, tmp_path):
     assert any(b"HFRD" in journal.read_bytes() for journal in tmp_path.glob("cluster/*/journal-*")), "a tombstone"
 
 
@@ -106,8 +114,14 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
                 assert (keys.hget("late/hash", "owner"), keys.zcard("late/zset")) == (b"2", 20)
             with pytest.raises(holdfast.errors.Unauthenticated, match="expired"):
                 await rows(cluster.url, expected["keys"]["expired"], NAMES)
+        if "paused" in expected["keys"]:
+            tenants = str(tmp_path / "tenants.toml")
+            applied = running.holdfast("tenant", "apply", tenants, environment=os.environ | cluster.environment)
+            assert (applied.returncode, applied.stdout) == (0, ""), "the file must still have the same meaning"
     for log in data.glob("logs/*.log"):
-        assert not re.search(r'"message": "(ignored|removed an incomplete)|"level": "error"', log.read_text())
+        assert not re.search(
+            r'"message": "(ignored|removed an incomplete)|is damaged|"level": "error"', log.read_text()
+        )
 
 
 @pytest.mark.long
@@ -173,6 +187,35 @@ def assert_includes(found, recorded):
             assert_includes(*pair)
     else:
         assert found == recorded
+
+
+@since_0_7
+def test_sample_cluster_and_its_backup_have_reported_losses_a_plan_and_a_suspension(expected):
+    for found in (expected["cluster"], expected["restored"]):
+        assert found["endings"] == {"lost/hung": ["expired"], "lost/key": ["stolen"]}
+        assert (found["plans"]["bank"], found["reasons"]) == (["gold", 50, "active"], ["unpaid bill"])
+
+
+@since_0_7
+def test_sample_history_has_rows_in_every_table(expected, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "history" / FILE)) as db:
+        tables = [name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
+        empty = [name for name in tables if not db.execute(f"SELECT 1 FROM {name}").fetchone()]
+    assert tables
+    assert not empty
+    assert all(expected["history"]["served"]["records"].values())
+
+
+@since_0_7
+def test_recorder_serves_all_of_the_history_and_so_does_its_copy(expected, tmp_path):
+    known, store, copy = expected["history"], Store(tmp_path / "history"), Store(tmp_path / "copy")
+    store.now_ms = known["now_ms"]
+    with closing(store.recorder), closing(copy.recorder):
+        store.ask(None)
+        copy.copy_from(store)
+        for each in (store, copy):
+            assert_includes(served_by(each, known["floor_ms"]), known["served"])
+            assert not each.warnings
 
 
 def test_guard_file_keeps_its_token(expected, tmp_path):
