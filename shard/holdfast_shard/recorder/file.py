@@ -31,6 +31,8 @@ PAGES_PER_STEP: Final = 512
 _DAMAGE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
 _DAMAGE_TEXTS: Final = ("no such table", "no such column", "already exists", "unsupported file format", "to UTF-8")
 """The words that show damage in errors without a code of their own."""
+_INVALID_VALUE: Final = (msgspec.DecodeError, UnicodeDecodeError, TypeError)
+"""The errors that a damaged value causes. SQLite has no checksums, so one wrong byte can turn a number into NULL."""
 
 
 class Unusable(Exception):
@@ -139,7 +141,7 @@ class HistoryFile:
     def _handling_errors(self) -> Iterator[None]:
         try:
             yield
-        except (Unusable, OSError, sqlite3.Error, msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (Unusable, OSError, sqlite3.Error, *_INVALID_VALUE) as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 raise TimeoutError from None
             problem = self._recover(error)
@@ -157,8 +159,8 @@ class HistoryFile:
         if code == sqlite3.SQLITE_FULL:
             self.erase()
             return f"the disk is full, so {FILE} was deleted"
-        is_undecodable = isinstance(error, msgspec.DecodeError | UnicodeDecodeError)
-        if not (is_undecodable or code in _DAMAGE_CODES or any(text in str(error) for text in _DAMAGE_TEXTS)):
+        is_invalid = isinstance(error, _INVALID_VALUE)
+        if not (is_invalid or code in _DAMAGE_CODES or any(text in str(error) for text in _DAMAGE_TEXTS)):
             return f"{FILE} cannot be used: {error}"
         if self.is_sole_copy:
             with suppress(OSError):

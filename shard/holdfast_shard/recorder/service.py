@@ -116,7 +116,7 @@ class Recorder:
     def _progress(self, *, with_marks: bool) -> history.Progress:
         with self._file.use() as writer:
             marks = copies.marks(writer.db)
-        return history.Progress(sum(marks.values()), self._is_retired, marks if with_marks else {})
+            return history.Progress(sum(marks.values()), self._is_retired, marks if with_marks else {})
 
     def _erase(self, copied: history.Marks) -> None:
         marks = self._progress(with_marks=True).marks

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
-from holdfast_common.protocol.history import Record, RecordKind
+from holdfast_common.protocol.history import Probe, Progress, Record, RecordKind
 from holdfast_shard.recorder import file
 from holdfast_shard.recorder.channel import CORRUPT_FILE, FILE
 from tests.chaos.damage import fill, small_disk
@@ -46,6 +46,17 @@ def test_damaged_row_is_not_copied(new_store) -> None:
     with pytest.raises(Refused, match="damaged"):
         other.copy_from(damaged)
     assert damaged.marks == other.marks == {}
+
+
+@pytest.mark.parametrize("change", ["writers SET mark = 'a'", "kind_sizes SET bytes = x'00'"])
+def test_file_with_a_value_of_the_wrong_type_is_replaced(store: Store, change: str) -> None:
+    store.report(1, admitted(1))
+    execute(store, f"UPDATE {change}")
+    with suppress(Refused):
+        store.ask(None)
+        store.ask(Probe(), Progress)
+    store.report(2, admitted(2))
+    assert (store.operations(), len(store.warnings)) == (2, 1)
 
 
 def test_file_of_a_newer_format_is_left_alone(store: Store) -> None:
