@@ -14,6 +14,7 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.protocol import agent, changes, messages
 from holdfast_common.protocol.admin import requests
 from holdfast_common.protocol.frames import (
+    ENDED_BY_OWNER,
     Answers,
     Event,
     Kind,
@@ -22,6 +23,7 @@ from holdfast_common.protocol.frames import (
     Mode,
     OperationBatch,
     Options,
+    Reason,
     encode,
 )
 from holdfast_common.protocol.records import AdoptWait, Incident, Party, StoredSpan, StoredTrace
@@ -53,7 +55,7 @@ from holdfast_shard.raft.voters import VoterList
 from tests.fuzz.targets import META, in_pieces
 from tests.fuzz.targets_of_backups import backup_of, sample_records
 from tests.fuzz.targets_of_fronts import SIGNER
-from tests.fuzz.targets_of_history import history_requests
+from tests.fuzz.targets_of_history import CURSORS, history_requests
 from tests.router.resp.lock_scripts import SCRIPTS
 from tests.router.resp.lua_programs import Program
 from tests.shard.machine.driver import Cluster, Op, frame, section
@@ -80,6 +82,20 @@ def _coordination() -> list[Op]:
         Op(Kind.ACQUIRE, 7, "{t}/b", wait=5000, options=Options(mode=Mode.TREE_SHARED)),
         Op(Kind.MARK, 8, "{t}/c", MarkKind.OFFER),
         *(Op(kind, 9, "{t}/b") for kind in (Kind.UNMARK, Kind.WAITERS, Kind.HISTORY, Kind.CONTENDED)),
+    ]
+
+
+def _reports() -> list[Op]:
+    """Return every level 7 operation."""
+    session = Options(session=b"s" * 16, now=True, mode=ENDED_BY_OWNER)
+    return [
+        Op(Kind.ACQUIRE, 1, "a"),
+        Op(Kind.RELEASE, 2, "a", token=1, wait=Reason.EXPIRED, options=Options(reason="why")),
+        Op(Kind.POLLED, 3, "a", options=Options(limit=3)),
+        Op(Kind.OPEN, 4, options=session),
+        Op(Kind.END, 5, lease=4, wait=Reason.EXPIRED),
+        Op(Kind.OPEN, 6, options=session),
+        Op(Kind.END, 7, options=session),
     ]
 
 
@@ -138,6 +154,7 @@ def seeds() -> dict[str, list[bytes]]:
     body = frame(1, section(1, 1, [Op(Kind.ACQUIRE, 1, "a", options=Options(mode=1))]))
     writes = [Op(kind, int(kind), "k", options=Options(mode=1, metadata=b"v")) for kind in (Kind.CREATE, Kind.UPDATE)]
     beat: list[peers.Message] = [peers.Append(1, 1, 0, 0, 0, [(1, b"x")]), peers.Beat([(1, 1, 0, 0)])]
+    beat += [peers.Confirm(1, 1, 1), peers.Confirmed(1, 1, 1)]
     table = messages.SlotTable(1, b"\x01\x00")
     arrangement = Arrangement(0, (Wanted(1, (2, 3)), Committed(1, (1, 2), 5, 0), Wanted(1, (2,))))
     bodies = {Kind.ARRANGE: arrangement, Kind.JOIN: Join("0" * 12, bytes(32), 1, "identity", "host:4", down=(1,))}
@@ -232,6 +249,7 @@ def seeds() -> dict[str, list[bytes]]:
         "tenant_file": [
             b'[tenants.shop]\ndisplay = "Shop"\nplan = "free"\npool = "eu"\nweight = 20\nquotas = { held = 5_000 }\n',
             "[tenants.shop.quotas]\r\nrate = 0x10\r\n".encode("utf-16"),
+            b'[plans.gold]\nbase = "free"\nweight = 20\nquotas = { rate = 5 }\n[tenants.shop]\nplan = "gold"\n',
         ],
         "lock_id": [LockID(1, "orders/7", 42).text(b"key").encode(), encode(LockID(1, "orders/7", 42))],
         "entry": [build_entry(1, 5, [body, b""])],
@@ -241,6 +259,7 @@ def seeds() -> dict[str, list[bytes]]:
             build_entry(1, 5, [body]),
             frame(1, section(1, 1, _coordination()), caller="key 10.0.0.1"),
             arrange,
+            frame(1, section(1, 1, _reports())),
         ],
         "snapshot_rows": [in_pieces(list(_machine().export()))],
         "meta_rows": [in_pieces(list(each.export())) for each in (MetaMachine(META), arranged)],
@@ -256,6 +275,8 @@ def seeds() -> dict[str, list[bytes]]:
         for name in ("section", "answers", "events", "stream"):
             good.setdefault(name, []).append(vector)
     good["history_request"] = history_requests()
+    good["history_file"] = [b"", b"\x00\x00\x00"]
+    good["history_cursor"] = [CURSORS.encode((1, 2, 3)).encode(), b"1.2.3"]
     good["any_message"] = [good[name][0] for name in ("frame", "agent_request", "change", "watched", "move_step")]
     span = StoredSpan(1, 0, "router acquire", 1, 2, {"holdfast.lock.name": "a"})
     bodies = Incident("expired", 1, Party("a", 1, "k"), 7), StoredTrace(span, [], [span], True), AdoptWait("1", "2")

@@ -47,7 +47,7 @@ from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_backups import backup_file, backup_record
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, resp_stream, signed_text
-from tests.fuzz.targets_of_history import history_request
+from tests.fuzz.targets_of_history import history_cursor, history_file, history_request
 from tests.fuzz.targets_of_proxies import forwarded_for, proxy_header
 from tests.fuzz.targets_of_scripts import lua_script, resp_command, resp_pattern
 from tests.shard.machine import invariants
@@ -177,9 +177,23 @@ def stream(data: bytes) -> None:
         middle = len(data) // 2
         assert _split([data[:middle], data[middle:]], limit)[0] == whole
         assert _split([data[at : at + 1] for at in range(len(data))], limit)[0] == whole
+        assert _split(_paced(data, limit), limit)[0] == whole
         assert kept <= len(data)
         if limit == MESSAGE_BYTES_MAX:
             assert data.startswith(b"".join(pack(*message) for message in whole if message is not None))
+
+
+def _paced(data: bytes, limit: int) -> list[bytes]:
+    """Return the parts in which a router handles the bytes. None may be empty or complete more than one message."""
+    splitter, offset = Splitter(limit), 0
+    parts: list[bytes] = []
+    with suppress(BadMessage, TooLarge):
+        while offset < len(data):
+            parts.append(data[offset : offset + splitter.bytes_to_boundary(data, offset)])
+            offset += len(parts[-1])
+            assert parts[-1]
+            assert len(list(splitter.feed(parts[-1]))) <= 1
+    return parts
 
 
 def _split(parts: list[bytes], limit: int) -> tuple[list[Any], int]:
@@ -212,6 +226,7 @@ def machine(data: bytes) -> None:
         locks.apply(2, 1, data)
     locks.apply(3, 1, build_entry(1, 5, [data]))
     locks.read(data)
+    locks.needs_entry(data)
     restored = LockMachine(GENESIS)
     restored.restore(locks.export())
     for replica in (locks, restored):
@@ -382,5 +397,7 @@ TARGETS: Final[dict[str, Target]] = {
     "history_request": history_request,
     "found": _msgpack(founding_messages.decode_found),
     "tenant_file": tenant_file,
+    "history_file": history_file,
+    "history_cursor": history_cursor,
 }
 """The targets by name. The first byte of a fuzzer input is an index into this order."""

@@ -87,6 +87,8 @@ TRANSLATIONS: Final[dict[type[Message], Callable[[Any], Any]]] = {
     apb.BreakTenantLockRequest: admin_translation.break_lock,
     apb.ListTenantSessionsRequest: admin_translation.list_sessions,
     apb.ListAuditRecordsRequest: admin_translation.list_audit,
+    apb.ListUsageDaysRequest: admin_translation.list_usage_days,
+    apb.ListClusterEventsRequest: admin_translation.list_events,
 }
 
 
