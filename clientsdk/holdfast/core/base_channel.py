@@ -65,10 +65,11 @@ All of a tenant's callers at a router share one window, and on slow disks its ba
 """
 KEEPALIVE_WAIT_DIVISOR: Final = 8
 KEEPALIVE_BATCHES_MAX: Final = 2
-"""The number of keepalive-only batches that may be in flight beyond the window.
+"""The number of keepalive-only batches that may be sent beyond the window without a pause.
 
 A router may delay the batches in flight. A keepalive therefore waits for room in the window for at most ``1 /
-KEEPALIVE_WAIT_DIVISOR`` of its TTL, and is then sent in a keepalive-only batch.
+KEEPALIVE_WAIT_DIVISOR`` of its TTL or ``RENEWAL_GAP_MS``, and is then sent in a keepalive-only batch. On slow disks
+these are in flight for seconds too, so further ones follow at intervals of ``RENEWAL_GAP_MS``.
 """
 TIME_LEFT_MS_MIN: Final = 100.0
 OVERDUE_MS: Final = 2000.0
@@ -328,7 +329,7 @@ class Channel:
 
     def _expect_keepalive(self, ttl_ms: int) -> None:
         """Limit how long a new keepalive may wait behind the batches in flight to a fraction of its TTL."""
-        due_ms = self._runtime.now_ms + ttl_ms / KEEPALIVE_WAIT_DIVISOR
+        due_ms = self._runtime.now_ms + min(ttl_ms / KEEPALIVE_WAIT_DIVISOR, RENEWAL_GAP_MS)
         if due_ms < self._keepalives_due_ms:
             self._keepalives_due_ms = due_ms
             if self._in_flight:
@@ -339,10 +340,22 @@ class Channel:
             self._has_queued_renewal = True
             self._runtime.flush_soon()
 
+    def _next_keepalives_ms(self) -> float:
+        """Return when a further keepalive-only batch may be sent, or infinity if it has to wait for a response."""
+        count = len(self._keepalive_batches)
+        if count < KEEPALIVE_BATCHES_MAX:
+            return 0.0
+        if count >= PIPELINED_BATCHES_MAX or self._runtime.requests_in_flight >= PIPELINED_REQUESTS_MAX:
+            return inf
+        return self._keepalive_batches[-1].sent_ms + RENEWAL_GAP_MS
+
     def _send_keepalives(self, now_ms: float) -> None:
         """Send the queued keepalives even though the window is full."""
         self._keepalive_batches = [batch for batch in self._in_flight.values() if batch in self._keepalive_batches]
-        if len(self._keepalive_batches) >= KEEPALIVE_BATCHES_MAX:
+        if now_ms < (allowed_ms := self._next_keepalives_ms()):
+            if allowed_ms < inf:
+                self._keepalives_due_ms = allowed_ms
+                self._runtime.wake(allowed_ms)
             return
         self._keepalives_due_ms = inf
         keepalives = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)

@@ -165,3 +165,22 @@ def test_keepalives_are_sent_even_when_delayed_batches_fill_the_send_window(worl
             world.deliver_down(peer)
     assert delayed
     assert (lock.state(), lock.losses) == (State.HELD, [])
+
+
+def test_busy_client_keeps_its_locks_while_every_response_takes_three_slow_syncs(world: World, peer: Peer) -> None:
+    step_ms, steps_per_commit, locks = 100, 44, []
+    for number in range(11):  # Their renewals are due at different times.
+        locks.append(held(peer.lock(name_in(1, f"steady/{number}"), ttl_ms=10_000)))
+        world.pass_time(300)
+    sent_at_step: list[int] = []
+    for step in range(250):
+        Call(peer.core, Promise(), int(Kind.RELEASE), OTHER, step + 1)
+        world.step(step_ms)
+        world.flush()
+        sent_at_step += [step] * (len(peer.up) - len(sent_at_step))
+        while sent_at_step and sent_at_step[0] + steps_per_commit <= step:
+            del sent_at_step[0]
+            world.deliver_up(peer)
+        while peer.down:
+            world.deliver_down(peer)
+    assert [lock.state() for lock in locks] == [State.HELD] * len(locks)
