@@ -8,6 +8,7 @@ import pytest
 
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, NEWEST
 from holdfast_shard.node.serving import service
+from tests.simulation import sessions
 from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
 
@@ -102,10 +103,14 @@ def test_ended_session_is_rejected_after_its_id_is_reused() -> None:
     _check(_plan(_client(*steps)), "session sealed", "ended session refused beside its successor")
 
 
-def test_attached_session_is_notified_of_every_broken_lock() -> None:
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_attached_session_is_notified_of_every_broken_lock(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A loss must fall on a stream whose responses do not arrive, which happens with about every second seed."""
+    monkeypatch.setattr(sessions, "UNREAD_SHARE", 0.8)
     owner = _client(*(Step("attach", "name-0", ttl=1.0, hold=1.6, number=2),) * 4)
     thief = _client(*(Step("force", f"name-{number % 2 * 2}", think=0.4) for number in range(16)), sdk=True)
-    _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
+    plan = replace(_plan(owner, thief, seconds=7.0), seed=seed)
+    _check(plan, "session kept by Attach", "lost from an attached session")
 
 
 @pytest.mark.long
