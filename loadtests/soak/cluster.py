@@ -31,7 +31,7 @@ class SoakCluster(LocalCluster):
     """A local cluster whose journals have segments of ``segment_bytes``."""
 
     def __init__(self, segment_bytes: int) -> None:
-        super().__init__()
+        super().__init__(history_size="1GiB")
         self._segment_bytes = segment_bytes
 
     def node_prefix(self, number: int) -> list[str]:
