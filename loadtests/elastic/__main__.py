@@ -112,7 +112,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--marks", type=int, default=10_000, help="number of stored offers (default: 10,000)")
     parser.add_argument("--rounds", type=int, default=3, help="fewest repetitions of a change (default: 3)")
     parser.add_argument(
-        "--seconds", type=float, default=7.5, help="total time to measure each planned change (default: 7.5)"
+        "--seconds", type=float, default=25.0, help="total time to measure each planned change (default: 25)"
     )
     options = parse_with_load_options(parser, arguments)
     if unknown := [name for name in options.cases if name not in CASES]:

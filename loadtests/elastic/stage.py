@@ -32,7 +32,7 @@ A late check adds quiet time to a changing turn, and each check is work for the 
 REST_S = 0.1
 """The time from a changing turn to the next quiet one, so that the change does not raise the usual p99."""
 QUIET_S_MAX = 2.0
-ROUNDS_S_MAX = 90.0
+ROUNDS_S_MAX = 180.0
 """The time after which a case starts no further round for the sake of more cycles."""
 EXIT_S = 10.0
 FIRST_EVENT = "the server starts"
