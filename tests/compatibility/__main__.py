@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.sources import ROOT
+from tests.support.sources import PACKAGE_FOLDERS, ROOT
 
 from .tree import SetupError, build_tree, verify_tree
 
@@ -59,7 +59,9 @@ def run_release(version: str, options: list[str]) -> int:
             *("-o", f"testpaths={' '.join(PUBLIC_TESTS)}", "-m", "not soak", "--continue-on-collection-errors"),
             "--tb=native",  # Other styles parse the source of each expected failure, which can crash Python 3.11.2.
         ]
-        environment = os.environ | {"PYTHONPATH": with_aliases(os.environ.get("PYTHONPATH", ""))}
+        # The release's containers see the checkout only if it is on PYTHONPATH.
+        folders = [os.environ.get("PYTHONPATH", ""), *dict.fromkeys(str(each.parent) for each in PACKAGE_FOLDERS)]
+        environment = os.environ | {"PYTHONPATH": with_aliases(os.pathsep.join(filter(None, folders)))}
         return subprocess.run([*command, *options], cwd=tree, env=environment, check=False).returncode
 
 
