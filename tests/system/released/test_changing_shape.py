@@ -23,6 +23,9 @@ def test_upgraded_cluster_evens_out_its_replicas_and_changes_its_nodes(tmp_path,
     def voters(state):
         return [group["voters"] for group in state["groups"][1:]]
 
+    def sees_all_nodes():
+        return all(node["up"] for node in servers.result_of("cluster", "show")["nodes"])
+
     with closing(Servers(tmp_path, before, len(NODES))) as servers:
         for name in (*NODES, "router-1"):
             servers.start(name, before)
@@ -40,6 +43,8 @@ def test_upgraded_cluster_evens_out_its_replicas_and_changes_its_nodes(tmp_path,
         assert voters(servers.result_of("cluster", "show")) == [[1, 2, 3], [2, 3, 4]]
         servers.replace("node-2", before)
         servers.replace("node-2", TODAY)
+        # The controller may reconnect after the routers. It evens out replicas only while all nodes are up.
+        wait_until(sees_all_nodes, "the controller to reach node 2", 30)
 
         servers.run("upgrade", "--yes").check_returncode()
         assert any(5 in each for each in voters(servers.result_of("cluster", "wait")))
