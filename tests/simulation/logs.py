@@ -51,6 +51,7 @@ from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 if TYPE_CHECKING:
     from holdfast_shard.machine.table.rows import Hold, Lock
     from holdfast_shard.node.engine_loop import EngineLoop
+    from holdfast_shard.node.serving.service import GroupService
     from holdfast_shard.raft.log import Log
     from tests.simulation.processes import NodeMachine
 
@@ -193,8 +194,14 @@ class Logs:
             for replica in self.membership.look(machine, node.engine.host.replicas):
                 self._watch_replica(node.engine, replica)
 
+        notify = node.replica_manager._on_added
+
+        def on_added(service: GroupService) -> None:
+            notify(service)
+            look()  # A group's only voter may apply an entry in the loop iteration that creates its replica.
+
         look()
-        machine.process.on_turn = look
+        machine.process.on_turn, node.replica_manager._on_added = look, on_added
 
     def _watch_replica(self, engine: EngineLoop, replica: Replica) -> None:
         service, state = engine.services[replica.group], engine.machines[replica.group]

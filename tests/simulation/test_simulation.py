@@ -39,6 +39,7 @@ SAVED = {
     "client-breaks-its-own-lock": "a client that breaks its own lock at once has ended it deliberately",
     "two-disks-lost-while-group-is-added": "no change destroys the majority of a group that is being added",
     "stream-beside-node-in-first-slow-sync": "a stream stays open on slow disks although an unrelated leader is silent",
+    "sole-voter-commits-as-it-is-created": "replicas agree although a new one applies an entry in its first iteration",
 }
 SLOW_KINDS = ("outages", "large", "spaced")
 
