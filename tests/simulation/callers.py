@@ -97,8 +97,12 @@ class _Granted:
     request: bytes
     who: str
     grant: Grant
-    starts: tuple[int, ...]
+    starts: dict[RouterMachine, int]
     """The number of times that each router had been started."""
+
+    def precedes(self, router: RouterMachine) -> bool:
+        """Return whether the router has been started again since this grant."""
+        return router.starts > self.starts[router]
 
 
 class Caller:
@@ -221,7 +225,8 @@ class Caller:
         asked.granted()
         if once and level >= HARDENED_LEVEL:
             self._watch.granted_once[grant.name, self._what] = grant.token
-            request, starts = self._front.request("acquire", fields, once), tuple(each.starts for each in self._routers)
+            request = self._front.request("acquire", fields, once)
+            starts = {router: router.starts for router in self._routers}
             self._granted.append(_Granted(self._front, request, self._what, grant, starts))
         return asked
 
@@ -278,9 +283,11 @@ class Caller:
         """Send a late copy of an acquire that was granted, as a proxy's retry would. It must not get another grant."""
         if not self._granted:
             return
-        watch, at = self._watch, self._chance.randrange(len(self._routers))
+        watch = self._watch
         steals = [each for each in self._granted if each.who in watch.robbers]
-        first, router = self._chance.choice(steals or self._granted), self._routers[at]
+        pairs = [(each, router) for each in steals or self._granted for router in self._routers]
+        restarted = [(each, router) for each in self._granted for router in self._routers if each.precedes(router)]
+        first, router = self._chance.choice(restarted or pairs)
         name, token = first.grant.name, first.grant.token
         was_released = (name, token) in watch.released
         watch.call()
@@ -294,7 +301,7 @@ class Caller:
                 watch.changed_nothing(first.who)
             if refused.code == "not-held":
                 watch.world.count("state: late copy refused")
-                if router.starts > first.starts[at]:
+                if first.precedes(router):
                     watch.world.count("state: late copy refused through a restarted router")
             raise
         if told["token"] != token or (was_released and told["expires_in_ms"]):

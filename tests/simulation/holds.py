@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -105,6 +106,13 @@ class HoldCaller(Caller):
     async def keep_resumable(self, step: Step) -> None:
         """Hold a lock across a series of connections. Below level 5, the router grants a non-resumable hold instead."""
         await self._hold(step, {"resumable": True})
+
+    async def dismiss(self, step: Step) -> None:
+        """Release another client's lock. One that a stream holds goes first, because those are rare."""
+        streamed = [lock.name for lock in self._watch.held_locks() if isinstance(lock, _Hold)]
+        if streamed:
+            step = replace(step, name=self._chance.choice(streamed))
+        await super().dismiss(step)
 
     async def _hold(self, step: Step, mode: Fields) -> None:
         self._front = self._http

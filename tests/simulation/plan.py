@@ -251,7 +251,7 @@ STEPS = {
 }  # fmt: skip
 
 CALLER_STEPS = {
-    "take": 20, "abandon": 4, "take_shared": 6, "prolong": 4, "rob": 4, "dismiss": 4, "session": 5, "attach": 5,
+    "take": 20, "abandon": 4, "take_shared": 6, "prolong": 4, "rob": 4, "dismiss": 7, "session": 5, "attach": 5,
     "revive": 2, "repeat": 8, "keep": 7, "keep_resumable": 10,
 }  # fmt: skip
 """The weights of the steps of clients without an SDK."""

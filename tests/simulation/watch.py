@@ -312,6 +312,9 @@ class Watch:
         for ask in self._asks.get(name, ()):
             ask.is_dismissed |= ask.process is process and ask.believed
 
+    def held_locks(self) -> list[Belief]:
+        return [ask.lock for name in self._asks if (ask := self.surely_held(name)) is not None]
+
     def surely_held(self, name: str) -> Ask | None:
         return next((ask for ask in self._asks.get(name, ()) if not ask.open and ask.believed), None)
 
