@@ -31,7 +31,7 @@ from holdfast_common.protocol.errors import (
     VersionMismatch,
     WrongCluster,
 )
-from holdfast_common.protocol.frames import Reason
+from holdfast_common.protocol.frames import MEMORY, Reason
 from holdfast_common.protocol.process_info import ProcessInfo
 
 __all__ = [
@@ -236,7 +236,8 @@ class QuotaExceeded(Rejected):
     """A quota of the tenant or a limit of the service has been reached.
 
     Attributes:
-        which: The name of the quota or limit.
+        which: The name of the quota or limit. It is ``"memory"`` if the tenant cannot grow because the cluster is short
+            of memory.
         limit: The value of the limit. For a quota, this is the tenant's limit in the whole cluster. It is 0 if the
             service did not report it.
     """
@@ -246,6 +247,11 @@ class QuotaExceeded(Rejected):
     )
     def __init__(self, which: str, limit: int | None, shared_out: bool = False) -> None:
         used_up = f"the quota {which!r} is used up" + ("" if limit is None else f": the tenant's limit is {limit}")
+        if which == MEMORY:
+            used_up += (
+                ": the cluster is short of memory, so its largest tenants cannot grow. Release locks or finish offers"
+                " that are not needed, or ask the operator for more memory"
+            )
         super().__init__(used_up if shared_out or limit is None else f"{which} may be at most {limit}")
         self.which = which
         self.limit = limit or 0

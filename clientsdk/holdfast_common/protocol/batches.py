@@ -71,8 +71,13 @@ def recall_request(locks: list[tuple[int, int, str]]) -> bytes:
     return encode([Stamped(tenant=0, slots=slots, batch=batch)])
 
 
+def pause_request(tenants: list[int]) -> bytes:
+    """Build the group request that pauses tenants for the rest of its log entry."""
+    return _request_without_slots(build_batch(Kind.PAUSE, count=len(tenants), tokens=tenants))
+
+
 def tenants_of(batch: OperationBatch) -> list[int]:
-    """Return the tenant that each RECALL or USAGE refers to."""
+    """Return the tenant that each RECALL, PAUSE or USAGE refers to."""
     return batch.tokens
 
 

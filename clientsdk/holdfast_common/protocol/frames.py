@@ -73,6 +73,8 @@ class Kind(enum.IntEnum):
     """Count a session's lease in this group against the tenant's quota, if it does not count yet (level 6 and up)."""
     POLLED = 30
     """Count attempts to create a Redis key that a router has refused after a read (level 7 and up)."""
+    PAUSE = 31
+    """Keep the tenant in ``tokens`` from growing until this log entry ends (servers only, level 8 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -127,6 +129,10 @@ class Status(enum.IntEnum):
     """The request's read budget was used up before this read, so the client must retry the read."""
     QUOTA_TTL = 31
     QUOTA_METADATA = 32
+
+
+MEMORY: Final = "memory"
+"""The detail of ``QUOTA_HELD``, ``QUOTA_WAITERS`` and ``QUOTA_SESSIONS`` for a paused tenant, in place of the limit."""
 
 
 class Mode(enum.IntEnum):

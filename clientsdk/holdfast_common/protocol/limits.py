@@ -65,6 +65,12 @@ CLAIM_NAMES_PER_BATCH_MAX: Final = 4096
 """The most lock names that the claims of one batch may examine. Further claims must be retried."""
 POOLS_MAX: Final = 1024
 """The most distinct prefixes and name sets that a tenant's claims may wait for in one group."""
+PAUSED_WAITERS_MAX: Final = 256
+"""The number of waiters in a group from which a paused tenant cannot add another."""
+PAUSED_CLAIMS_MAX: Final = 4096
+"""The number of taken offers in a group from which a paused tenant cannot claim another."""
+PAUSED_CLIENTS_MAX: Final = 4096
+"""The number of clients in a group from which a paused tenant cannot register another, except those of routers."""
 DEPTH_MAX: Final = 32
 """The most ancestor folders that the name of a tree lock or of an offered lock may have."""
 WAITERS_SHOWN_MAX: Final = 256
@@ -307,6 +313,9 @@ JOIN_TTL_MS_MAX: Final = 366 * 86_400_000
 
 # The history.
 
+MEMORY_LIMIT_BYTES_MIN: Final = 64 << 20
+MEMORY_LOW_MARGINS: Final = 1.5
+"""The room, as a multiple of the margin at which a node pauses tenants, below which it warns of its memory."""
 HISTORY_BYTES: Final = 1 << 30
 HISTORY_BYTES_MIN: Final = 1 << 20
 """The default and the lowest size of a recorder's files."""

@@ -95,6 +95,7 @@ OPERATIONS: Final = {
     Kind.ARRANGE: Operation(SERVERS_ONLY),
     Kind.JOIN: Operation(SERVERS_ONLY),
     Kind.MOVE: Operation(SERVERS_ONLY),
+    Kind.PAUSE: Operation(SERVERS_ONLY),
     Kind.AUDIT: Operation(SERVERS_ONLY),
     Kind.USAGE: Operation(SERVERS_ONLY),
     Kind.JOBS: Operation(SERVERS_ONLY, scans_rows=True),

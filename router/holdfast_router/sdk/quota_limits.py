@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from holdfast_common.protocol.frames import (
+    MEMORY,
     Event,
     EventKind,
     Kind,
@@ -52,7 +53,7 @@ def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
     limits = {
         index: getattr(quotas, _QUOTA_BY_STATUS[status])
         for index, status in enumerate(answers.statuses)
-        if status in _QUOTA_BY_STATUS
+        if status in _QUOTA_BY_STATUS and answers.details.get(index) != MEMORY
     }
     answers.details.update(limits)
     return encode(answers) if limits else body

@@ -26,6 +26,7 @@ from holdfast_common.protocol.limits import (
     LEASES_PER_CLIENT_MAX,
     LOCK_DELAY_MS_MAX,
     LOCKS_PER_SESSION_MAX,
+    PAUSED_WAITERS_MAX,
     PERMITS_MAX,
     REENTRANCY_MAX,
     REQUEST_ID_BYTES,
@@ -69,6 +70,7 @@ from .responses import (
     length_error,
     name_error,
     refused,
+    refused_for_memory,
     ttl_error,
 )
 
@@ -141,6 +143,10 @@ class Acquire:
                 # new holder.
                 steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
                 options = replace(options, steal=steals, now=False)
+        if lock_table.paused and client.tenant.number in lock_table.paused:
+            refusal = self._check_growth(client.tenant, slot, name, session, options)
+            if refusal is not None:
+                return refusal
         # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
         # empty row behind.
         lock = lock_table.ensure_lock(client.tenant, slot, name)
@@ -181,6 +187,24 @@ class Acquire:
         if options is DEFAULT_OPTIONS:
             return None
         return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
+
+    def _check_growth(
+        self, tenant: Tenant, slot: int, name: str, session: Session | None, options: Options
+    ) -> Answer | None:
+        """Return the response to a paused tenant's acquire, or None if the acquire cannot add a hold.
+
+        An exclusive request for a held lock is either rejected as busy, or waits to take the place of the holders.
+        """
+        if options.mode == CACHE:
+            return None  # The entry ends within a second, and no request may wait for it.
+        lock = self._lock_table.find(tenant, slot, name)
+        if lock is not None and lock.held is not None and lock.holders[0].mode != CACHE:
+            if options.mode == EXCLUSIVE and not options.steal:
+                return None
+            held_answer = self._check_session_holds(lock, session, options)
+            if held_answer is not None:
+                return held_answer
+        return refused_for_memory(tenant, RESOURCE_HELD)
 
     def _acquire_tree_lock(
         self,
@@ -419,6 +443,8 @@ class Acquire:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
         if len(lock.queue or ()) >= tenant.waiters_per_lock:
             return refused(Status.TOO_MANY_WAITERS, tenant.waiters_per_lock)
+        if tenant.waiters >= PAUSED_WAITERS_MAX and tenant.number in lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_WAITERS)
         if tenant.waiters >= tenant.waiters_max:
             lock_table.count_quota_refusal(tenant, RESOURCE_WAITERS)
             return refused(Status.QUOTA_WAITERS, tenant.waiters_max)

@@ -16,7 +16,7 @@ from holdfast_common.protocol.frames import (
     Status,
 )
 from holdfast_common.protocol.levels import HARDENED_LEVEL
-from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
+from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, PAUSED_CLAIMS_MAX, POOLS_MAX
 from holdfast_common.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
 from holdfast_shard.machine.table.lease_table import REFUSED, TIMED_OUT
@@ -28,6 +28,7 @@ from holdfast_shard.machine.table.rows import (
     EXCLUSIVE,
     OFFER,
     RESOURCE_HELD,
+    RESOURCE_WAITERS,
     Answer,
     Client,
     Hold,
@@ -40,7 +41,7 @@ from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 from .acquire import Acquire
 from .backlog import Backlog
 from .expiry import Expiry
-from .responses import BUSY, OK, QUEUED, RETRY, invalid, name_error, refused
+from .responses import BUSY, OK, QUEUED, RETRY, invalid, name_error, refused, refused_for_memory
 
 
 class Claims:
@@ -101,6 +102,8 @@ class Claims:
                 return RETRY
         if not wait:
             return (BUSY, 0, 0, [0, 0, 0, [index for index, lock in busy.items() if self._may_be_unused(lock)]])
+        if names and tenant.number in lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_WAITERS)
         pool_key = "\n".join(["", *sorted(set(names))]) if names else prefix
         to_recall = {lock: None for lock in busy.values() if lock.queue is None and not lock_table.is_claimable(lock)}
         answer = self._queue(client, seq, pool_key, ttl, wait, options, sdk_held)
@@ -126,6 +129,8 @@ class Claims:
         self, client: Client, seq: int, slot: int, name: str, ttl: int, options: Options, sdk_held: bool
     ) -> Answer:
         lock_table, tenant = self._lock_table, client.tenant
+        if tenant.number in lock_table.paused and not _drains_queue(lock_table.find(tenant, slot, name)):
+            return refused_for_memory(tenant, RESOURCE_HELD)
         if tenant.held >= tenant.held_max and not _uses_offer_quota(lock_table.find(tenant, slot, name)):
             lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)
@@ -216,6 +221,11 @@ def _first_waiter(pool: Lock) -> Waiter:
 def _uses_offer_quota(lock: Lock | None) -> bool:
     """Return whether a claim may take the lock without quota beyond that of its offer."""
     return lock is not None and lock.mark(OFFER) is not None and not lock.tenant.is_deleted
+
+
+def _drains_queue(lock: Lock | None) -> bool:
+    """Return whether the lock is offered, and its tenant finishes the offers that it claims."""
+    return lock is not None and _uses_offer_quota(lock) and len(lock.tenant.recipes.taken) < PAUSED_CLAIMS_MAX
 
 
 def _claim_names_error(prefix: str, names: list[str], options: Options) -> Answer | None:

@@ -32,6 +32,7 @@ from holdfast_common.protocol.session_notes import OWN_PART, later_note, pack_no
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
+    RESOURCE_HELD,
     RESOURCE_SESSIONS,
     SEEN_BY_RETRY,
     Answer,
@@ -55,6 +56,7 @@ from .responses import (
     length_error,
     name_error,
     refused,
+    refused_for_memory,
     ttl_error,
 )
 
@@ -89,8 +91,9 @@ class Leases:
         if len(client.leases) >= LEASES_PER_CLIENT_MAX:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         is_counted = uncounted_max <= 0 or lock_table.level < DISTRIBUTED_LEVEL
-        if is_counted and tenant.sessions >= tenant.sessions_max:
-            return self._refuse_session(tenant)
+        refusal = self._check_session_quota(tenant) if is_counted else None
+        if refusal is not None:
+            return refusal
         if not is_counted and self._uncounted_parts(tenant) >= uncounted_max:
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)  # A larger share would not help.
         process = ""
@@ -103,8 +106,13 @@ class Leases:
         parts = self._lock_table.sessions.get(tenant.number)
         return 0 if parts is None else len(parts) - tenant.sessions
 
-    def _refuse_session(self, tenant: Tenant) -> Answer:
-        """Reject a session for which the tenant's share has no room, and request a larger share."""
+    def _check_session_quota(self, tenant: Tenant) -> Answer | None:
+        """Reject a further session of a paused tenant, or one for which the share has no room. In the second case,
+        request a larger share."""
+        if tenant.number in self._lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_SESSIONS)
+        if tenant.sessions < tenant.sessions_max:
+            return None
         self._lock_table.count_quota_refusal(tenant, RESOURCE_SESSIONS)
         return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
 
@@ -115,8 +123,9 @@ class Leases:
         if part is None or part.revoke_reason:
             return lease_ended(client, 0, part)
         if not part.is_counted:
-            if tenant.sessions >= tenant.sessions_max:
-                return self._refuse_session(tenant)
+            refusal = self._check_session_quota(tenant)
+            if refusal is not None:
+                return refusal
             self._lock_table.count_session(part)
         return DONE
 
@@ -320,6 +329,8 @@ class Leases:
         if isinstance(hold, DelegatedHold):
             lock_table.recall(hold)
             return RETRY
+        if len(options.metadata) > len(hold.metadata) and client.tenant.number in lock_table.paused:
+            return refused_for_memory(client.tenant, RESOURCE_HELD)
         lock_table.before_lock_change(hold.lock)
         hold.metadata = options.metadata
         lock_table.notify_changed(hold.lock)

@@ -25,7 +25,7 @@ from holdfast_shard.machine.table.rows import (
 
 from .job_runs import JobRuns
 from .release import Release
-from .responses import BUSY, CHANGED, DONE, NOT_HELD, OK, RETRY, invalid, name_error, refused
+from .responses import BUSY, CHANGED, DONE, NOT_HELD, OK, RETRY, invalid, name_error, refused, refused_for_memory
 
 GATE: Final = int(MarkKind.GATE)
 
@@ -74,6 +74,8 @@ class Marks:
                 return (BUSY, mark.value, 0, None)
             lock_table.raise_mark(mark, value, until)
             return DONE
+        if tenant.number in lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_HELD)
         if tenant.held >= tenant.held_max:
             lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
             return refused(Status.QUOTA_HELD, tenant.held_max)

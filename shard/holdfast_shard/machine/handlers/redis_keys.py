@@ -39,7 +39,7 @@ from holdfast_shard.machine.table.rows import (
 )
 from holdfast_shard.machine.table.timers import NEVER
 
-from .responses import BUSY, CHANGED, DONE, OK, RETRY, invalid, length_error, name_error, refused
+from .responses import BUSY, CHANGED, DONE, OK, RETRY, invalid, length_error, name_error, refused, refused_for_memory
 
 _FOREIGN: Final = int(KeyType.FOREIGN)
 _STRING: Final = int(KeyType.STRING)
@@ -65,15 +65,17 @@ class RedisKeys:
             return refusal
         lock = self._find(tenant, slot, name)
         if lock is None or lock_table.is_free(lock):
-            if tenant.held + held_units(options.metadata) > tenant.held_max:
-                return self._refuse_for_quota(tenant)
+            refusal = self._check_quota(tenant, held_units(options.metadata))
+            if refusal is not None:
+                return refusal
             return self._grant(lock_table.ensure_lock(tenant, slot, name), self._deadline(ttl), options)
         if self._has_ended_holder(lock):
             return RETRY
         hold = lock.find_hold(replaced_token)
         if hold is not None and _may_replace(client, hold):
-            if _outgrows_quota(hold, options.metadata):
-                return self._refuse_for_quota(tenant)
+            refusal = self._check_quota(tenant, held_units(options.metadata) - held_units(hold.metadata))
+            if refusal is not None:
+                return refusal
             lock_table.free(hold, RELEASED)
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
@@ -111,8 +113,9 @@ class RedisKeys:
             return DONE
         if key.revocation is not None:
             return (BUSY, 0, 0, self._view(lock))
-        if _outgrows_quota(key, options.metadata):
-            return self._refuse_for_quota(tenant)
+        refusal = self._check_quota(tenant, held_units(options.metadata) - held_units(key.metadata))
+        if refusal is not None:
+            return refusal
         return self._change(key, self._next_deadline(key, ttl, seen_ttl=options.limit), options)
 
     def count_polls(self, tenant: Tenant, slot: int, name: str, count: int) -> Answer:
@@ -138,7 +141,14 @@ class RedisKeys:
             return refused(Status.QUOTA_METADATA, tenant.metadata_max)
         return None
 
-    def _refuse_for_quota(self, tenant: Tenant) -> Answer:
+    def _check_quota(self, tenant: Tenant, growth: int) -> Answer | None:
+        """Reject a write that needs ``growth`` more units of quota, if the tenant is paused or has too few left."""
+        if growth <= 0:
+            return None
+        if tenant.number in self._lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_HELD)
+        if tenant.held + growth <= tenant.held_max:
+            return None
         self._lock_table.count_quota_refusal(tenant, RESOURCE_HELD)
         return refused(Status.QUOTA_HELD, tenant.held_max)
 
@@ -266,12 +276,6 @@ def visible_deadline(key: Hold) -> int:
 def _set_value(key: Hold, value: bytes) -> None:
     key.lock.tenant.held += held_units(value) - held_units(key.metadata)
     key.metadata = value
-
-
-def _outgrows_quota(hold: Hold, value: bytes) -> bool:
-    """Return whether the value would need more quota than the hold has, and more than its tenant has left."""
-    tenant, growth = hold.lock.tenant, held_units(value) - held_units(hold.metadata)
-    return growth > 0 and tenant.held + growth > tenant.held_max
 
 
 def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:

@@ -6,6 +6,7 @@ from typing import Final
 
 from holdfast_common.protocol.errors import InvalidName
 from holdfast_common.protocol.frames import (
+    MEMORY,
     Options,
     Reason,
     Status,
@@ -43,6 +44,8 @@ HELD_BY_REDIS_KEY: Final[Answer] = (
     0,
     "a Redis client's key holds it: change it with Redis commands",
 )
+_QUOTA_STATUSES: Final = [int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS), int(Status.QUOTA_SESSIONS)]
+"""The status that rejects a request for each resource of a quota share."""
 _NO_TTL: Final = "a Redis client's key without a TTL holds it: delete the key, or break it with 'now'"
 KEY_WITHOUT_TTL_ERROR: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
 """The response to an attempt to revoke a key that has no deadline at which the revocation could end it."""
@@ -50,6 +53,12 @@ KEY_WITHOUT_TTL_ERROR: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
 
 def refused(status: Status, detail: object = None) -> Answer:
     return (int(status), 0, 0, detail)
+
+
+def refused_for_memory(tenant: Tenant, resource: int) -> Answer:
+    """Reject a request that would make a paused tenant grow. The balancer is not told, because no share would help."""
+    tenant.stats.refusals[resource] += 1
+    return (_QUOTA_STATUSES[resource], 0, 0, MEMORY)
 
 
 def invalid(message: str) -> Answer:

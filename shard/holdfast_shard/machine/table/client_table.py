@@ -75,6 +75,8 @@ class ClientTable:
         """The tenants whose usage or quota share may have changed. Not replicated."""
         self.handover_limits: dict[int, int] = {}
         """The held locks of each tenant that exceeded its share when it began to release some in the current entry."""
+        self.paused: set[int] = set()
+        """The tenants that must not grow during the current entry, because a node is short of memory."""
 
     # Tenants.
 

@@ -106,6 +106,9 @@ class RequestIds:
         firsts = [next(iter(each.values())) for each in (self._steals, self._acquires, self._changes) if each]
         self.check_at = min([first.when + limits.REQUEST_ID_MS for first in firsts], default=_NEVER)
 
+    def count(self) -> int:
+        return len(self._steals) + len(self._acquires) + len(self._changes)
+
     def records(self) -> list[PastRequest]:
         """Return all records in an order from which :meth:`add` rebuilds the same state."""
         return [*self._steals.values(), *self._acquires.values(), *self._changes.values()]
