@@ -148,6 +148,30 @@ spec:
             summary: A replica of group {{ $labels.group }} has lost entries that it had acknowledged.
             runbook: docs/operations/runbooks.md#holdfastreplicalostentries
 
+        # The count lasts until the node restarts, and so does the alert.
+        - alert: HoldfastRaftViolation
+          expr: max by (namespace, group) (holdfast_group_protocol_violations_total) > 0
+          labels: {severity: critical}
+          annotations:
+            summary: A replica of group {{ $labels.group }} has received a message that violates Raft's protocol.
+            runbook: docs/operations/runbooks.md#holdfastraftviolation
+
+        - alert: HoldfastMemoryLow
+          expr: max by (namespace, tenant) (max_over_time(holdfast_memory_largest_tenant_bytes[1m]))
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              A node is running short of memory. Tenant {{ $labels.tenant }} is among its largest, with about
+              {{ $value | humanize1024 }}B.
+            runbook: docs/operations/runbooks.md#holdfastmemorylow
+
+        - alert: HoldfastTenantsPaused
+          expr: max by (namespace, instance) (max_over_time(holdfast_memory_paused_tenants[1m])) > 0
+          labels: {severity: critical}
+          annotations:
+            summary: The largest tenants get no further locks, because {{ $labels.instance }} is short of memory.
+            runbook: docs/operations/runbooks.md#holdfasttenantspaused
+
         - alert: HoldfastTargetDown
           expr: up{job=~"holdfast-(node|router|agent)"} == 0
           for: 2m

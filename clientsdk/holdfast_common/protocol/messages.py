@@ -127,6 +127,8 @@ class Msg(enum.IntEnum):
     HISTORY = 49
     """Router to a node whose WELCOME has ``history_round_ms``: a request of ``protocol.history``. The response
     is also a HISTORY. With id 0, a stopping node sends a report to the router that last took its reports."""
+    PAUSED = 50
+    """Node to a node that supports level 8: ``list[int]``, the tenants for whose growth the sender has no memory."""
 
 
 class Role(enum.StrEnum):

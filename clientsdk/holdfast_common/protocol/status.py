@@ -56,6 +56,20 @@ class GroupStatus(msgspec.Struct):
     """The nodes to which this leader is sending a copy of the group, and which do not vote yet."""
     has_state: bool = True
     """Whether the replica has a copy of the group. A new replica has none until it has received a snapshot."""
+    protocol_violations: int = 0
+    """The number of messages that the replica has dropped since it started, because they violated Raft's protocol."""
+
+
+class MemoryStatus(msgspec.Struct):
+    """The memory that a node has left for its tenants' state."""
+
+    room_bytes: int
+    margin_bytes: int
+    """The room below which the node pauses its largest tenants."""
+    largest: dict[str, int] = {}
+    """The estimated bytes of the largest tenants, by ID and in descending order. It is empty unless the room is low."""
+    paused: int = 0
+    """The number of tenants that cannot grow because of this node."""
 
 
 class NodeStatus(msgspec.Struct):
@@ -98,6 +112,8 @@ class NodeStatus(msgspec.Struct):
     """The Unix time in milliseconds at which the router noticed that the node is down, or 0 if it has not."""
     cpu_cores: float | None = None
     """The node's mean CPU use in the last five minutes, or None if it has started since or does not report it."""
+    memory: MemoryStatus | None = None
+    """The memory that the node has left, or None if it does not check that."""
 
 
 class AdmissionStatus(msgspec.Struct):

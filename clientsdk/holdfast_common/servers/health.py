@@ -11,7 +11,7 @@ import msgspec
 
 from holdfast_common.protocol.limits import CPU_WINDOW_S
 from holdfast_common.protocol.messages import META_GROUP
-from holdfast_common.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
+from holdfast_common.protocol.status import ClusterStatus, GroupStatus, MemoryStatus, NodeStatus, RouterStatus
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 
 CATCH_UP_S: Final = 2.0
@@ -30,7 +30,7 @@ ROUTER: Final = 0
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
-        "router", "partial", "slow", "closed", "zone", "unreached", "addresses", "cpu",
+        "router", "partial", "slow", "closed", "zone", "unreached", "addresses", "cpu", "memory", "violation",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -97,6 +97,15 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("unreached", text, nodes)
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", nodes)
+        if node.memory is not None and node.memory.largest:
+            yield Finding("memory", f"{name} {_describe_memory(node.memory)}", nodes)
+        for replica in node.groups:
+            if count := replica.protocol_violations:
+                text = (
+                    f"{name} has dropped {count} message{'s' * (count > 1)} of group {replica.group} that violated "
+                    "Raft's protocol: see its log, and the runbook HoldfastRaftViolation"
+                )
+                yield Finding("violation", text, nodes, replica.group)
         yield from _server_warnings(name, nodes, node)
     replicas = replicas_of(cluster)
     for group, leader in sorted(cluster.leaders().items()):
@@ -113,6 +122,16 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         if router.up and not router.reported:
             yield Finding("partial", f"router {router.name} runs an earlier release, so its figures are missing")
         yield from _server_warnings(f"router {router.name}", (), router)
+
+
+def _describe_memory(memory: MemoryStatus) -> str:
+    """Return a phrase about a node that has little memory left. The paused tenants are always the largest."""
+    sizes = ", ".join(f"{tenant} (about {size / 2**20:.1f} MiB)" for tenant, size in memory.largest.items())
+    text = f"is short of memory, with room for {memory.room_bytes >> 20} MiB; largest tenants: {sizes}"
+    if memory.paused:
+        others = memory.paused - len(memory.largest)
+        text += f"; paused: {', '.join(list(memory.largest)[: memory.paused])}{f' and {others} more' * (others > 0)}"
+    return text
 
 
 def find_cpu_shortage(cluster: ClusterStatus) -> Iterator[Finding]:

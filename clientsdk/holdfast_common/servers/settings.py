@@ -31,6 +31,7 @@ from holdfast_common.protocol.limits import (
     HISTORY_BYTES_MIN,
     HISTORY_ROUND_S,
     HISTORY_ROUND_S_ABOVE,
+    MEMORY_LIMIT_BYTES_MIN,
     META_SILENCE_S,
     TRACES_PER_SECOND,
 )
@@ -177,6 +178,13 @@ def parse_history_size(text: str) -> int:
     size = parse_size(text)
     if 0 < size < HISTORY_BYTES_MIN:
         raise ValueError(f"must be 0 or at least {HISTORY_BYTES_MIN >> 20}MiB, got {quoted(text)}")
+    return size
+
+
+def parse_memory_limit(text: str) -> int:
+    size = parse_size(text)
+    if 0 < size < MEMORY_LIMIT_BYTES_MIN:
+        raise ValueError(f"must be 0 or at least {MEMORY_LIMIT_BYTES_MIN >> 20}MiB, got {quoted(text)}")
     return size
 
 
@@ -360,6 +368,10 @@ SETTINGS: Final = (
     Setting(
         "history-interval", (NODE,), "time between two reports to the history; use the same on all nodes", "SECONDS",
         parse=_seconds_parser(HISTORY_ROUND_S_ABOVE, HISTORY_ROUND_S), toml_type=float, default=HISTORY_ROUND_S,
+    ),
+    Setting(
+        "memory-limit", (NODE,), "memory near which the largest tenants cannot grow, if the system allows more; 0 "
+        "disables this guard", "SIZE", parse=parse_memory_limit, toml_type=int,
     ),
     Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", parse=listening_address),
     Setting(

@@ -59,8 +59,8 @@ def status(
     only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY.
 
     The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
-    diverged. A slow disk or event loop, a leader that is short of CPU, a wrong clock, a certificate that expires soon
-    and a zone with the majority of a group are warnings, and the exit code stays 0.
+    diverged. A slow disk or event loop, a shortage of CPU or memory, a wrong clock, a certificate that expires soon, a
+    zone with the majority of a group and a violation of Raft's protocol are warnings, and the exit code stays 0.
     """
     creds = credentials.find(allow_operator=True)
     address, key = credentials.address_of(creds), creds.operator_key or creds.api_key

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 from opentelemetry.metrics import Observation
 
 from holdfast_common.protocol.security.tls import Certificates
+from holdfast_common.protocol.status import MemoryStatus
 from holdfast_common.servers.telemetry.histogram import Durations
 from holdfast_common.servers.telemetry.metrics import HistogramSeries, Instruments, Observe, observe_value
 from holdfast_shard.machine import META_GROUP, Machine, MetaMachine
@@ -59,6 +60,7 @@ class NodeMetrics:
         controller: Controller,
         executor: StepExecutor,
         totals: TenantTotals,
+        memory: Callable[[], MemoryStatus | None] = lambda: None,
     ) -> None:
         self._engine = engine
         self._leadership = leadership
@@ -71,9 +73,13 @@ class NodeMetrics:
         self._clock_ahead_s = 0.0
         self._backed_up_s: list[float] = []
         """The time of the last backup, if this node has a replica of the meta group."""
+        self._memory_status = memory
+        self._memory: list[MemoryStatus] = []
+        """The result of the last check of the memory, unless the guard is off."""
         self.tenants = TenantMetrics(totals, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], refresh=self._refresh)
         self._create_instruments()
+        self._create_memory_instruments()
         create_controller_metrics(self.instruments, controller, executor)
         self.tenants.create(self.instruments)
 
@@ -92,6 +98,7 @@ class NodeMetrics:
         self._clock_ahead_s = self._clocks.ahead_s()
         meta = machines.get(META_GROUP)
         self._backed_up_s = [meta.backed_up_ms / 1000] if isinstance(meta, MetaMachine) else []
+        self._memory = [memory] if (memory := self._memory_status()) is not None else []
         self.tenants.collect()
 
     def _create_instruments(self) -> None:
@@ -131,6 +138,11 @@ class NodeMetrics:
             "group.members_diverged",
             per_replica(lambda replica: len(replica.replication.diverged)),
             "Number of members that have lost entries that they acknowledged to this leader",
+        )
+        counter(
+            "group.protocol_violations",
+            per_replica(lambda replica: replica.protocol_violations),
+            "Messages that this replica has dropped because they violated Raft's protocol",
         )
         gauge(
             "group.committed_index",
@@ -184,6 +196,31 @@ class NodeMetrics:
             "last_backup_timestamp_seconds",
             lambda: map(Observation, self._backed_up_s),
             "Unix time at which the last backup of the running cluster was completed, or 0 if there was none",
+        )
+
+    def _create_memory_instruments(self) -> None:
+        gauge = self.instruments.gauge
+        gauge(
+            "memory.room_bytes",
+            lambda: (Observation(each.room_bytes) for each in self._memory),
+            "Memory by which the node's state can still grow",
+        )
+        gauge(
+            "memory.margin_bytes",
+            lambda: (Observation(each.margin_bytes) for each in self._memory),
+            "Room below which the node pauses its largest tenants",
+        )
+        gauge(
+            "memory.paused_tenants",
+            lambda: (Observation(each.paused) for each in self._memory),
+            "Number of tenants that cannot grow because this node is short of memory",
+        )
+        gauge(
+            "memory.largest_tenant_bytes",
+            lambda: (
+                Observation(size, {"tenant": tenant}) for each in self._memory for tenant, size in each.largest.items()
+            ),
+            "Estimated size of each of the three largest tenants, while the room is below 1.5 margins",
         )
 
     def _observe_replicas(self, value: Callable[[Replica], int]) -> Observe:

@@ -21,6 +21,7 @@ from holdfast_shard.node.control.executor import StepExecutor
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.listener import Listener
+from holdfast_shard.node.memory.guard import MemoryGuard
 from holdfast_shard.node.replica_manager import ReplicaManager
 from holdfast_shard.node.roles import Roles
 from holdfast_shard.raft import Replica
@@ -45,6 +46,7 @@ class NodeParts(Protocol):
     controller: Controller
     eligibility: Eligibility
     cpu_use: CpuUse | None
+    memory_guard: MemoryGuard
 
 
 def is_compiled() -> bool:
@@ -83,6 +85,7 @@ def _health_status(node: NodeParts) -> dict[str, object]:
         "sync_ms": percentiles_ms(node.engine.recent_syncs),
         "loop_late_ms": percentiles_ms(node.engine.recent_loop_lags),
         "cpu_cores": node.cpu_use.cores() if node.cpu_use else None,
+        "memory": node.memory_guard.status(),
         "clock_ahead_s": round(node.clocks.ahead_s(), 3),
         "slow": node.executor.slow_reason,
         "unreached": node.eligibility.why_unreached() if node.eligibility.must_hand_over else "",
@@ -122,6 +125,7 @@ def _group_status(node: NodeParts, replica: Replica, tenants: list[int]) -> dict
             "learners": sorted(replica.learners),
             "members_away": [peer for peer in replica.peers if not replica.reachable(peer)],
             "members_diverged": sorted(replica.replication.diverged),
+            "protocol_violations": replica.protocol_violations,
         }
     elif isinstance(machine, LockMachine):
         status |= {

@@ -1,0 +1,66 @@
+"""The rule by which a node pauses tenants. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from heapq import nlargest
+from typing import Final, NamedTuple
+
+from holdfast_common.protocol.limits import MEMORY_LOW_MARGINS
+from holdfast_shard.node.memory_gauge import Memory
+
+MARGIN_DIVISOR: Final = 5
+"""The margin is ``1 / MARGIN_DIVISOR`` of the limit, but at most the size of the state. A small cluster on a machine
+that other programs fill is therefore not restricted."""
+GROWTH_DIVISOR: Final = 100
+"""If the process has grown with its state by ``1 / GROWTH_DIVISOR`` of the limit, no freed memory is left to reuse."""
+LARGEST_MAX: Final = 3
+
+
+class Assessment(NamedTuple):
+    room: int
+    """The bytes by which the state can still grow."""
+    margin: int
+    """The room below which tenants are paused."""
+    largest: tuple[tuple[int, int], ...] = ()
+    """The number and the size of the largest tenants, if the room is low."""
+    paused: frozenset[int] = frozenset()
+
+
+class Budget:
+    """Compares the tenants' state with the memory that is left.
+
+    Python keeps most of the memory that it frees. The amount by which the state is below its peak therefore counts as
+    room, until the process shows by growing that it cannot reuse that memory.
+    """
+
+    def __init__(self) -> None:
+        self._size = self._peak_size = self._resident = self._growth = 0
+
+    def assess_without_sizes(self, memory: Memory) -> Assessment | None:
+        """Return the assessment if so much memory is free that the size of the state cannot matter."""
+        margin = memory.limit // MARGIN_DIVISOR
+        return Assessment(memory.free, margin) if memory.free > 2 * margin else None
+
+    def assess(self, memory: Memory, sizes: Mapping[int, int]) -> Assessment:
+        """Decide which tenants to pause. ``sizes`` has the estimated bytes of each tenant's state on this node."""
+        size = sum(sizes.values())
+        room = memory.free + self._reusable(memory, size)
+        margin = min(memory.limit // MARGIN_DIVISOR, size)
+        if room >= MEMORY_LOW_MARGINS * margin:
+            return Assessment(room, margin)
+        largest = tuple(nlargest(LARGEST_MAX, sizes.items(), key=lambda item: item[1]))
+        if room >= margin:
+            return Assessment(room, margin, largest)
+        # The less room is left, the smaller the tenants that are paused. An eighth of the margin is never withheld.
+        allowed = max((room - margin // 4) // 3, margin // 8 // len(sizes))
+        return Assessment(room, margin, largest, frozenset(tenant for tenant in sizes if sizes[tenant] > allowed))
+
+    def _reusable(self, memory: Memory, size: int) -> int:
+        """Estimate the memory that the process has freed and kept."""
+        if size > self._size:
+            self._growth = max(self._growth + memory.resident - self._resident, 0)
+        if size >= self._peak_size or self._growth > memory.limit // GROWTH_DIVISOR:
+            self._peak_size, self._growth = size, 0
+        self._size, self._resident = size, memory.resident
+        return min(self._peak_size - size, memory.resident)
