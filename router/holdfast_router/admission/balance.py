@@ -48,7 +48,7 @@ class Balance:
         """
         total = self.total
         if (total.rate, total.burst, self._router_count) != (local_bucket.rate, local_bucket.burst, routers):
-            total.resize(local_bucket.rate, local_bucket.burst, now)
+            total.set_quota(local_bucket.rate, local_bucket.burst, now)
             self._router_count, self._debt_tolerance = routers, local_bucket.rate * delay_s
             self._resize_share(now)
         total.refill(now)

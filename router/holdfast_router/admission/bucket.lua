@@ -24,10 +24,13 @@ for at, key in ipairs(KEYS) do
   local rate = tonumber(ARGV[first + 1])
   local burst = tonumber(ARGV[first + 2])
   local ceiling = tonumber(ARGV[first + 4])
-  local state = redis.call('HMGET', key, 'tokens', 'at', 'booked')
+  local state = redis.call('HMGET', key, 'tokens', 'at', 'booked', 'rate')
   local tokens = tonumber(state[1]) or tonumber(ARGV[first + 3])
   local then_us = tonumber(state[2]) or now
   local booked = tonumber(state[3]) or now
+  if rate > (tonumber(state[4]) or rate) then
+    booked = now -- A raised rate cancels the retries that were booked at the lower one.
+  end
 
   tokens = math.min(tokens + math.max(now - then_us, 0) * rate / 1000000, burst)
   if ceiling >= 0 then
@@ -43,7 +46,7 @@ for at, key in ipairs(KEYS) do
   booked = math.min(math.max(booked, free) + tonumber(ARGV[first + 7]) * 1000000 / rate, free + BOOKED_US_MAX)
 
   redis.call('HSET', key, 'tokens', string.format('%.6f', tokens), 'at', string.format('%.0f', now),
-    'booked', string.format('%.0f', booked))
+    'booked', string.format('%.0f', booked), 'rate', ARGV[first + 1])
   redis.call('PEXPIRE', key, math.floor(math.max(2000 * (burst - tokens) / rate, KEEP_MS_MIN)))
 
   answer[#answer + 1] = granted

@@ -35,19 +35,26 @@ class LargeReads:
 
     def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
         """Deduct a response of ``size`` bytes from the tenant's token bucket for reads, which may become negative."""
-        rate, burst = max(quotas.rate, RATE_MIN), max(quotas.burst, BURST_MIN)
+        rate, burst = _rate_and_burst(quotas)
         bucket = self.buckets.get(tenant)
         if bucket is None:
             self.buckets = {other: each for other, each in self.buckets.items() if each.full_after_s(now) > 0}
-            bucket = self.buckets[tenant] = TokenBucket(1.0, BYTES_PER_OPERATION * burst, now)
-        bucket.resize(BYTES_PER_OPERATION * rate, BYTES_PER_OPERATION * burst, now)
+            bucket = self.buckets[tenant] = TokenBucket(rate, burst, now)
+        bucket.set_quota(rate, burst, now)
         bucket.tokens -= size
 
     def refusal(self, tenant: int, quotas: Quotas, now: float) -> Throttled | None:
         """Return the error for a read of this tenant, or None if it may read."""
         bucket = self.buckets.get(tenant)
-        if bucket is None or bucket.take(0, now):
+        if bucket is None:
+            return None
+        bucket.set_quota(*_rate_and_burst(quotas), now)
+        if bucket.take(0, now):
             return None
         wait_ms = int(1000 * (1 - bucket.tokens) / bucket.rate) + 1
         text = f"the quota of {bucket.rate:.0f} bytes read per second is used up: try again in {wait_ms} ms"
         return Throttled(text, wait_ms, RATE, quotas.rate)
+
+
+def _rate_and_burst(quotas: Quotas) -> tuple[int, int]:
+    return BYTES_PER_OPERATION * max(quotas.rate, RATE_MIN), BYTES_PER_OPERATION * max(quotas.burst, BURST_MIN)

@@ -145,8 +145,8 @@ class _Budget:
         # Lowering a quota does not end any lease, so the tenant may still have as many as the higher quota allowed.
         self._leases_max = max(self._leases_max, quotas.held + quotas.waiters + quotas.sessions * groups, 1)
         rate = max(quotas.rate, RATE_MIN)
-        self.bucket.resize(EXCESS_PER_RATE * rate, OPERATIONS_PER_BATCH_MAX + quotas.burst, now)
-        self._refund_bucket.resize(REFUNDS_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
+        self.bucket.set_quota(EXCESS_PER_RATE * rate, OPERATIONS_PER_BATCH_MAX + quotas.burst, now)
+        self._refund_bucket.set_quota(REFUNDS_PER_RATE * rate, 2 * self._leases_max + quotas.burst, now)
 
     def update_cost(self, request: PriorityRequest, now: float) -> None:
         """Compute the current cost of the request, and store it in the request."""

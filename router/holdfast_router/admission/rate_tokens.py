@@ -164,7 +164,7 @@ class RateTokenCache:
             self._wake()
         elif account.quotas is not quotas:
             account.quotas, account.limit, account.rate = quotas, quotas.rate, max(float(quotas.rate), RATE_MIN)
-            account.empty_until = now
+            account.empty_until = account.next_token_at = account.retries_booked_until = now
         return account
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:

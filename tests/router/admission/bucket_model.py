@@ -23,7 +23,7 @@ class Server:
         if bucket is None:
             bucket = self.buckets[row.tenant] = TokenBucket(row.rate, row.burst, now)
             bucket.set(row.start, now)
-        bucket.refill(now)
+        bucket.set_quota(row.rate, row.burst, now)
         if row.ceiling >= 0:
             bucket.set(min(bucket.tokens, row.ceiling), now)
         bucket.charge(row.exempt, now)

@@ -444,3 +444,12 @@ def test_invalid_url_is_rejected_without_revealing_password() -> None:
         with pytest.raises(RedisUrlUnusable) as refused:
             RedisBuckets(url, "c", LocalLimiter(time.monotonic), time.monotonic)
         assert "s3cret" not in str(refused.value)
+
+
+@pytest.mark.usefixtures("patient")
+async def test_raised_rate_cancels_the_retries_that_were_booked_in_redis(server: RedisServer) -> None:
+    async with routers_of(server) as (router,):
+        (before,) = await router._call([Row(1, 1.0, 200, 200, -1, spent=400, exempt=0, refused=50, want=0)])
+        (after,) = await router._call([Row(1, 10_000.0, 200, 200, -1, spent=0, exempt=0, refused=0, want=0)])
+    assert before.booked_s > 200
+    assert after.booked_s < 0.1
