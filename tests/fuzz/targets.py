@@ -89,6 +89,7 @@ _MESSAGE_MODULES: Final = (
     "holdfast_common.servers.address_book",
     "holdfast_common.servers.credentials",
     "holdfast_router.dispatch.decoders",
+    "holdfast_router.dispatch.holder_rows",
     "holdfast_router.traces.outliers",
     "holdfast_router.history.episodes",
     "holdfast_router.history.readings",

@@ -60,7 +60,7 @@ class WatchStream:
     tenant has too many watches.
     """
 
-    def __init__(self, watch: CoreWatch, on_event: Callable[[], None], leaders: Leaders = dict) -> None:
+    def __init__(self, watch: CoreWatch, on_event: Callable[[LockView], None], leaders: Leaders = dict) -> None:
         self._watch = watch
         self._on_event = on_event
         self._leaders = leaders
@@ -94,8 +94,9 @@ class WatchStream:
                     await waiter
                 if not watch.changed:
                     raise StopAsyncIteration  # The watch was closed in the meantime.
-        self._on_event()
-        return watch.pop_change()
+        view = watch.pop_change()
+        self._on_event(view)
+        return view
 
     async def skip_to_releases(self, deadline: float) -> None:
         """Wait until the initial states have been read, at most until this time of the event loop, and drop them.

@@ -17,6 +17,8 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.limits import WATCHES_PER_TENANT_MAX
 from holdfast_common.protocol.messages import Refusal, WatchRequest, WatchUpdate, decode_watched
 
+from ..admission.limiter import notification_count
+from ..dispatch.holder_rows import notification_rows
 from .backlogs import Backlogs, Job
 
 REREAD_NOTIFICATION = encode(WatchUpdate(True, []))
@@ -30,7 +32,7 @@ _POINTER_BYTES: Final = 8
 Send = Callable[[int, int, int, bytes], bool]
 """Sends a WATCH, given the node, group, request id and body. It returns False if the node is not connected."""
 ChargeNotifications = Callable[[int, int], None]
-"""Charges a tenant for a notification, given the tenant and the number of watchers that were notified."""
+"""Charges a tenant for a notification, given the tenant and the result of ``notification_count``."""
 CallLater = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 """The signature of an event loop's ``call_later``."""
 
@@ -247,8 +249,8 @@ class Watches:
         watch.active = watch.active or update.fresh
         if watch.active:
             self._publish(watch, body)
-            if not update.fresh:
-                self._charge(watch.tenant, len(watch.subscriptions))
+            if count := notification_count(0 if update.fresh else len(watch.subscriptions), notification_rows(body)):
+                self._charge(watch.tenant, count)
 
     def _on_refusal(self, watch: _Watch, refusal: Refusal) -> None:
         watch.node, watch.active = 0, False

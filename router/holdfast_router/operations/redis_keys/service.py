@@ -23,6 +23,8 @@ from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.redis_keys import KeyType, key_view
 from holdfast_common.protocol.security.permissions import check_permission
 from holdfast_common.protocol.tenants import KeyRole, Quotas
+from holdfast_router.admission import limiter
+from holdfast_router.dispatch.holder_rows import FREE_BYTES, holder_rows
 from holdfast_router.operations.callers import Caller
 from holdfast_router.operations.deadlines import Deadlines, Timeout
 from holdfast_router.operations.error_statuses import problem_of
@@ -289,6 +291,9 @@ class KeyOperations:
         """Finish an admitted command, and return its effect in the form that the priority budget understands."""
         tenant = caller.tenant
         await procedure.finish(self._core_of(tenant), self._quotas_of(tenant), self._batches, as_holder=as_holder)
+        state = procedure.key.initial
+        if state.held or len(state.value) > FREE_BYTES:
+            self._charge(tenant, holder_rows([(state.held, len(state.value))]) // limiter.ROWS_PER_OPERATION)
         if not procedure.has_write:
             return _NO_EFFECT
         if procedure.key.exists and procedure.key.wrote_ttl:

@@ -34,6 +34,8 @@ class KeyState(Struct, frozen=True):
     """Whether the name is taken, but not by a key that is in force. It then looks like a string with a random value."""
     revoked: KeyState | None = None
     """The revoked key that makes the name foreign, if it is known. A function may delete it."""
+    held: int = 0
+    """The number of holders of a foreign name that was read."""
 
     @property
     def version(self) -> tuple[int, bytes, int]:
