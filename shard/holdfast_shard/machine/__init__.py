@@ -11,13 +11,16 @@ from holdfast_common.protocol.messages import META_GROUP
 from .base import ReadBudget, build_entry
 from .lock_machine import LockMachine
 from .meta import MetaMachine
+from .meta_state.text_rules import PythonUnknown
 from .records import Control, EntryResult, Genesis, NewerRelease
 from .table.row_table import Observer
 from .table.rows import Lock
 
 Machine = LockMachine | MetaMachine
+ENVIRONMENT_ERRORS = (NewerRelease, PythonUnknown, MemoryError)
+"""The errors of an entry that a newer release, a setting or more memory fixes. Any other error is a bug."""
 
 __all__ = [
-    "META_GROUP", "Control", "EntryResult", "Genesis", "Lock", "LockMachine", "Machine", "MetaMachine", "NewerRelease",
-    "Observer", "ReadBudget", "build_entry",
+    "ENVIRONMENT_ERRORS", "META_GROUP", "Control", "EntryResult", "Genesis", "Lock", "LockMachine", "Machine",
+    "MetaMachine", "NewerRelease", "Observer", "ReadBudget", "build_entry",
 ]  # fmt: skip

@@ -29,6 +29,7 @@ from holdfast_common.protocol.frames import (
 from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
+from .failures import attribute
 from .records import Control, EntryResult, NewerRelease
 from .table.timers import Timers
 
@@ -267,7 +268,14 @@ class BaseMachine(ABC):
             batches: Sequence[Stamped] = decode(group_request)
         except DECODE_ERRORS:
             return encode([])
-        return encode([self._apply_batch(stamped) for stamped in batches])
+        answers: list[Answers] = []
+        for stamped in batches:
+            try:
+                answers.append(self._apply_batch(stamped))
+            except Exception as error:
+                attribute(error, stamped.tenant)
+                raise
+        return encode(answers)
 
     def read(self, group_request: bytes, budget: ReadBudget | None = None) -> bytes:
         """Execute the reads of a group request without changing the state.

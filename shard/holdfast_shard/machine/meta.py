@@ -74,6 +74,7 @@ from holdfast_common.protocol.usage import (
 )
 
 from .base import BaseMachine, ReadBudget, is_well_formed, uniform_answers
+from .failures import attribute
 from .meta_state.audit import NO_FILTER, AuditFields
 from .meta_state.joins import Join, decode_join
 from .meta_state.key_use import KeyUse
@@ -297,7 +298,11 @@ class MetaMachine(BaseMachine):
                 self.quota_shares.remove(response.tenant)
                 self._key_usage.remove(response.tenant)
             elif tenant.number != OPERATOR:
-                self.quota_shares.set_quotas(tenant.number, tenant.quotas, tenant.pool, self.level)
+                try:
+                    self.quota_shares.set_quotas(tenant.number, tenant.quotas, tenant.pool, self.level)
+                except Exception as error:
+                    attribute(error, tenant.number)
+                    raise
         return response
 
     def _on_arrange(self, encoded: bytes) -> int:

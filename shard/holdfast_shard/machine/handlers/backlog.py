@@ -10,6 +10,7 @@ from collections.abc import Callable
 from heapq import nsmallest
 from typing import Final
 
+from holdfast_shard.machine.failures import attribute
 from holdfast_shard.machine.table.lease_table import CANCELLED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Lock, Tenant
@@ -51,7 +52,11 @@ class Backlog:
                 # A deleted tenant may have been removed in the meantime.
                 tenant = lock_table.tenants.get(tenant_number)
                 if tenant is not None:
-                    self._grant_to_claim(tenant, slot, name)
+                    try:
+                        self._grant_to_claim(tenant, slot, name)
+                    except Exception as error:
+                        attribute(error, tenant_number)
+                        raise
 
     def run_deferred(self) -> None:
         """Run deferred tasks, with tenants taking turns.
@@ -67,7 +72,11 @@ class Backlog:
             work.steps_left = turn_steps = min(steps_left, STEPS_PER_TURN)
             while tasks and work.steps_left > 0:
                 task, span = tasks.popitem(last=False)
-                self._run_task(self._lock_table.tenants[tenant_number], task, span)
+                try:
+                    self._run_task(self._lock_table.tenants[tenant_number], task, span)
+                except Exception as error:
+                    attribute(error, tenant_number)
+                    raise
                 self.grant_freed_locks()
                 work.steps_left -= 1
             steps_left -= turn_steps - work.steps_left
@@ -128,7 +137,11 @@ class Backlog:
         for (tenant_number, slot, name), span in sweeps.items():
             tenant = lock_table.tenants.get(tenant_number)
             if tenant is not None:
-                candidates.update(self._scan_descendants(tenant, slot, name, span))
+                try:
+                    candidates.update(self._scan_descendants(tenant, slot, name, span))
+                except Exception as error:
+                    attribute(error, tenant_number)
+                    raise
         ready: dict[tuple[int, int], Lock] = {}
         for lock in candidates:
             lock.tenant.rows_processed += 1
@@ -136,7 +149,11 @@ class Backlog:
             if head is not None and lock_table.can_grant_tree_lock(head):
                 ready[lock.tenant.number, head.arrival] = lock
         for key in sorted(ready):
-            lock_table.grant_next(ready[key])
+            try:
+                lock_table.grant_next(ready[key])
+            except Exception as error:
+                attribute(error, key[0])
+                raise
 
     def _scan_descendants(self, tenant: Tenant, slot: int, name: str, span: ArrivalRange) -> dict[Lock, None]:
         """Return the rows of the earliest tree lock requests that wait for a descendant of ``name``. Requests that

@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast_common.protocol.levels import REVOKING_LEVEL
 from holdfast_common.protocol.limits import SESSION_ID_BYTES
+from holdfast_shard.machine.failures import attribute
 from holdfast_shard.machine.table.lease_table import EXPIRED, TIMED_OUT
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Client, Hold, Lease, Lock, LockDelay, Mark, Session, Tenant, Waiter
@@ -32,35 +33,39 @@ class Expiry:
         leases: list[Lease] = []
         deleted_tenants: list[Tenant] = []
         marks: list[Mark] = []
-        for item in expired:
-            if isinstance(item, Lease):
-                leases.append(item)
-            elif isinstance(item, Hold):
-                self._expire_hold(item)
-            elif isinstance(item, Waiter):
-                self._expire_waiter(item)
-            elif isinstance(item, Lock):
-                delayed_locks.append(item)
-            elif isinstance(item, Mark):
-                marks.append(item)
-            elif isinstance(item, Tenant):
-                deleted_tenants.append(item)
-            else:
-                assert isinstance(item, Client)
-                self._expire_client(item)
-        # End leases after individual holds and waiters, so that those are not subtracted from the counts twice.
-        for lease in leases:
-            lock_table.end_lease(lease, lease.revoke_reason or EXPIRED)
-        for lock in delayed_locks:
-            self._end_lock_delay(lock)
-        for mark in marks:
-            lock_table.expire_mark(mark)
-        # Remove a deleted tenant only after its clients and locks.
-        for tenant in deleted_tenants:
-            if tenant.client_count:
-                lock_table.schedule_removal(tenant, lock_table.clock)
-            else:
-                self._remove_tenant(tenant)
+        try:
+            for item in expired:
+                if isinstance(item, Lease):
+                    leases.append(item)
+                elif isinstance(item, Hold):
+                    self._expire_hold(item)
+                elif isinstance(item, Waiter):
+                    self._expire_waiter(item)
+                elif isinstance(item, Lock):
+                    delayed_locks.append(item)
+                elif isinstance(item, Mark):
+                    marks.append(item)
+                elif isinstance(item, Tenant):
+                    deleted_tenants.append(item)
+                else:
+                    assert isinstance(item, Client)
+                    self._expire_client(item)
+            # End leases after individual holds and waiters, so that those are not subtracted from the counts twice.
+            for item in leases:
+                lock_table.end_lease(item, item.revoke_reason or EXPIRED)
+            for item in delayed_locks:
+                self._end_lock_delay(item)
+            for item in marks:
+                lock_table.expire_mark(item)
+            # Remove a deleted tenant only after its clients and locks.
+            for item in deleted_tenants:
+                if item.client_count:
+                    lock_table.schedule_removal(item, lock_table.clock)
+                else:
+                    self._remove_tenant(item)
+        except Exception as error:
+            attribute(error, item.timer_key()[2])
+            raise
 
     def expire_operands(self, client: Client, slot: int, name: str, lease_number: int, session: bytes) -> None:
         """Process any passed deadlines of the lease, session and lock that an operation uses, ahead of all other
@@ -154,10 +159,14 @@ class Expiry:
             for tenant in tenants[first:] + tenants[:first]:
                 budget_before = lock_table.frees_left
                 # Level 1 has a single queue, whose turn lasts for the whole budget.
-                self._free_queued(
-                    lock_table.pending_frees[tenant],
-                    max(budget_before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING_LEVEL else 0,
-                )
+                try:
+                    self._free_queued(
+                        lock_table.pending_frees[tenant],
+                        max(budget_before - FREED_PER_TURN, 0) if lock_table.level >= REVOKING_LEVEL else 0,
+                    )
+                except Exception as error:
+                    attribute(error, tenant)
+                    raise
                 if not lock_table.pending_frees[tenant]:
                     del lock_table.pending_frees[tenant]
                 if lock_table.frees_left < budget_before:

@@ -29,6 +29,8 @@ from holdfast_common.protocol.usage import (
     TenantReport,
 )
 
+from ..failures import attribute
+
 RATE_VALID_MS: Final = REPORT_EVERY_MS * 3 // 2
 """How long a reported rate stays valid. Rates must expire, because routers do not report idle tenants."""
 
@@ -69,7 +71,11 @@ class KeyUse:
             del self._last_seq_by_router[next(iter(self._last_seq_by_router))]
         for tenant_report in report.tenants:
             if tenant_report.tenant in tenants:
-                self._add(report.router, tenant_report, tenants[tenant_report.tenant], clock_ms)
+                try:
+                    self._add(report.router, tenant_report, tenants[tenant_report.tenant], clock_ms)
+                except Exception as error:
+                    attribute(error, tenant_report.tenant)
+                    raise
 
     def _add(self, router: str, report: TenantReport, tenant: Tenant, clock_ms: int) -> None:
         """Add a router's counts and request rate to a tenant's usage, and prune old revoked keys and expired rates."""

@@ -18,6 +18,7 @@ import msgspec
 from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder
 from holdfast_common.protocol.tenants import DEFAULT_POOL, Quotas
 
+from ..failures import attribute
 from .share_rules import (
     EMPTY_SHARE,
     GENESIS_VERSION,
@@ -248,10 +249,14 @@ class QuotaShares:
                     group.discard(usage.tenant)
                 state = self._tenants[usage.tenant]
                 totals = _totals(state.quotas)
-                outcome = after_report(
-                    state.shares, group.position, usage.version, usage.used, usage.wanted, totals, empty, level
-                )
-                self._store(usage.tenant, state, outcome)
+                try:
+                    outcome = after_report(
+                        state.shares, group.position, usage.version, usage.used, usage.wanted, totals, empty, level
+                    )
+                    self._store(usage.tenant, state, outcome)
+                except Exception as error:
+                    attribute(error, usage.tenant)
+                    raise
 
     def _track_deletion(self, group: _Group, usage: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.

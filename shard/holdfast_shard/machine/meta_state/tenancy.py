@@ -59,6 +59,7 @@ from holdfast_common.protocol.limits import (
 from holdfast_common.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
 from holdfast_common.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Tenant, TenantState
 
+from ..failures import attribute
 from .audit import Audit, AuditEntry, AuditFields, Retention, describe_key, describe_tenant
 from .key_expiries import KeyExpiries, requested_end_ms
 from .layout import LayoutState
@@ -271,7 +272,11 @@ class Tenancy:
         tenant = self.tenants.get(tenant_number)
         if tenant is not None and change.expected not in (0, tenant.version):
             raise Conflict(f"tenant {tenant.id} has changed since: its version is {tenant.version}")
-        self._handlers[type(action)](action, tenant, context)
+        try:
+            self._handlers[type(action)](action, tenant, context)
+        except Exception as error:
+            attribute(error, tenant_number)
+            raise
         return tenant_number
 
     def _affected_tenant(self, change: Change) -> int:
