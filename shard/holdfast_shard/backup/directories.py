@@ -2,6 +2,8 @@
 
 Each group is taken from the replica with the most recent log, and that whole log is applied. Without a majority it is
 unknown which of the last entries were committed, and dropping a committed entry is worse than keeping another one.
+
+Only an entry that raises ends a log early. The later entries are left out too, because they may depend on it.
 """
 
 from __future__ import annotations
@@ -16,8 +18,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from msgspec import Struct
 from msgspec.structs import replace
 
+from holdfast_common.protocol.levels import EPOCH_S, STAMP_MAX
 from holdfast_common.servers.formation import FormationError
 from holdfast_common.servers.process import collector_paused
 from holdfast_shard.machine.meta_state.text_rules import PythonUnknown
@@ -27,7 +31,9 @@ from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.recovery import JournalDamaged
 
 from ..formation import Formation, load_directory
-from ..machine import META_GROUP, Genesis, LockMachine, Machine, NewerRelease
+from ..machine import ENVIRONMENT_ERRORS, META_GROUP, Genesis, LockMachine, Machine, NewerRelease
+from ..machine.base import parse_entry
+from ..machine.failures import tenant_of
 from ..raft import LogDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
@@ -39,6 +45,27 @@ from .file import Backup, BackupUnusable, BackupWriter, Part
 
 class GroupsMissing(Exception):
     """The directories and the earlier backup do not contain enough for a backup."""
+
+
+class LeftOut(Struct, frozen=True):
+    """The end of a group's log, which a backup from data directories lacks because a bug made an entry raise."""
+
+    group: int
+    failed_entry: int
+    tenant: str | None
+    """The id of the tenant whose work raised. None stands for the service itself, or a tenant that the backup lacks."""
+    tenant_number: int | None
+    error: str
+    first_entry: int
+    """The first entry that is left out. It is after ``failed_entry`` if another replica has applied that one."""
+    last_entry: int
+
+    def describe(self) -> str:
+        tenant = f" for tenant {self.tenant or f'number {self.tenant_number}'}" if self.tenant_number else ""
+        return (
+            f"entries {self.first_entry} to {self.last_entry} of group {self.group}, "
+            f"because entry {self.failed_entry} raises {self.error}{tenant}"
+        )
 
 
 class _DiscardedFile:
@@ -83,6 +110,28 @@ class _Position(NamedTuple):
 
     term: int
     last_index: int
+
+
+class _Source(NamedTuple):
+    """A place from which a group's state can be taken."""
+
+    place: _Directory | Backup
+    end: _Position
+    """The last entry to apply."""
+    snapshot_index: int
+    """The last entry whose effect is stored, so that it need not be applied."""
+
+
+class _Failure(NamedTuple):
+    """An entry that raised when it was applied."""
+
+    entry: int
+    tenant: int | None
+    error: str
+    log_end: int
+    """The index of the last entry in that log."""
+    latest_stamp: int
+    """The latest timestamp in the log from that entry on, or 0."""
 
 
 class _Directory:
@@ -153,6 +202,9 @@ class Survivors:
         self._earlier_backup = earlier_backup
         self._report = report
         self._python = python
+        self._sources: dict[int, list[_Source]] = {}
+        """The usable sources of each group, with the most recent first."""
+        self._failures: dict[int, list[_Failure]] = defaultdict(list)
         with contextlib.ExitStack() as stack:
             self._directories = [_Directory(path, stack) for path in paths]
             first = self._directories[0]
@@ -173,28 +225,40 @@ class Survivors:
     def __exit__(self, *_: object) -> None:
         self._exit_stack.close()
 
-    def write(self, writer: BackupWriter) -> None:
+    def write(self, writer: BackupWriter) -> tuple[LeftOut, ...]:
         """Add the most recent state of each group to a backup, and omit the shard groups of which nothing remains.
 
-        Slots that are then in no group come from the earlier backup, whichever of its groups had them.
+        Slots that are then in no group come from the earlier backup, whichever of its groups had them. Return the
+        entries that are left out because one of them raises.
 
         Raises :class:`GroupsMissing` if nothing remains of the meta group, and :class:`BackupUnusable`.
         """
-        sources = self._choose_sources()
-        if META_GROUP not in sources:
+        self._find_sources()
+        if META_GROUP not in self._sources:
             raise GroupsMissing(
                 "no directory has a replica of the meta group, which stores the tenants and keys: add the directory of "
                 "another node with --data, or an earlier backup with --fill"
             )
-        for directory in self._directories:
-            if directory in sources.values():
-                self._add_replicas(directory, {group for group in sources if sources[group] is directory}, writer)
-        for group, source in sorted(sources.items()):
-            if isinstance(source, Backup):
-                self._report(f"group {group}: copying it from {source.path}")
-                writer.add(source.parts[group], source.chunks(source.parts[group]))
-        if self._earlier_backup is not None:
-            self._add_missing_slots(self._earlier_backup, writer)
+        remaining = set(self._sources)
+        while any(isinstance(self._sources[group][0].place, _Directory) for group in remaining):
+            for directory in self._directories:
+                if groups := {group for group in remaining if self._sources[group][0].place is directory}:
+                    remaining -= self._add_replicas(directory, groups, writer)
+        if (earlier := self._earlier_backup) is not None:
+            for group in sorted(remaining):
+                self._report(f"group {group}: copying it from {earlier.path}")
+                writer.add(earlier.parts[group], earlier.chunks(earlier.parts[group]))
+            self._add_missing_slots(earlier, writer)
+        return tuple(self._left_out(writer)) if self._failures else ()
+
+    def _left_out(self, writer: BackupWriter) -> Iterator[LeftOut]:
+        with Backup(writer.seal()) as written:
+            ids = {tenant.number: tenant.id for tenant in read_meta(written).record.tenants}
+        for group, failures in sorted(self._failures.items()):
+            first, last = self._sources[group][0].end.last_index + 1, failures[0].log_end
+            if first <= last:
+                entry, number, error, _, _ = failures[-1]
+                yield LeftOut(group, entry, None if number is None else ids.get(number), number, error, first, last)
 
     def _add_missing_slots(self, earlier_backup: Backup, writer: BackupWriter) -> None:
         """Add the earlier snapshots of the groups that have since given a slot to a group that is lost."""
@@ -213,34 +277,53 @@ class Survivors:
             )
             writer.add(replace(part, slots=tuple(slots)), earlier_backup.chunks(part))
 
-    def _choose_sources(self) -> dict[int, _Directory | Backup]:
-        """Return the source with the most recent state of each group."""
-        candidates: list[tuple[int, _Position, _Directory | Backup]] = []
+    def _find_sources(self) -> None:
+        found: list[tuple[int, _Source]] = []
         for directory in self._directories:
             self._report(f"reading {directory.path}")
-            replicas = directory.replicas(self._report)
-            candidates += [(group, _Position(log.last_term, log.last_index), directory) for group, log, _ in replicas]
-        if self._earlier_backup is not None:
-            candidates += [
-                (group, _position_in(self._earlier_backup, group), self._earlier_backup)
-                for group in self._earlier_backup.parts
+            found += [
+                (group, _Source(directory, _Position(log.last_term, log.last_index), log.applied_index))
+                for group, log, _ in directory.replicas(self._report)
             ]
-        sources: dict[int, _Directory | Backup] = {}
-        for group, _, source in sorted(candidates, key=lambda each: each[1], reverse=True):
-            sources.setdefault(group, source)
-        return sources
+        if self._earlier_backup is not None:
+            for group in self._earlier_backup.parts:
+                end = _position_in(self._earlier_backup, group)
+                found.append((group, _Source(self._earlier_backup, end, end.last_index)))
+        for group, source in sorted(found, key=lambda each: each[1].end, reverse=True):
+            self._sources.setdefault(group, []).append(source)
 
-    def _add_replicas(self, directory: _Directory, groups: set[int], writer: BackupWriter) -> None:
+    def _add_replicas(self, directory: _Directory, groups: set[int], writer: BackupWriter) -> set[int]:
+        """Add these groups to the backup, and return them. A group in which an entry raises needs another attempt."""
         for group, log, snapshot in directory.replicas(lambda _: None):
             if group in groups:
-                self._report(f"group {group}: applying the log in {directory.path} up to entry {log.last_index}")
+                end = self._sources[group][0].end.last_index
+                self._report(f"group {group}: applying the log in {directory.path} up to entry {end}")
                 with collector_paused():
                     with directory.translate_errors():
-                        machine = self._replay_log(directory.formation, group, log, snapshot)
-                    writer.add(self._describe_part(group, directory), machine.export())
+                        machine = self._load_machine(directory.formation, group, snapshot)
+                        failure = _replay(machine, log, end)
+                    if failure is None:
+                        writer.add(self._describe_part(group, directory), machine.export())
+                    else:
+                        # The entry may have changed the machine before it raised, so that state is discarded.
+                        self._avoid_entry(group, log, failure)
+                        groups = groups - {group}
                     # Only one group is in memory at a time. Its rows have cycles, and are in the youngest generation.
                     del machine
                     gc.collect(0)
+        return groups
+
+    def _avoid_entry(self, group: int, log: Log, failure: _Failure) -> None:
+        """Choose sources that need not apply the entry: those that are past it, or else the log before it.
+
+        A replica that ran a build without the bug may have applied the entry, and confirmed later ones to clients.
+        """
+        self._report(f"group {group}: entry {failure.entry} raises {failure.error}")
+        self._failures[group].append(failure)
+        failed, *others = self._sources[group]
+        before = _Position(log.term_at(failure.entry - 1) or 0, failure.entry - 1)
+        past = [source for source in others if source.snapshot_index >= failure.entry]
+        self._sources[group] = past or [failed._replace(end=before)]
 
     def _describe_part(self, group: int, directory: _Directory) -> Part:
         """Describe a group that comes from a directory.
@@ -252,9 +335,11 @@ class Survivors:
         offsets_ms = (
             [] if self._earlier_backup is None else [part.ahead_ms for part in self._earlier_backup.parts.values()]
         )
+        # A replica that got past a failing entry has raised its tokens to the timestamps that are left out here.
+        offsets_ms += [1000 * (EPOCH_S + each.latest_stamp) - taken_ms for each in self._failures.get(group, ())]
         return Part(group, taken_ms, max([directory.written_ms - taken_ms, *offsets_ms]))
 
-    def _replay_log(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
+    def _load_machine(self, formation: Formation, group: int, snapshot: Snapshot | None) -> Machine:
         machine: Machine
         if group == META_GROUP:
             machine = formation.meta_machine(self._python)
@@ -264,9 +349,31 @@ class Survivors:
             machine = LockMachine(formation.genesis(group))
         if snapshot is not None:
             machine.restore(snapshot.chunks())
-        for command, index, term in map(log.entry, range(log.applied_index + 1, log.last_index + 1)):
-            machine.apply(index, term, command[1:] if command.startswith(REGULAR) else None)
         return machine
+
+
+def _replay(machine: Machine, log: Log, end: int) -> _Failure | None:
+    """Apply the entries up to the index ``end``. Stop at one that raises because of a bug, and describe it."""
+    for index, term, payload in _entries(log, log.applied_index + 1, end):
+        try:
+            machine.apply(index, term, payload)
+        except ENVIRONMENT_ERRORS:
+            raise
+        except Exception as error:  # noqa: BLE001 - a bug can raise anything
+            return _Failure(index, tenant_of(error), repr(error), log.last_index, _latest_stamp(log, index))
+    return None
+
+
+def _entries(log: Log, first: int, last: int) -> Iterator[tuple[int, int, bytes | None]]:
+    for command, index, term in map(log.entry, range(first, last + 1)):
+        yield index, term, command[1:] if command.startswith(REGULAR) else None
+
+
+def _latest_stamp(log: Log, first: int) -> int:
+    """Return the latest valid timestamp that a leader has written from the index ``first`` on, or 0."""
+    entries = (parse_entry(payload) for _, _, payload in _entries(log, first, log.last_index) if payload)
+    stamps = (entry[3].stamp for entry in entries if entry is not None and entry[3] is not None)
+    return max((stamp for stamp in stamps if stamp <= STAMP_MAX), default=0)
 
 
 def _position_in(backup: Backup, group: int) -> _Position:
