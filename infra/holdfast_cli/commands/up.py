@@ -21,6 +21,7 @@ from holdfast._transport.discovery import Credentials, announce
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 from holdfast_cli.exits import CommandError, Exit, SignalExitCode
 from holdfast_cli.job.foreground import Foreground, handle
+from holdfast_cli.log_rotation import with_rotated_logs
 from holdfast_cli.output import note
 from holdfast_common.protocol.admin.cluster import ClusterInfo
 from holdfast_common.protocol.installation import uncompiled_advice
@@ -92,11 +93,10 @@ def up(
     )  # fmt: skip
     try:
         with _interruptible(), _running(new_cluster()) as cluster, _announced(cluster):
-            if command:
-                return asyncio.run(_run(cluster, command))
-            if advice := uncompiled_advice():
+            if not command and (advice := uncompiled_advice()):
                 note(f"the servers are not compiled; {advice}")
-            return asyncio.run(_serve(cluster, directory))
+            work = _run(cluster, command) if command else _serve(cluster, directory)
+            return asyncio.run(with_rotated_logs(cluster.directory / "logs", work))
     except ClusterError as error:
         if error.port_taken:
             raise CommandError(Exit.UNAVAILABLE, f"{error}\n{PORT_TAKEN_ADVICE}") from None

@@ -15,6 +15,7 @@ import pytest
 
 from holdfast._transport.discovery import Credentials
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
+from holdfast_cli.log_rotation import LOG_BYTES_MAX
 from holdfast_common.protocol.installation import compile_command
 from tests.cli.processes import gone
 from tests.support.ipv6 import why_no_ipv6
@@ -30,6 +31,23 @@ def up(tmp_path: Path) -> Iterator[Up]:
     up = Up(tmp_path)
     yield up
     up.close()
+
+
+@pytest.mark.long
+def test_log_beyond_its_limit_is_rotated_and_the_server_goes_on_logging(up: Up) -> None:
+    up.await_ready()
+    log, old, at_limit = (up.directory() / "logs" / name for name in ("router.log", "router.log.1", "other.log"))
+    line = b"-" * 1023 + b"\n"
+    at_limit.write_bytes(line * (LOG_BYTES_MAX // len(line)))
+    with log.open("ab") as file:
+        file.write(at_limit.read_bytes())
+    wait_until(lambda: old.exists() and old.stat().st_size > LOG_BYTES_MAX, "the rotation")
+    assert b"the server starts" in old.read_bytes()
+    node = next(pid for pid in up.server_pids() if b"--data" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    os.kill(node, signal.SIGKILL)
+    wait_until(lambda: log.read_bytes().endswith(b"\n"), "a new line")
+    assert all(json.loads(each)["event"] for each in log.read_bytes().splitlines())
+    assert at_limit.stat().st_size == LOG_BYTES_MAX
 
 
 @pytest.mark.parametrize("number", mostly_long([signal.SIGINT, signal.SIGTERM, signal.SIGHUP]))
