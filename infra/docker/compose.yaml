@@ -7,9 +7,15 @@
 
 name: holdfast
 
+# Docker keeps a container's whole output unless it is given a limit.
+x-logging: &logging
+  driver: json-file
+  options: {max-size: 16m, max-file: "4"}
+
 x-server: &server
   image: holdfast
   restart: unless-stopped
+  logging: *logging
   stop_grace_period: 15s
   ulimits:
     nofile: 131072
@@ -53,6 +59,7 @@ services:
     build:
       context: ../..
       dockerfile: infra/docker/Dockerfile
+    logging: *logging
     user: "0"
     entrypoint: ["sh", "-ec"]
     command:
@@ -63,6 +70,7 @@ services:
 
   form:
     image: holdfast
+    logging: *logging
     entrypoint: ["/form.sh", "/keys", "--groups", "2"]
     environment: *node-environment
     healthcheck: {disable: true}
@@ -97,18 +105,20 @@ services:
   redis:
     image: redis:7-alpine
     restart: unless-stopped
+    logging: *logging
     command: ["redis-server", "--save", "", "--appendonly", "no"]
 
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
+    logging: *logging
     user: "8420" # the owner of the file with the operator's key
     entrypoint: ["sh", "-c"]
     command:
       - >-
         sed '1,/^spec:/d' /etc/prometheus/rules.yaml > /tmp/holdfast.rules &&
         exec prometheus --config.file=/etc/prometheus/prometheus.yaml --storage.tsdb.path=/tmp/prometheus
-        --enable-feature=exemplar-storage
+        --storage.tsdb.retention.size=1GB --enable-feature=exemplar-storage
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus.yaml:/etc/prometheus/prometheus.yaml:ro
@@ -121,6 +131,7 @@ services:
   grafana:
     image: grafana/grafana:12.1.0
     restart: unless-stopped
+    logging: *logging
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Editor # viewers cannot open traces
@@ -138,6 +149,7 @@ services:
   collector:
     image: otel/opentelemetry-collector-contrib:0.131.0
     restart: unless-stopped
+    logging: *logging
     command: ["--config=/etc/collector/config.yaml"]
     environment:
       TRACES_ENDPOINT: http://jaeger:4318
@@ -149,6 +161,7 @@ services:
     # /api/traces, through which this Grafana searches.
     image: jaegertracing/jaeger:2.17.0
     restart: unless-stopped
+    logging: *logging
     ports: ["127.0.0.1:16686:16686"]
 
 volumes:

@@ -84,6 +84,11 @@ def test_compose_file_is_valid_and_mounts_existing_paths() -> None:
     assert [source for source in mounted if not Path(source).exists()] == []
 
 
+def test_every_compose_service_limits_its_log() -> None:
+    for name, service in yaml.safe_load(COMPOSE.read_text())["services"].items():
+        assert service["logging"]["options"].keys() == {"max-size", "max-file"}, name
+
+
 @needs("promtool")
 def test_compose_prometheus_loads_rules(tmp_path: Path) -> None:
     def here(text: str) -> str:
