@@ -137,7 +137,8 @@ def test_job_founds_once_and_after_its_time_leaves_empty_nodes_to_a_restore(plan
         assert "holdfast_" in scrape(pods, f"ServiceMonitor/{router}", router, 8421)
         backups = pods.root / f"{name}-backup" / "backup"
         backups.mkdir(parents=True)
-        for file in (f"{name}-20200101T000000Z.backup", "other.backup"):
+        old = f"{name}-20200101T000000Z.backup"
+        for file in (old, f"{old}.k2x9.tmp", "other.backup"):
             (backups / file).touch()
         pods.start(f"{name}-backup").finish()
         backup, other = sorted(backups.iterdir())

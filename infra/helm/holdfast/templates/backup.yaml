@@ -29,6 +29,7 @@ spec:
                 - sh
                 - -ec
                 - |
+                  rm -f {{ $name }}-????????T??????Z.backup.*.tmp # left by jobs that were killed
                   holdfast backup "{{ $name }}-`date -u +%Y%m%dT%H%M%SZ`.backup"
                   ls -r {{ $name }}-????????T??????Z.backup | tail -n +{{ add1 $values.keep }} | xargs rm -f
               workingDir: /backup
