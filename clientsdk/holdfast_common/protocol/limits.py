@@ -271,10 +271,17 @@ CHANGES_REMEMBERED_ALL_MAX: Final = 32_768
 one."""
 AUDIT_TAIL_MAX: Final = 4096
 """The most audit records per acting tenant that can be queried. Level 1 counts all tenants together. The file
-``audit.jsonl`` on each meta node has every record that the node applied."""
+``audit.jsonl`` on each meta node has every record that the node applied, while its disk has room."""
 AUDIT_ALL_MAX: Final = 32_768
 """The most audit records kept across all tenants. Beyond that, the tenant with the most records loses its oldest
 one."""
+AUDIT_FREE_DIVISOR: Final = 16
+AUDIT_FREE_BYTES_MAX: Final = 768 << 20
+"""The audit files leave a sixteenth of the disk free, but at most this much, beside what a recorder leaves free."""
+AUDIT_SHARE_BYTES: Final = 128 << 20
+"""The size up to which the audit files do not give way to the history, but only to the journal."""
+AUDIT_BYTES_MIN: Final = 512 << 10
+"""The size up to which the audit files are never trimmed, because that would not save the node."""
 AUDIT_PAGE_MAX: Final = 500
 AUDIT_SCANNED_MAX: Final = 1024
 """The most audit records scanned for one page, so that a filter with few matches does not block the meta group."""

@@ -34,6 +34,7 @@ class MetaDuties:
         engine: EngineLoop,
         *,
         disk: Disk,
+        audit: AuditFile,
         tls: Certificates | None,
         members: Members,
         listener: Listener,
@@ -54,7 +55,7 @@ class MetaDuties:
         self.publisher = MetaPublisher(
             machine,
             replica,
-            AuditFile(disk),
+            audit,
             broadcast=listener.broadcast,
             routers=lambda: listener.routers,
             clocks=clocks,

@@ -2,7 +2,8 @@
 
 ``audit.jsonl`` contains one JSON line for every audit record that this node's replica has applied, whereas the
 replicated state keeps only the latest records. Lines lost in a crash are appended again from the state at the next
-start. The file may be renamed at any time; a new one is then created.
+start. The file may be renamed at any time; a new one is then created. ``audit_space`` keeps it from
+filling the disk.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -26,8 +28,10 @@ from holdfast_shard.machine.meta_state.audit import Audit
 
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
-from ..raft.disk import Disk
+from ..raft.disk import Disk, RealDisk
 from ..raft.replica import Replica
+from .audit_space.room import AUDIT_FILE
+from .audit_space.watch import keep_room
 from .cluster.exchange import exchange
 from .cluster.members import Members
 from .environment import Clocks
@@ -136,7 +140,6 @@ class MetaPublisher:
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 
 
-AUDIT_FILE: Final = "audit.jsonl"
 TAIL_BYTES: Final = 1 << 16
 """The number of bytes read from the end of the audit file at startup. It is well above the longest line."""
 
@@ -153,14 +156,41 @@ class AuditFile:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._seq = 0
-        if disk.exists(AUDIT_FILE):
-            self._seq, valid_bytes = _find_last_record(disk, AUDIT_FILE)
-            if valid_bytes < _audit_file_size(disk):
-                disk.truncate(AUDIT_FILE, valid_bytes)
+        self._is_paused = False
+        self._postponed: Audit | None = None
+        self._seq = self._repair_end()
         if self._seq == 0:
             renamed = [name for name in disk.names() if name.startswith(AUDIT_FILE) and name != AUDIT_FILE]
             self._seq = max((_find_last_record(disk, name)[0] for name in renamed), default=0)
+
+    async def keep_room(self, on_fatal: Callable[[BaseException], None]) -> None:
+        """Keep the audit files from filling the disk, until cancelled. ``on_fatal`` receives a failure to append."""
+        if isinstance(self._disk, RealDisk):  # A child process cannot read a simulated disk.
+            try:
+                await keep_room(Path(self._disk.place), self)
+            except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+                on_fatal(error)
+
+    def pause(self) -> None:
+        """Leave new records in the replicated state, which also drops those of the largest writer first."""
+        self._is_paused = True
+
+    def resume(self, *, may_be_torn: bool) -> None:
+        """Append the postponed records, and those that the end of the file has lost if it ``may_be_torn``."""
+        if may_be_torn:
+            self._seq = self._repair_end() or self._seq
+        audit, self._postponed, self._is_paused = self._postponed, None, False
+        if audit is not None:
+            self.append_new(audit)
+
+    def _repair_end(self) -> int:
+        """Remove what follows the last complete line. Return its sequence number, or 0 if there is none."""
+        if not self._disk.exists(AUDIT_FILE):
+            return 0
+        seq, valid_bytes = _find_last_record(self._disk, AUDIT_FILE)
+        if valid_bytes < _audit_file_size(self._disk):
+            self._disk.truncate(AUDIT_FILE, valid_bytes)
+        return seq
 
     def append_new(self, audit: Audit) -> None:
         """Append the new audit records to the file.
@@ -169,6 +199,9 @@ class AuditFile:
         missing. They can be found in the audit files of the other nodes.
         """
         if audit.seq <= self._seq:
+            return
+        if self._is_paused:
+            self._postponed = audit
             return
         lines: list[bytes] = []
         last = self._seq
