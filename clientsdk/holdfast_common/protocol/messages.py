@@ -209,6 +209,9 @@ class Welcome(Struct, array_like=True):
     """The time of the restore that formed the cluster, or 0. Only nodes set it."""
     tenant_id: str = ""
     """The tenant's id, which an agent adds to its spans. Routers send it from 0.7.0 on."""
+    requests_max: int = 128
+    """The number of a client's requests in flight from which the router rejects batches for slow groups. The default is
+    the limit of the routers up to 0.7.0, which do not send it."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "signing_key")

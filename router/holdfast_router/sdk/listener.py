@@ -48,7 +48,7 @@ from ..dispatch.decoders import decode_leases
 from ..input import connection_turns
 from ..meta.directory import Directory, InvalidKeys
 from ..turns import BYTES_PER_COST, REQUEST_COST, loop_turns
-from .connection import ClientConnection, attribution
+from .connection import STALLED_OUTSTANDING_MAX, ClientConnection, attribution
 
 META_WAIT_S = 5.0
 """The maximum time for which an administration client's handshake waits for the meta group."""
@@ -355,6 +355,7 @@ class ClientListener:
             finds_deadlocks=True,
             counts_refusals=True,
             tenant_id=self._directory.tenants[principal.tenant].id,
+            requests_max=STALLED_OUTSTANDING_MAX,
         )
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
         for kind, body in self._routing_messages(caller.pool):
