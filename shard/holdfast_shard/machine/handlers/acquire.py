@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.errors import InvalidName
 from holdfast_common.protocol.frames import (
     SDK_HELD,
@@ -26,7 +27,6 @@ from holdfast_common.protocol.limits import (
     LEASES_PER_CLIENT_MAX,
     LOCK_DELAY_MS_MAX,
     LOCKS_PER_SESSION_MAX,
-    PAUSED_WAITERS_MAX,
     PERMITS_MAX,
     REENTRANCY_MAX,
     REQUEST_ID_BYTES,
@@ -143,13 +143,14 @@ class Acquire:
                 # new holder.
                 steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
                 options = replace(options, steal=steals, now=False)
-        if lock_table.paused and client.tenant.number in lock_table.paused:
-            refusal = self._check_growth(client.tenant, slot, name, session, options)
-            if refusal is not None:
-                return refusal
         # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
         # empty row behind.
         lock = lock_table.ensure_lock(client.tenant, slot, name)
+        if lock_table.paused and client.tenant.number in lock_table.paused:
+            paused_answer = self._check_growth(lock, session, options)
+            if paused_answer is not None:
+                lock_table.drop_if_free(lock)
+                return paused_answer
         if options is not DEFAULT_OPTIONS and options.mode >= TREE:
             answer = self._acquire_tree_lock(lock, client, session, seq, ttl, wait, options, sdk_held)
             lock_table.drop_if_free(lock)
@@ -188,23 +189,20 @@ class Acquire:
             return None
         return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
 
-    def _check_growth(
-        self, tenant: Tenant, slot: int, name: str, session: Session | None, options: Options
-    ) -> Answer | None:
+    def _check_growth(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
         """Return the response to a paused tenant's acquire, or None if the acquire cannot add a hold.
 
         An exclusive request for a held lock is either rejected as busy, or waits to take the place of the holders.
         """
         if options.mode == CACHE:
             return None  # The entry ends within a second, and no request may wait for it.
-        lock = self._lock_table.find(tenant, slot, name)
-        if lock is not None and lock.held is not None and lock.holders[0].mode != CACHE:
+        if lock.held is not None and lock.holders[0].mode != CACHE:
             if options.mode == EXCLUSIVE and not options.steal:
                 return None
             held_answer = self._check_session_holds(lock, session, options)
             if held_answer is not None:
                 return held_answer
-        return refused_for_memory(tenant, RESOURCE_HELD)
+        return refused_for_memory(lock.tenant, RESOURCE_HELD)
 
     def _acquire_tree_lock(
         self,
@@ -443,7 +441,7 @@ class Acquire:
             return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
         if len(lock.queue or ()) >= tenant.waiters_per_lock:
             return refused(Status.TOO_MANY_WAITERS, tenant.waiters_per_lock)
-        if tenant.waiters >= PAUSED_WAITERS_MAX and tenant.number in lock_table.paused:
+        if tenant.number in lock_table.paused and tenant.waiters >= limits.PAUSED_WAITERS_MAX:
             return refused_for_memory(tenant, RESOURCE_WAITERS)
         if tenant.waiters >= tenant.waiters_max:
             lock_table.count_quota_refusal(tenant, RESOURCE_WAITERS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import (
     FOLLOWS_SLOT_TABLE,
     FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
@@ -16,7 +17,7 @@ from holdfast_common.protocol.frames import (
     Status,
 )
 from holdfast_common.protocol.levels import HARDENED_LEVEL
-from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, PAUSED_CLAIMS_MAX, POOLS_MAX
+from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast_common.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
 from holdfast_shard.machine.table.lease_table import REFUSED, TIMED_OUT
@@ -225,7 +226,7 @@ def _uses_offer_quota(lock: Lock | None) -> bool:
 
 def _drains_queue(lock: Lock | None) -> bool:
     """Return whether the lock is offered, and its tenant finishes the offers that it claims."""
-    return lock is not None and _uses_offer_quota(lock) and len(lock.tenant.recipes.taken) < PAUSED_CLAIMS_MAX
+    return lock is not None and _uses_offer_quota(lock) and len(lock.tenant.recipes.taken) < limits.PAUSED_CLAIMS_MAX
 
 
 def _claim_names_error(prefix: str, names: list[str], options: Options) -> Answer | None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol.frames import (
     CALLER_PER_OPERATION,
+    MEMORY,
     PROCESS_SHIFT,
     SDK_HELD,
     Answers,
@@ -345,7 +346,7 @@ class Dispatcher:
         else:
             answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
             # Expired rows count against the quota until their deadlines are processed, so a retry may succeed.
-            if answer[0] in _QUOTA_FULL and tenant.timers.has_due(lock_table.clock):
+            if answer[0] in _QUOTA_FULL and answer[3] != MEMORY and tenant.timers.has_due(lock_table.clock):
                 answer = RETRY
         if kind in _ORDERED_KINDS and answer[0] == RETRY[0]:
             self._postponed_names.add(name)

@@ -90,10 +90,11 @@ class Leases:
             return invalid("this session is open already")
         if len(client.leases) >= LEASES_PER_CLIENT_MAX:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
+        if tenant.number in lock_table.paused:
+            return refused_for_memory(tenant, RESOURCE_SESSIONS)
         is_counted = uncounted_max <= 0 or lock_table.level < DISTRIBUTED_LEVEL
-        refusal = self._check_session_quota(tenant) if is_counted else None
-        if refusal is not None:
-            return refusal
+        if is_counted and tenant.sessions >= tenant.sessions_max:
+            return self._refuse_session(tenant)
         if not is_counted and self._uncounted_parts(tenant) >= uncounted_max:
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)  # A larger share would not help.
         process = ""
@@ -106,13 +107,8 @@ class Leases:
         parts = self._lock_table.sessions.get(tenant.number)
         return 0 if parts is None else len(parts) - tenant.sessions
 
-    def _check_session_quota(self, tenant: Tenant) -> Answer | None:
-        """Reject a further session of a paused tenant, or one for which the share has no room. In the second case,
-        request a larger share."""
-        if tenant.number in self._lock_table.paused:
-            return refused_for_memory(tenant, RESOURCE_SESSIONS)
-        if tenant.sessions < tenant.sessions_max:
-            return None
+    def _refuse_session(self, tenant: Tenant) -> Answer:
+        """Reject a session for which the tenant's share has no room, and request a larger share."""
         self._lock_table.count_quota_refusal(tenant, RESOURCE_SESSIONS)
         return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
 
@@ -123,9 +119,8 @@ class Leases:
         if part is None or part.revoke_reason:
             return lease_ended(client, 0, part)
         if not part.is_counted:
-            refusal = self._check_session_quota(tenant)
-            if refusal is not None:
-                return refusal
+            if tenant.sessions >= tenant.sessions_max:
+                return self._refuse_session(tenant)
             self._lock_table.count_session(part)
         return DONE
 
