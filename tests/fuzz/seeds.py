@@ -13,6 +13,7 @@ from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.protocol import agent, changes, messages
 from holdfast_common.protocol.admin import requests
+from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.frames import (
     ENDED_BY_OWNER,
     Answers,
@@ -24,6 +25,7 @@ from holdfast_common.protocol.frames import (
     OperationBatch,
     Options,
     Reason,
+    decode_group_request,
     encode,
 )
 from holdfast_common.protocol.records import AdoptWait, Incident, Party, StoredSpan, StoredTrace
@@ -167,6 +169,7 @@ def seeds() -> dict[str, list[bytes]]:
     for number, action in enumerate(expiring):
         change = changes.Change(bytes([number]) * 16, actor, "", 1, action)
         operations.append(Op(Kind.CHANGE, options=Options(change=encode(change))))
+    paused = frame(1, section(1, 1, [*_coordination(), *writes]), register)
     arrange = frame(0, section(0, 0, operations))
     arranged = MetaMachine(META)
     arranged.apply(1, 1, build_entry(1, 5, [arrange]))
@@ -260,6 +263,7 @@ def seeds() -> dict[str, list[bytes]]:
             frame(1, section(1, 1, _coordination()), caller="key 10.0.0.1"),
             arrange,
             frame(1, section(1, 1, _reports())),
+            encode([*decode_group_request(pause_request([1, 2])), *decode_group_request(paused)]),
         ],
         "snapshot_rows": [in_pieces(list(_machine().export()))],
         "meta_rows": [in_pieces(list(each.export())) for each in (MetaMachine(META), arranged)],

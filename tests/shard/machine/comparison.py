@@ -9,11 +9,13 @@ import pytest
 
 from holdfast_common.protocol import limits
 from tests.shard.machine.lockstep import failure, shortened
+from tests.shard.machine.reference_book import PAUSED_MAX
 from tests.shard.machine.steps import Step
 from tests.shard.machine.traces import trace
 
 TRACES = 250
 STEPS = 60
+PAUSED_LIMITS = ("PAUSED_WAITERS_MAX", "PAUSED_CLAIMS_MAX", "PAUSED_CLIENTS_MAX", "PAUSED_CLIENTS_RESERVE")
 
 
 def drawn(rng: Random, make: Callable[[Random, int], list[Step]] = trace) -> tuple[list[Step], int]:
@@ -27,6 +29,8 @@ def agree(steps: list[Step], freed_max: int, *, short: bool = True) -> None:
     first."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
+        for name in PAUSED_LIMITS:
+            patch.setattr(limits, name, PAUSED_MAX)
         error = failure(steps, freed_max)
         if error is None:
             return

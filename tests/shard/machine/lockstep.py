@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.frames import (
     CALLER_PER_OPERATION,
     CHOSEN_CLIENT_MIN,
@@ -68,6 +69,7 @@ from tests.shard.machine.steps import (
     Look,
     Move,
     Pass,
+    Pause,
     Rise,
     Step,
     Stray,
@@ -115,6 +117,7 @@ class World:
         self.callers: list[Caller] = []
         self.sent: list[Stamped] = []
         self.pending: list[Stamped] = []
+        self.paused: tuple[int, ...] = ()
         self.tokens: dict[tuple[int, str], list[int]] = {}
         self.copy: Copy | None = None
         self.exports: list[ImportSlots] = []
@@ -151,6 +154,8 @@ class World:
                 self._allot(step)
             case Delete():
                 self._tell(QuotaShare(step.tenant, DELETED_VERSION, 0, 0, 0, 0, 0, 0))
+            case Pause():
+                self.paused = step.tenants
             case Join():
                 self._join(step)
             case Stray():
@@ -337,6 +342,8 @@ class World:
     def _close(self) -> None:
         """Apply the pending batches as one entry, with two batches per group request."""
         frames = [self.pending[at : at + 2] for at in range(0, len(self.pending), 2)]
+        if self.paused and frames:
+            frames.insert(0, decode_group_request(pause_request(list(self.paused))))
         self.pending = []
         control = None
         if self.reference.level >= 2 and self.stamped < self.term:

@@ -44,7 +44,7 @@ from holdfast_common.protocol.limits import (
 from holdfast_common.protocol.names import slot_of, tag_of
 from holdfast_shard.machine import Control, Genesis
 from holdfast_shard.machine.move_records import decode_move_step
-from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_book import PAUSED_MAX, Book
 from tests.shard.machine.reference_keys import Keys
 from tests.shard.machine.reference_moves import Moving
 from tests.shard.machine.reference_requests import (
@@ -67,6 +67,9 @@ INVALID: Answer = (Status.INVALID, 0, 0, None)
 NOT_HELD: Answer = (Status.NOT_HELD, 0, 0, None)
 ASK_AGAIN: Answer = (Status.MOVED, 0, 0, None)
 CANCELLED: Answer = (Status.CANCELLED, 0, 0, None)
+KEEPING_OR_SHRINKING = (
+    Kind.RENEW, Kind.SETTLE, Kind.RELEASE, Kind.FORCE, Kind.END, Kind.CLAIM, Kind.WITHDRAW, Kind.UNMARK, Kind.FINISH,
+)  # fmt: skip
 LIMITS = (Status.TOO_MANY_WAITERS, Status.QUOTA_TTL, Status.QUOTA_METADATA)
 
 
@@ -101,6 +104,7 @@ class Reference(Book):
         self.settle()
         self.serve()
         self.moving.finish_entry()
+        self.paused = set()
         events: list[object] = list(self.events)
         self.events = []
         return answers, events
@@ -130,6 +134,14 @@ class Reference(Book):
             return [INVALID] * len(section.kinds)
         if stamped.tenant == 0:
             return [self._system(asked) for asked in operations_of(section)]
+        caller = stamped.caller if isinstance(stamped, StampedWithCaller) else ""
+        if self._is_one_client_too_many(stamped, caller):
+            # It counts as a client that chose its number and has been forgotten.
+            chosen = (section.options.get(-1, Options()).limit, b"")
+            self.choosers.setdefault(stamped.tenant, []).append(
+                Client(section.client, stamped.tenant, 0, chosen=chosen)
+            )
+            return [(Status.UNREGISTERED, 0, 0, None if at else "memory") for at in range(len(section.kinds))]
         if section.client == 0:
             if self.is_stranger(stamped.tenant):
                 return [ASK_AGAIN] * len(section.kinds)
@@ -152,8 +164,17 @@ class Reference(Book):
         client.seen = self.clock
         client.watermark = max(client.watermark, section.watermark)
         client.answers = {seq: answer for seq, answer in client.answers.items() if seq >= client.watermark}
-        caller = stamped.caller if isinstance(stamped, StampedWithCaller) else ""
         return [self._once(client, asked) for asked in operations_of(section, caller)]
+
+    def _is_one_client_too_many(self, stamped: Stamped, caller: str) -> bool:
+        if (
+            stamped.tenant not in self.paused
+            or caller in ("", "*")
+            or self.client(stamped.tenant, stamped.batch.client)
+        ):
+            return False
+        reserve = PAUSED_MAX * any(kind in KEEPING_OR_SHRINKING for kind in stamped.batch.kinds)
+        return sum(client.tenant == stamped.tenant for client in self.clients) >= PAUSED_MAX + reserve
 
     def _choose(self, tenant: int, number: int, chosen: tuple[int, bytes]) -> Client | None:
         if number.bit_length() != 53 or len(chosen[1]) != 16:
@@ -174,6 +195,9 @@ class Reference(Book):
             return DONE
         if asked.kind == Kind.MOVE and self.level >= 5:
             return (self.moving.apply(decode_move_step(asked.options.change)), 0, 0, None)
+        if asked.kind == Kind.PAUSE and self.level >= 8:
+            self.paused.add(asked.token)
+            return DONE
         if asked.kind != Kind.ALLOT or quota_share is None or quota_share.tenant <= 0:
             return INVALID
         self._allot(quota_share, asked.options.mode == 1 and self.level >= 6)
@@ -245,6 +269,8 @@ class Reference(Book):
             return wrong
         if self.lease(client, number) or self.session(client.tenant, options.session):
             return INVALID
+        if client.tenant in self.paused:
+            return self.refuse_for_memory(client.tenant, Status.QUOTA_SESSIONS)
         sessions_max = self.quota_share(client.tenant).sessions
         part = Lease(client, number, self.clock + asked.ttl, options.session, asked.ttl, options.metadata)
         part.counted = self.level < 6 or asked.token <= 0
@@ -547,6 +573,8 @@ class Reference(Book):
         if hold.last_token:
             self.recall(hold)
             return ASK_AGAIN
+        if client.tenant in self.paused and len(asked.options.metadata) > len(hold.metadata):
+            return self.refuse_for_memory(client.tenant, Status.QUOTA_HELD)
         hold.metadata = asked.options.metadata
         return DONE
 
@@ -574,6 +602,8 @@ class Reference(Book):
                 return (Status.BUSY, mark.value, 0, None)
             mark.value, mark.until = value, max(mark.until, until)
             return DONE
+        if tenant in self.paused:
+            return self.refuse_for_memory(tenant, Status.QUOTA_HELD)
         if self.held(tenant) >= self.quota_share(tenant).held:
             return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
         self.marks.append(Mark(name, kind, value, until))
@@ -646,6 +676,8 @@ class Reference(Book):
         offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
         name = next(filter(self.is_free, names or offered), None)
         if name is not None:
+            if tenant in self.paused and not self.drains_queue(name):
+                return self.refuse_for_memory(tenant, Status.QUOTA_HELD)
             if not self.has_room_for_claim(name, waits=False):
                 return self.refuse(tenant, Status.QUOTA_HELD, self.quota_share(tenant).held)
             hold = self._hold(name, self._lease_for(client, None, asked), asked, "free")
@@ -653,6 +685,8 @@ class Reference(Book):
             return (Status.OK, hold.token, asked.ttl, name[1])
         if not asked.wait:
             return (Status.BUSY, 0, 0, [0, 0, 0, [at for at, name in enumerate(names) if self._may_be_unused(name)]])
+        if names and tenant in self.paused:
+            return self.refuse_for_memory(tenant, Status.QUOTA_WAITERS)
         unasked = [name for name in dict.fromkeys(names) if not self.queue(name) and not self.is_claimable(name)]
         answer = self._queue((tenant, f"\0{sorted(set(names)) or asked.name}"), client, None, asked, asked.wait)
         if answer[0] == Status.QUEUED:
@@ -705,6 +739,8 @@ class Reference(Book):
             steal = options.steal and all(hold.revocation for hold in holders)
             options = msgspec.structs.replace(options, steal=steal, now=False)
             asked = replace(asked, options=options)
+        if client.tenant in self.paused and self._may_add_hold(name, session or part, options):
+            return self.refuse_for_memory(client.tenant, Status.QUOTA_HELD)
         if options.mode >= Mode.TREE:
             if not good_path(asked.name):
                 return INVALID
@@ -752,6 +788,13 @@ class Reference(Book):
         if options.mode == Mode.CACHE:
             return (Status.BUSY, 0, 0, self._obstacle(name, len(queue)))
         return self._wait(name, client, session, asked)
+
+    def _may_add_hold(self, name: Name, session: Lease | None, options: Options) -> bool:
+        """Return whether an acquire could leave the name with more holders than it has now."""
+        holders = [hold for hold in self.holders(name) if hold.mode != Mode.CACHE]
+        is_repeated = any(hold.lease is session and not hold.revocation for hold in holders)
+        replaces = bool(holders) and options.mode == Mode.EXCLUSIVE and not options.steal
+        return not (options.mode == Mode.CACHE or is_repeated or replaces)
 
     def _wait(self, name: Name, client: Client, session: Lease | None, asked: Asked) -> Answer:
         if asked.wait:
@@ -826,6 +869,8 @@ class Reference(Book):
         per_lock = self.quota_share(client.tenant).waiters_per_lock
         if len(self.queue(name)) >= per_lock:
             return (Status.TOO_MANY_WAITERS, 0, 0, per_lock)
+        if client.tenant in self.paused and self.waiting(client.tenant) >= PAUSED_MAX:
+            return self.refuse_for_memory(client.tenant, Status.QUOTA_WAITERS)
         if self.waiting(client.tenant) >= waiters_max:
             return self.refuse(client.tenant, Status.QUOTA_WAITERS, waiters_max)
         ahead = 0 if options.steal else len(self.queue(name))

@@ -34,6 +34,9 @@ from tests.shard.machine.reference_rows import (
     kibibytes,
 )
 
+PAUSED_MAX = 2
+"""The value of each limit of a paused tenant in the comparison. Short traces would not reach the real ones."""
+
 
 def _tenant_of(item: Lease | Hold | Waiter) -> int:
     return item.client.tenant if isinstance(item, Lease) else item.name[0]
@@ -69,6 +72,8 @@ class Book:
         self.allotted: dict[int, Allotted] = {}
         self.held_before: dict[int, int] = {}
         """Each tenant's held locks when this entry began, or when the entry last changed its share."""
+        self.paused: set[int] = set()
+        """The tenants that a PAUSE of this entry has named."""
         self.gone: dict[int, int] = {}
         """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""
         self.over: list[Lease | Hold | Waiter] = []
@@ -448,6 +453,10 @@ class Book:
             self.recall_all(tenant)
         return (status, 0, 0, share)
 
+    def refuse_for_memory(self, tenant: int, status: Status) -> tuple[int, int, int, object]:
+        self.diaries[tenant].refusals.append(status)
+        return (status, 0, 0, "memory")
+
     # Tree locks and claims.
 
     def is_blocked(self, name: Name, mode: int, turn: int) -> bool:
@@ -474,6 +483,12 @@ class Book:
         if self.mark(name, MarkKind.OFFER):
             return name[0] not in self.gone
         return self.has_room_for_waiter(name[0]) if waits else self.held(name[0]) < self.quota_share(name[0]).held
+
+    def drains_queue(self, name: Name) -> bool:
+        """Return whether a paused tenant may claim the name: it is offered, and few offers are in use."""
+        offers = [mark.name for mark in self.marks if mark.kind == MarkKind.OFFER and mark.name[0] == name[0]]
+        taken = sum(not self.is_free(offer) for offer in offers)
+        return name in offers and name[0] not in self.gone and taken < PAUSED_MAX
 
     def has_room_for_waiter(self, tenant: int) -> bool:
         share = self.quota_share(tenant)

@@ -21,18 +21,18 @@ class Keys:
         if wrong := self._wrong(client, asked, (KeyType.STRING, KeyType.SORTED_SET)):
             return wrong
         book.free_dead(name)
-        holders, held_max = book.holders(name), book.quota_share(client.tenant).held
+        holders = book.holders(name)
         if holders and holders[0].token == asked.token and self._is_plain(holders[0], client):
-            if self._lacks_room(client, asked, 1):
-                return book.refuse(client.tenant, Status.QUOTA_HELD, held_max)
+            if refusal := self._lack_of_room(client, asked, 1):
+                return refusal
             book.free(holders[0], Reason.RELEASED)
         elif not book.queue(name) and (book.unsettled(name) or any(hold.mode == Mode.CACHE for hold in holders)):
             return (Status.CHANGED, 0, 0, None)
         elif not book.is_free(name):
             book.diaries[client.tenant].contention.append((book.clock, asked.name, None))
             return self._busy(name)
-        elif self._lacks_room(client, asked, 0):
-            return book.refuse(client.tenant, Status.QUOTA_HELD, held_max)
+        elif refusal := self._lack_of_room(client, asked, 0):
+            return refusal
         return self._grant(name, asked, self._deadline(asked.ttl))
 
     def count_polls(self, client: Client, asked: Asked) -> tuple:
@@ -62,8 +62,8 @@ class Keys:
             return (Status.OK, 0, 0, None)
         if key.revocation:
             return self._busy(name)
-        if self._lacks_room(client, asked, kibibytes(key.metadata)):
-            return book.refuse(client.tenant, Status.QUOTA_HELD, book.quota_share(client.tenant).held)
+        if refusal := self._lack_of_room(client, asked, kibibytes(key.metadata)):
+            return refusal
         if asked.ttl:
             counts_from_read = options.limit and book.level >= 6
             read_at = min(book.ends(key) - options.limit, book.clock) if counts_from_read else book.clock
@@ -76,9 +76,13 @@ class Keys:
             return self._grant(name, asked, key.lease.deadline)
         return (Status.OK, key.token, 0, None)
 
-    def _lacks_room(self, client: Client, asked: Asked, reused: int) -> bool:
-        spare = self._book.quota_share(client.tenant).held - self._book.held(client.tenant)
-        return kibibytes(asked.options.metadata) > reused + max(spare, 0)
+    def _lack_of_room(self, client: Client, asked: Asked, reused: int) -> tuple | None:
+        book, tenant, needed = self._book, client.tenant, kibibytes(asked.options.metadata)
+        if tenant in book.paused and needed > reused:
+            return book.refuse_for_memory(tenant, Status.QUOTA_HELD)
+        held_max = book.quota_share(tenant).held
+        fits = needed <= reused + max(held_max - book.held(tenant), 0)
+        return None if fits else book.refuse(tenant, Status.QUOTA_HELD, held_max)
 
     def _wrong(self, client: Client, asked: Asked, types: tuple[int, ...]) -> tuple | None:
         share, keeps_ttl = self._book.quota_share(client.tenant), asked.ttl == 0 and KeyType.FREE in types

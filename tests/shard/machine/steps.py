@@ -90,6 +90,13 @@ class Delete:
 
 
 @dataclass(frozen=True, slots=True)
+class Pause:
+    """Begin each entry from now on with a PAUSE for these tenants."""
+
+    tenants: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Join:
     tenant: int
 
@@ -139,4 +146,4 @@ class Move:
     closes: bool = True
 
 
-Step = Do | Pass | Again | Elect | Rise | Allot | Delete | Join | Look | Swap | Export | Stray | Move
+Step = Do | Pass | Again | Elect | Rise | Allot | Delete | Join | Look | Swap | Export | Stray | Move | Pause

@@ -14,6 +14,7 @@ from tests.shard.machine.traces import (
     jobs_trace,
     keys_trace,
     moving_trace,
+    pauses_trace,
     polls_trace,
     sessions_trace,
     trace,
@@ -33,9 +34,11 @@ run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generat
         (polls_trace, 5),
         (sessions_trace, 15),
         (jobs_trace, 15),
+        (pauses_trace, 20),
         pytest.param(trace, TRACES, marks=pytest.mark.long),
         pytest.param(coordinating_trace, 100, marks=pytest.mark.long),
         pytest.param(keys_trace, 60, marks=pytest.mark.long),
+        pytest.param(pauses_trace, 100, marks=pytest.mark.long),
     ],
 )
 def test_machine_matches_reference_on_random_traces(make, count: int) -> None:
@@ -53,5 +56,5 @@ def test_machine_matches_reference_on_random_traces(make, count: int) -> None:
 @settings(run, max_examples=20_000)
 @given(st.randoms(use_true_random=True))
 def test_machine_matches_reference_in_soak_run(rng: Random) -> None:
-    traces = [trace, coordinating_trace, moving_trace, keys_trace, sessions_trace, jobs_trace]
+    traces = [trace, coordinating_trace, moving_trace, keys_trace, sessions_trace, jobs_trace, pauses_trace]
     agree(*drawn(rng, rng.choice(traces)))

@@ -29,6 +29,7 @@ from tests.shard.machine.steps import (
     Look,
     Move,
     Pass,
+    Pause,
     Rise,
     Step,
     Stray,
@@ -154,6 +155,19 @@ def polls_trace(rng: Random, length: int) -> list[Step]:
     for step in keys_trace(rng, length):
         if isinstance(step, Do) and rng.random() < 0.2:
             steps.append(replace(step, kind=Kind.POLLED, options=Options(limit=rng.choice([0, 1, 7, 1_000_001]))))
+        steps.append(step)
+    return steps
+
+
+def pauses_trace(rng: Random, length: int) -> list[Step]:
+    """Return any other trace, in which tenants are paused for a while, and new clients arrive meanwhile."""
+    make = rng.choice([trace, coordinating_trace, coordinating_trace, keys_trace, sessions_trace, jobs_trace])
+    steps: list[Step] = [Rise()] if rng.random() < 0.8 else []
+    for step in make(rng, length):
+        if rng.random() < 0.2:
+            steps.append(Pause(rng.choice([(), (), (1,), (1,), (2, 1), (2, 3)])))
+        if rng.random() < 0.04:
+            steps += rng.choice([[Export(1)], [Join(2), replace(_like(rng, _leaning(rng), Kind.ACQUIRE), who=-1)]])
         steps.append(step)
     return steps
 

@@ -10,6 +10,7 @@ import pytest
 
 from holdfast_shard.raft import ReplicaHalted
 from holdfast_shard.raft.disk_errors import JournalFailed
+from holdfast_shard.raft.member import VIOLATION_LOG_S
 from holdfast_shard.raft.messages import (
     Ack,
     Append,
@@ -102,6 +103,40 @@ def test_leader_rejects_second_leader_in_same_term(talk: Talk) -> None:
     talk.say(talk.one, talk.leader, Append(1, term, last, term, last, []), Beat([(1, term, last, last)]), chunk)
     assert state(talk.leader) == before
     assert replica(talk.leader).protocol_violations == refused + 3
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_second_leader_in_a_term_is_counted_each_time_and_logged_once_per_interval(
+    talk: Talk, role: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    target = talk.leader if role == "leader" else talk.one
+    found, before = replica(target), state(target)
+    term, last = found.term, found.last_index
+
+    def logged_after(seconds: float, *messages: Message) -> list[tuple[object, ...]]:
+        caplog.clear()
+        for message in messages:
+            found.receive(talk.two.number, message, talk.cluster.now + seconds)
+        return [(each.levelname, each.group, each.peer, each.term, each.why) for each in caplog.records]
+
+    append = Append(1, term, last, term, last + 1, [(term, b"\0x")])
+    chunk = SnapshotChunk(1, term, last + 9, term, 1, 1, 0, zlib.crc32(b"x"), b"x")
+    line = ("ERROR", 1, talk.two.number, term, "a second leader in this term")
+    assert logged_after(0.0, append, chunk) == [line]
+    talk.say(talk.two, target, Beat([(1, term, last, last)]))
+    assert len(caplog.records) == 1
+    assert logged_after(VIOLATION_LOG_S - 1, append) == []
+    assert logged_after(VIOLATION_LOG_S, append, append) == [line]
+    assert (found.protocol_violations, state(target)) == (6, before)
+
+
+def test_change_of_leader_is_no_violation(talk: Talk) -> None:
+    for node in (talk.one, talk.two):
+        talk.cluster.disconnect(talk.leader.number, node.number)
+    talk.cluster.run(5.0)
+    talk.go_on()
+    assert replica(talk.leader).leader in (talk.one.number, talk.two.number)
+    assert [replica(node).protocol_violations for node in talk.cluster.nodes.values()] == [0, 0, 0]
 
 
 def test_entries_of_unknown_type_are_rejected(talk: Talk) -> None:

@@ -28,6 +28,10 @@ LIMITS = {
     "MOVE_ROWS_MAX": limits,
     "MOVE_SLOT_ROWS_MAX": limits,
     "REQUEST_IDS_MAX": limits,
+    "PAUSED_WAITERS_MAX": limits,
+    "PAUSED_CLAIMS_MAX": limits,
+    "PAUSED_CLIENTS_MAX": limits,
+    "PAUSED_CLIENTS_RESERVE": limits,
     "LEASES_PER_CLIENT_MAX": acquire,
     "CROWD_MAX": work,
 }

@@ -27,7 +27,14 @@ from holdfast_common.protocol.frames import (
     decode_stamped_with_caller,
     is_loss,
 )
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, NEWEST, OLDEST, REPORTING_LEVEL
+from holdfast_common.protocol.levels import (
+    DISTRIBUTED_LEVEL,
+    HARDENED_LEVEL,
+    NEWEST,
+    OLDEST,
+    PAUSING_LEVEL,
+    REPORTING_LEVEL,
+)
 from holdfast_common.protocol.limits import METADATA_BYTES_MAX, REASON_BYTES_MAX
 from holdfast_common.protocol.redis_keys import redis_type_name
 from holdfast_shard.machine.base import parse_entry
@@ -59,6 +66,7 @@ VARIANTS = {
 ADDED_AT = {
     DISTRIBUTED_LEVEL: {Kind.COUNT, MovedJob, *get_args(ExpiryAction), *get_args(PoolAction)},
     REPORTING_LEVEL: {Kind.POLLED},
+    PAUSING_LEVEL: {Kind.PAUSE},
 }
 META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
 
@@ -81,7 +89,8 @@ def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> N
     files = [Path(__file__).with_name(f"limits_{level}.txt") for level in WITH_CASES]
     released = [line.split() for file in files for line in file.read_text().splitlines()]
     assert [[name, str(resolve_name(name))] for name, _ in released] == released
-    assert LIMITS.keys() <= {name.partition(":")[2] for name, _ in released}
+    listed = [line for file in Path(__file__).parent.glob("limits_*.txt") for line in file.read_text().splitlines()]
+    assert LIMITS.keys() <= {line.split()[0].partition(":")[2] for line in listed}
 
 
 @pytest.mark.long
