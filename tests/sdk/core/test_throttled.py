@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from holdfast.core.base_channel import THROTTLE_JITTER
+from holdfast.core.base_channel import THROTTLE_JITTER, THROTTLE_PAUSE_MS_MAX
 from holdfast.core.call import Call
 from holdfast.core.grant import State
 from holdfast.core.runtime import RETRIES_PER_S, RETRIES_PER_SEND, RETRIES_SAVED_MAX, RetryPace
@@ -386,3 +386,21 @@ def test_retries_to_overloaded_service_stay_within_budget(world: World, peer: Pe
     world.settle()
     world.pass_time(4000, grain_ms=5)
     assert 5 < tries <= RETRIES_SAVED_MAX + 4 * RETRIES_PER_S + 4
+
+
+def test_waiting_acquire_tries_again_long_before_a_long_retry_delay_ends(world: World, peer: Peer) -> None:
+    throttle(world, 200_000, times=1)  # The rate is raised after this rejection.
+    lock = peer.lock(A, wait_ms=600_000)
+    lock.acquire()
+    world.settle()
+    world.pass_time(2 * THROTTLE_PAUSE_MS_MAX + 100)
+    assert lock.state() == State.HELD
+
+
+def test_new_call_is_sent_long_before_a_long_retry_delay_ends(world: World, peer: Peer) -> None:
+    throttle(world, 200_000, times=1)
+    refused = peer.lock(A).acquire()
+    world.settle()
+    world.pass_time(THROTTLE_PAUSE_MS_MAX + 100)
+    assert isinstance(refused.error, Throttled)
+    assert held(peer.lock(B)).believed
