@@ -1,18 +1,27 @@
-"""Bugs that cost a healthy holder its lock. Each is tried on a short scenario and on the simulator's spaced seeds."""
+"""Bugs that cost a healthy holder its lock or its other calls. Each is tried on a short scenario and on many seeds."""
 
 from __future__ import annotations
 
+import pytest
+
 from holdfast.core._stalls import Stalls
+from holdfast.core.base_channel import Channel
 from holdfast_router.dispatch import nodes
+from holdfast_router.sdk import requests
 from holdfast_shard.node.disk_speed import DiskSpeed
 from holdfast_shard.raft.replication import Replication
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch
 
 
-def _mutant(name: str, apply: Apply, test: str, file: str = "test_zones.py") -> Mutant:
-    catchers = Selection((f"tests/simulation/{file}::{test}",)), Simulation("spaced")
+def _mutant(name: str, apply: Apply, test: str, file: str = "test_zones.py", kind: str = "spaced") -> Mutant:
+    catchers = Selection((f"tests/simulation/{file}::{test}",)), Simulation(kind)
     return Mutant(f"simulated: {name}", Promise.HEALTHY, apply, catchers)
+
+
+def _sends_only_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Channel, "_has_room_for_renewals", False)
+    monkeypatch.setattr("holdfast.core.base_channel.KEEPALIVE_BATCHES_MAX", 16)
 
 
 MUTANTS = (
@@ -37,5 +46,19 @@ MUTANTS = (
         patch(Replication, "has_fast_majority", lambda self, *_: bool(self.progress)),
         "test_leader_stays_when_a_majority_of_disks_is_slow",
         "test_slow_disks.py",
+    ),
+    _mutant(
+        "keepalives fill the window of other writes",
+        _sends_only_keepalives,
+        "test_client_completes_lock_cycles_beside_its_renewals_on_slow_disks",
+        "test_slow_disks.py",
+        "wide",
+    ),
+    _mutant(
+        "a connection has no room for the renewals of many groups",
+        patch(requests, "STALLED_OUTSTANDING_MAX", 128),
+        "test_holder_keeps_its_locks_in_40_groups_on_slow_disks[sdk]",
+        "test_slow_disks.py",
+        "wide",
     ),
 )

@@ -133,6 +133,12 @@ class Conditions:
     def slowest_sync_s(self, start: float, end: float) -> float:
         return max((sync_s for state in self.states(start, end) for sync_s in state.slow_disks.values()), default=0.0)
 
+    def has_only_slow_disks(self, start: float, end: float, sync_s_max: float) -> bool:
+        """Return whether all servers and links worked during a period, and no sync took longer than ``sync_s_max``."""
+        return self.slowest_sync_s(start, end) <= sync_s_max and all(
+            all(state.servers.values()) and not (state.cuts or state.is_slow) for state in self.states(start, end)
+        )
+
     def why_unmet(self, client: ClientMachine, groups: set[int], start: float, end: float) -> str:
         """Return an assumption that was not met for this client during a period, or an empty string."""
         if any(start - SPACING_S < at <= end for at in self._early):

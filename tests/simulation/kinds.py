@@ -12,6 +12,7 @@ from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.tenant_plans import with_pools, with_tenants
+from tests.simulation.wide_plans import draw_wide_plan
 from tests.simulation.zone_plans import draw_spaced_plan, with_distance
 
 
@@ -112,7 +113,8 @@ KINDS = {
     "outages": Kind(_outages, 4, 5.5),
     "foundings": Kind(_foundings, 2, 0.4),
     "large": Kind(_large, 5, 5.0),
-    "spaced": Kind(_spaced, 10, 12.0),
+    "spaced": Kind(_spaced, 7, 12.0),
+    "wide": Kind(draw_wide_plan, 3, 12.0),
 }
 
 

@@ -352,7 +352,7 @@ class Run:
         for application, client in zip(self.applications, self.plan.clients, strict=True):
             application.machine.set_wall(client.skew)
             if client.routers and any(fault.what in DISK_FAULTS for fault in self.plan.faults):
-                application.machine.timeout_s = DEFAULT_TIMEOUT_S
+                application.machine.timeout_s = self.watch.timeouts_s[application.machine.host] = DEFAULT_TIMEOUT_S
             application.start()
         self.idle.start()
         self.operator.start()

@@ -226,5 +226,6 @@ EXPECTED = {
     "outages": _counters(OUTAGE_STATES),
     "foundings": _counters(FOUNDING_STATES),
     "spaced": _counters(SPACED_STATES, (*ZONE_FAULTS, *DISK_FAULTS)),
+    "wide": _counters(("covered hold kept", "cycle beside renewals"), ("slow_disks", "slow_majority")),
 }
 """The counters that each kind of plan is meant to raise."""

@@ -1,4 +1,4 @@
-"""Checks guarantee 8: a holder that renews on time keeps its lock, unless the simulated world gives it an excuse."""
+"""Checks that a healthy client keeps its locks (guarantee 8) and completes its other calls, unless it has an excuse."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from contextlib import contextmanager
 from math import inf
 from typing import TYPE_CHECKING
 
+from holdfast.errors import HoldfastError
 from holdfast_common.protocol.names import slot_of
 from tests.simulation.conditions import SPACING_S
+from tests.simulation.failures import NoProgress
 from tests.simulation.watch import TENANT
 
 if TYPE_CHECKING:
@@ -21,6 +23,10 @@ TTL_S_MIN = 10.0
 COVERED = "state: covered hold kept"
 SURVIVED = "state: fault survived by a hold"
 EXCUSED = "outcome: loss excused"
+PROGRESS_RULE = "a healthy client's calls succeed"
+PROGRESS_SYNC_S_MAX = 1.4
+"""The longest sync with which a call must succeed. It may wait 0.3 s in the client and take three syncs, within 5 s."""
+SUCCEEDED = "state: cycle beside renewals"
 
 
 @contextmanager
@@ -34,6 +40,21 @@ def must_keep(application: Applier, asks: Sequence[Ask], step: Step) -> Iterator
     finally:
         for ask in asks:
             ask.on_loss = None
+
+
+@contextmanager
+def must_succeed(application: Applier, step: Step, who: str) -> Iterator[None]:
+    """Check that the calls in the block succeed, provided that slow disks are the only fault."""
+    watch, world = application.watch, application.watch.world
+    since = world.now
+    try:
+        yield
+    except HoldfastError as error:
+        if watch.conditions.has_only_slow_disks(since - SPACING_S, world.now, PROGRESS_SYNC_S_MAX):
+            text = f"{who} began a cycle of {step.name} at {since:.1f} s, and got {error!r} at {world.now:.1f} s"
+            world.violate(NoProgress(PROGRESS_RULE, text))
+        raise
+    world.count(SUCCEEDED)
 
 
 class _Tenure:

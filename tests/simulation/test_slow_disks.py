@@ -10,7 +10,8 @@ import pytest
 from tests.simulation.geography import FAR, NEAR
 from tests.simulation.plan import Change, Fault, Plan
 from tests.simulation.run import run
-from tests.simulation.tenures import COVERED, EXCUSED
+from tests.simulation.tenures import COVERED, EXCUSED, SUCCEEDED
+from tests.simulation.wide_plans import FAULT_S, LOCKS_PER_GROUP, SLOW_S, wide_plan
 from tests.simulation.zone_plans import FIRST_DISK_FAULT_S, WAYS, spaced_plan
 
 AT_S = FIRST_DISK_FAULT_S
@@ -64,6 +65,24 @@ def test_holders_keep_their_locks_on_the_slow_disks_of_five_nodes() -> None:
 def test_holders_keep_their_locks_when_a_group_is_added_on_slow_disks() -> None:
     plan = spaced_plan(1, ALL_WAYS[:4], [ALL_SLOW], NEAR, groups=1)
     _check_all_kept(replace(plan, changes=(Change(AT_S + 2.0, "set_groups", 2),), narrow=True))
+
+
+def _check_wide(groups: int, way: str) -> Counter[str]:
+    verdict = run(wide_plan(1, groups, way, (Fault(FAULT_S, "slow_disks", seconds=SLOW_S, amount=0.9),)))
+    assert verdict.violation == ""
+    assert verdict.counts[COVERED] == LOCKS_PER_GROUP * groups
+    return verdict.counts
+
+
+@pytest.mark.long
+def test_client_completes_lock_cycles_beside_its_renewals_on_slow_disks() -> None:
+    assert _check_wide(4, "sdk")[SUCCEEDED]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "sdk" else pytest.mark.soak) for way in WAYS])
+def test_holder_keeps_its_locks_in_40_groups_on_slow_disks(way: str) -> None:
+    _check_wide(40, way)
 
 
 @pytest.mark.parametrize("what", ["slow_disks", "slow_majority"])

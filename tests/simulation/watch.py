@@ -112,7 +112,8 @@ class Ask:
         self.open = False
         wait_ms = self.terms.wait_ms
         took_s = self._watch.world.now - self._since
-        if wait_ms < WAIT_MS_MAX and self.process.paused_until < self._since and took_s > wait_ms / 1000 + LATE_S:
+        late_s = LATE_S + self._watch.timeouts_s.get(self.process.host, TIMEOUT_S) - TIMEOUT_S
+        if wait_ms < WAIT_MS_MAX and self.process.paused_until < self._since and took_s > wait_ms / 1000 + late_s:
             self._watch.violate("a call ends in time", f"{self.who} took {took_s:.1f} s with a wait of {wait_ms} ms")
 
     def granted(self) -> None:
@@ -166,6 +167,8 @@ class Watch:
         """The move by which each slot has been exported, until it is imported."""
         self.exports: Counter[int] = Counter()
         """How often each slot has been exported."""
+        self.timeouts_s: dict[str, float] = {}
+        """The timeout of each client machine that does not use ``TIMEOUT_S``."""
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
         """The level of each group, as of the last entry that any replica has applied."""

@@ -26,7 +26,7 @@ from tests.simulation.failures import require
 from tests.simulation.hung_holders import outlast
 from tests.simulation.plan import LEFT_BEHIND, Step
 from tests.simulation.processes import DRIFT, ClientMachine
-from tests.simulation.tenures import must_keep
+from tests.simulation.tenures import must_keep, must_succeed
 from tests.simulation.watch import TASKS, Terms
 
 if TYPE_CHECKING:
@@ -252,6 +252,13 @@ class SdkWorker:
 
     async def hold(self, step: Step) -> None:
         await self._hold(step, self._lock(step))
+
+    async def cycle(self, step: Step) -> None:
+        """Acquire and release a name that no other step uses."""
+        with must_succeed(self._application, step, self._what):
+            lock = self._lock(step)
+            await self._acquire(lock)
+            await self._release(lock)
 
     async def hold_shared(self, step: Step) -> None:
         await self._hold(step, self._lock(step, shared=True), "shared")

@@ -87,7 +87,7 @@ def spaced_plan(
 
     def client(index: int, way: str, routers: tuple[int, ...]) -> Client:
         kind, what, number = WAYS[way]
-        names = tuple(_name_in(group, groups, f"{way}-{index}") for group in range(1, groups + 1))
+        names = tuple(name_in(group, groups, f"{way}-{index}") for group in range(1, groups + 1))
         workers = []
         for own in [names] if what in ("session", "attach") else [(name,) for name in names]:
             think = ACQUIRE_S + chance.random() * TTL_S_MIN / 3  # Faults meet the holders in all phases of a renewal.
@@ -98,7 +98,7 @@ def spaced_plan(
     return Plan(seed, groups, 3, clients, tuple(faults), replicas=3, zones=ZONES, geography=geography, lasts_s=lasts_s)
 
 
-def _name_in(group: int, groups: int, prefix: str) -> str:
+def name_in(group: int, groups: int, prefix: str) -> str:
     names = (f"{prefix}-{number}" for number in itertools.count())
     return next(name for name in names if even_table(groups)[slot_of(TENANT, name)] == group)
 
