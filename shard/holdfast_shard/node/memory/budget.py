@@ -10,10 +10,11 @@ from holdfast_common.protocol.limits import MEMORY_LOW_MARGINS
 from holdfast_shard.node.memory_gauge import Memory
 
 MARGIN_DIVISOR: Final = 5
-"""The margin is ``1 / MARGIN_DIVISOR`` of the limit, but at most the size of the state. A small cluster on a machine
-that other programs fill is therefore not restricted."""
+MARGIN_BYTES_MIN: Final = 32 << 20
+"""The least margin. The log entries in memory can take half as much, even if their requests are all rejected."""
 GROWTH_DIVISOR: Final = 100
-"""If the process has grown with its state by ``1 / GROWTH_DIVISOR`` of the limit, no freed memory is left to reuse."""
+"""No freed memory is left to reuse if the process has grown with its state by ``1 / GROWTH_DIVISOR`` of the limit,
+while less than half the margin was free. Earlier growth proves nothing, because new rows never fit the gaps exactly."""
 LARGEST_MAX: Final = 3
 
 
@@ -39,15 +40,15 @@ class Budget:
 
     def assess_without_sizes(self, memory: Memory) -> Assessment | None:
         """Return the assessment if so much memory is free that the size of the state cannot matter."""
-        margin = memory.limit // MARGIN_DIVISOR
+        margin = _margin(memory)
         return Assessment(memory.free, margin) if memory.free > 2 * margin else None
 
     def assess(self, memory: Memory, sizes: Mapping[int, int]) -> Assessment:
         """Decide which tenants to pause. ``sizes`` has the estimated bytes of each tenant's state on this node."""
         size = sum(sizes.values())
         room = memory.free + self._reusable(memory, size)
-        margin = min(memory.limit // MARGIN_DIVISOR, size)
-        if room >= MEMORY_LOW_MARGINS * margin:
+        margin = _margin(memory)
+        if not sizes or room >= MEMORY_LOW_MARGINS * margin:
             return Assessment(room, margin)
         largest = tuple(nlargest(LARGEST_MAX, sizes.items(), key=lambda item: item[1]))
         if room >= margin:
@@ -58,9 +59,19 @@ class Budget:
 
     def _reusable(self, memory: Memory, size: int) -> int:
         """Estimate the memory that the process has freed and kept."""
-        if size > self._size:
+        if memory.free >= _margin(memory) // 2:
+            self._growth = 0
+        elif size > self._size:
             self._growth = max(self._growth + memory.resident - self._resident, 0)
         if size >= self._peak_size or self._growth > memory.limit // GROWTH_DIVISOR:
             self._peak_size, self._growth = size, 0
         self._size, self._resident = size, memory.resident
         return min(self._peak_size - size, memory.resident)
+
+
+def _margin(memory: Memory) -> int:
+    """Return the room below which tenants are paused.
+
+    It is at most what the process uses, so that a small cluster on a machine that others fill is not restricted.
+    """
+    return min(max(memory.limit // MARGIN_DIVISOR, MARGIN_BYTES_MIN), memory.resident)
