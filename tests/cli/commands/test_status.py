@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -13,6 +14,8 @@ from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus
 from holdfast.cluster.status import RouterStatus
 from holdfast_cli.commands import status
 from holdfast_cli.program import run_program
+from holdfast_common.protocol.status import MemoryStatus
+from holdfast_router.status import redact_for_tenants
 
 
 def cluster(applied: int) -> ClusterStatus:
@@ -121,6 +124,51 @@ def test_leader_that_is_short_of_cpu_is_a_warning(
     code, said = told_of(given, monkeypatch, capfd)
     assert code == 0
     assert "warning: node 1 leads groups of pool default and is short of CPU: it has used 87 % of a core" in said
+
+
+LARGEST = {"shop": 300 << 20, "mail": 3 << 19, "blog": 1 << 20}
+SHORTAGE = (
+    "warning: node 2 is short of memory, with room for 40 MiB; "
+    "largest tenants: shop (about 300.0 MiB), mail (about 1.5 MiB), blog (about 1.0 MiB)"
+)
+
+
+@pytest.mark.parametrize(
+    ("paused", "ending"),
+    [(0, ""), (1, "; paused: shop"), (3, "; paused: shop, mail, blog"), (5, "; paused: shop, mail, blog and 2 more")],
+)
+def test_shortage_of_memory_is_a_warning_that_names_the_largest_tenants(
+    paused: int, ending: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[1].memory = MemoryStatus(900 << 20, 50 << 20)
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    given.nodes[1].memory = MemoryStatus(40 << 20, 50 << 20, LARGEST, paused)
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert said.endswith(f"{SHORTAGE}{ending}\n")
+
+
+@pytest.mark.parametrize(("count", "messages"), [(1, "1 message"), (2, "2 messages")])
+def test_violation_of_the_protocol_is_a_warning(
+    count: int, messages: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[1].groups[0].protocol_violations = count
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert f"warning: node 2 has dropped {messages} of group 1 that violated Raft's protocol" in said
+
+
+def test_tenant_sees_neither_the_largest_tenants_nor_violations(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[1].memory = MemoryStatus(40 << 20, 50 << 20, LARGEST, 1)
+    given.nodes[1].groups[0].protocol_violations = 1
+    seen = redact_for_tenants(msgspec.to_builtins(given))
+    assert "shop" not in str(seen)
+    assert "warning" not in told_of(msgspec.convert(seen, ClusterStatus), monkeypatch, capfd)[1]
 
 
 def test_group_without_responding_replica_is_reported(
