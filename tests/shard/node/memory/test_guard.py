@@ -15,6 +15,7 @@ from holdfast_common.protocol.errors import BadMessage
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.levels import PAUSING_LEVEL
 from holdfast_common.protocol.messages import Msg
+from holdfast_shard.machine import LockMachine
 from holdfast_shard.node.memory import guard
 from holdfast_shard.node.memory_gauge import Memory
 from tests.shard.machine.driver import Cluster
@@ -96,6 +97,16 @@ async def test_own_shortage_pauses_in_all_groups_and_each_change_is_sent_once(no
     node.memory = PLENTY
     assert await node.paused() == [set(), set()]
     assert link.sent == [[], [1], []]
+
+
+async def test_stall_during_a_check_does_not_delay_the_next(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def stall_once(_: LockMachine) -> dict[int, int]:
+        node.now = 60.0
+        return {1: 10_000}
+
+    monkeypatch.setattr(LockMachine, "size_by_tenant", stall_once)
+    node.memory = FULL
+    assert await node.paused() == [{1}, {1}]
 
 
 async def test_list_of_a_peer_applies_only_while_it_is_a_member_and_is_not_passed_on(node: Node) -> None:
