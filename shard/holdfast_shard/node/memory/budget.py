@@ -14,7 +14,7 @@ MARGIN_BYTES_MIN: Final = 32 << 20
 """The least margin. The log entries in memory can take half as much, even if their requests are all rejected."""
 GROWTH_DIVISOR: Final = 100
 """No freed memory is left to reuse if the process has grown with its state by ``1 / GROWTH_DIVISOR`` of the limit,
-while less than half the margin was free. Earlier growth proves nothing, because new rows never fit the gaps exactly."""
+a quarter into the margin. Earlier growth proves nothing, because new rows never fit the gaps exactly."""
 LARGEST_MAX: Final = 3
 
 
@@ -32,11 +32,12 @@ class Budget:
     """Compares the tenants' state with the memory that is left.
 
     Python keeps most of the memory that it frees. The amount by which the state is below its peak therefore counts as
-    room, until the process shows by growing that it cannot reuse that memory.
+    room, until the process shows by growing that it cannot reuse that memory. Other rows may fit into it, so it counts
+    again when the state has shrunk by half, unless half of the margin is used up.
     """
 
     def __init__(self) -> None:
-        self._size = self._peak_size = self._resident = self._growth = 0
+        self._size = self._peak_size = self._highest_size = self._resident = self._growth = 0
 
     def assess_without_sizes(self, memory: Memory) -> Assessment | None:
         """Return the assessment if so much memory is free that the size of the state cannot matter."""
@@ -46,8 +47,8 @@ class Budget:
     def assess(self, memory: Memory, sizes: Mapping[int, int]) -> Assessment:
         """Decide which tenants to pause. ``sizes`` has the estimated bytes of each tenant's state on this node."""
         size = sum(sizes.values())
-        room = memory.free + self._reusable(memory, size)
         margin = _margin(memory)
+        room = memory.free + self._reusable(memory, size, margin)
         if not sizes or room >= MEMORY_LOW_MARGINS * margin:
             return Assessment(room, margin)
         largest = tuple(nlargest(LARGEST_MAX, sizes.items(), key=lambda item: item[1]))
@@ -57,9 +58,12 @@ class Budget:
         allowed = max((room - margin // 4) // 3, margin // 8 // len(sizes))
         return Assessment(room, margin, largest, frozenset(tenant for tenant in sizes if sizes[tenant] > allowed))
 
-    def _reusable(self, memory: Memory, size: int) -> int:
+    def _reusable(self, memory: Memory, size: int, margin: int) -> int:
         """Estimate the memory that the process has freed and kept."""
-        if memory.free >= _margin(memory) // 2:
+        self._highest_size = max(self._highest_size, size)
+        if size < min(self._size, self._peak_size // 2) and memory.free >= margin // 2:
+            self._peak_size = self._highest_size
+        if memory.free >= margin - margin // 4:
             self._growth = 0
         elif size > self._size:
             self._growth = max(self._growth + memory.resident - self._resident, 0)

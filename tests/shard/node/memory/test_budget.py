@@ -101,3 +101,22 @@ def test_larger_rows_that_do_not_fit_into_the_freed_memory_are_paused_in_time(re
     size, free = grow_until_paused(budget, free, reusable, cost=1.2)
     assert free > 80
     assert not assess(budget, free, size // 10).paused
+
+
+def test_small_rows_can_use_the_freed_memory_again_after_larger_ones_could_not() -> None:
+    budget = Budget()
+    first_size, free = grow_until_paused(budget, 900, reusable=0, cost=0.35)
+    assess(budget, free, 0)
+    _, free = grow_until_paused(budget, free, reusable=0, cost=1.2)
+    assess(budget, free, 0)
+    assert grow_until_paused(budget, free, reusable=700, cost=0.35)[0] > 0.9 * first_size
+
+
+def test_repeated_leaks_of_larger_rows_do_not_use_up_the_margin() -> None:
+    budget, reusable = Budget(), 0
+    _, free = grow_until_paused(budget, 900, reusable, cost=0.35)
+    for _ in range(20):
+        assess(budget, free, 0)
+        _, left = grow_until_paused(budget, free, reusable, cost=1.2)
+        reusable, free = reusable + free - left, left
+    assert free > 80
