@@ -16,8 +16,10 @@ from holdfast_shard.__main__ import main
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.node.cluster.old_copies import WriteNumbers
 from holdfast_shard.node.engine_loop import EngineLoop
+from holdfast_shard.node.memory_gauge import Memory, MemoryGauge
 from holdfast_shard.node.telemetry import cpu_use
 from holdfast_shard.raft import append_file
+from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.log import Durability
 
 STALL_S = 0.5
@@ -109,6 +111,26 @@ def inflate_cpu_time(switch: Path) -> None:
     cpu_use.CPU_WINDOW_S, cpu_use.SAMPLE_EVERY_S = 10, 1
 
 
+def limit_memory(switch: Path) -> None:
+    """Report a memory that is full, or else empty. The process seems so small that a few locks make a tenant large."""
+    limit = 1 << 30
+    MemoryGauge.read = lambda _: Memory(free=0 if switch.exists() else limit, limit=limit, resident=64 << 10)
+
+
+def imitate_second_leader(switch: Path) -> None:
+    """Make a follower see one message of its leader as that of another node too."""
+    follow = Elections.follow
+
+    def doubling(self: Elections, peer: int, term: int, now: float) -> bool:
+        follows = follow(self, peer, term, now)
+        if follows and switch.exists():
+            switch.unlink()
+            follow(self, peer % 3 + 1, term, now)
+        return follows
+
+    Elections.follow = doubling
+
+
 if __name__ == "__main__":
     switches = Path(sys.argv[1])
     stall_calls(append_file, "_sync_data", switches / "slow disk")
@@ -120,5 +142,7 @@ if __name__ == "__main__":
     fill_disk(switches / "full disk")
     advance_clock(switches / "wrong clock")
     inflate_cpu_time(switches / "busy core")
+    limit_memory(switches / "full memory")
+    imitate_second_leader(switches / "second leader")
     del sys.argv[1:5]
     sys.exit(main())

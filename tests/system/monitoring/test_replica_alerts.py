@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.optional import needs
 
-from .watched import NODES, WatchedCluster
+from .watched import NODES, PATIENCE_S, WatchedCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
 
@@ -47,6 +47,23 @@ def test_alerts_fire_for_slow_disk_and_wrong_clock(cluster: WatchedCluster) -> N
 def test_alert_fires_for_filling_disk(cluster: WatchedCluster) -> None:
     with cluster.expecting("HoldfastDiskFilling"), cluster.fault(1, "full disk"):
         cluster.fires("HoldfastDiskFilling", instance=cluster.metrics[1])
+
+
+def test_alerts_fire_for_node_that_is_short_of_memory(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    with cluster.expecting("HoldfastMemoryLow", "HoldfastTenantsPaused"), cluster.fault(node, "full memory"):
+        cluster.fires("HoldfastMemoryLow", tenant="shop")
+        cluster.fires("HoldfastTenantsPaused", instance=cluster.metrics[node])
+        cluster.status_says(0, f"node {node} is short of memory", "shop (about", "paused: ")
+
+
+def test_alert_fires_for_second_leader_until_the_node_restarts(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    with cluster.expecting("HoldfastRaftViolation"), cluster.fault(node, "second leader"):
+        cluster.fires("HoldfastRaftViolation")
+        cluster.status_says(0, f"node {node} has dropped 1 message of group")
+        assert "a message violates Raft's protocol" in (cluster.directory / "logs" / f"node-{node}.log").read_text()
+        cluster.restart(node, PATIENCE_S)
 
 
 def test_alert_fires_for_node_that_is_much_slower_than_the_others(cluster: WatchedCluster) -> None:

@@ -97,6 +97,17 @@ CASES = [
     ),
     ("ReplicasDisagree", 0, 300, digests()),
     ("ReplicaLostEntries", 0, 0, {"holdfast_group_members_diverged": gauge(0, 1)}),
+    ("RaftViolation", 0, 0, {"holdfast_group_protocol_violations_total": gauge(0, 1)}),
+    (
+        "MemoryLow",
+        0,
+        60,
+        {
+            f'holdfast_memory_largest_tenant_bytes{{tenant="shop",instance="{node}"}}': "_x20 9x19 stale"
+            for node in "12"
+        },
+    ),
+    ("TenantsPaused", 0, 60, {"holdfast_memory_paused_tenants": gauge(0, 1)}),
     ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),
     ("RouterNotAdmitting", 30, 0, {"holdfast_meta_fresh": gauge(1, 0)}),
     ("AgentDisconnected", 120, 0, {"holdfast_agent_upstream_connected": gauge(1, 0)}),
