@@ -11,6 +11,7 @@ from tests.simulation.disk_plans import with_slow_disks
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
+from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
 from tests.simulation.wide_plans import draw_wide_plan
 from tests.simulation.zone_plans import draw_spaced_plan, with_distance
@@ -126,4 +127,5 @@ def kind_of(seed: int) -> str:
 
 def make_plan(seed: int, kind: str = "") -> Plan:
     """Return the plan of a seed. Without a ``kind``, the default mix chooses one."""
-    return KINDS[kind or kind_of(seed)].draw(seed)
+    plan = KINDS[kind or kind_of(seed)].draw(seed)
+    return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15))

@@ -210,8 +210,14 @@ class Logs:
             Reads(self._world, service, replica, lambda: self._logs.get(replica.group, _Log()).frontier)
         replica.engine._callbacks = replica.engine._transport._callbacks = _Owner(replica, self.membership)
         replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
+        replica.note_violation = partial(self._protocol_violated, replica)
         watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
         replica.applier._machine = replica.compaction._machine = watched
+
+    def _protocol_violated(self, replica: Replica, peer: int, what: str, now: float) -> None:
+        self._violate(
+            "nodes follow Raft's protocol", f"group {replica.group}: node {peer} sent {replica.node_id} {what}"
+        )
 
     def _propose(self, propose: Callable[..., Proposal], group: int, payload: bytes, now: float) -> Proposal:
         proposal = propose(group, payload, now)
@@ -305,6 +311,8 @@ class Logs:
         self.pools.check(group, machine, index, operations)
         self.totals.check(group, machine, index, operations)
         self._turns(group, log, machine, index)
+        if any(each.kind == Kind.PAUSE for each in operations):
+            world.count("state: tenant paused")
         for frame in parsed[2]:
             for raw in decode_raw_list(frame):
                 why = self._refused.get(bytes(raw))

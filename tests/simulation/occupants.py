@@ -13,6 +13,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 import holdfast
+from holdfast_common.protocol.frames import MEMORY
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.names import slot_of
 from tests.simulation.processes import ClientMachine, forever_connect
@@ -116,7 +117,7 @@ class Occupant:
             except TROUBLE as error:
                 if isinstance(error, holdfast.QuotaExceeded):
                     self._world.count(f"state: refused by the quota of {error.which}")
-                    is_final = self.is_calm and self._is_administered
+                    is_final = self.is_calm and self._is_administered and error.which != MEMORY
                     if is_final and self._logs.totals.is_nearly_full(self._number, error.which):
                         return
                 self._error = self._world.now, repr(error)

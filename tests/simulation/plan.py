@@ -165,6 +165,16 @@ class Ambush:
 
 
 @dataclass(frozen=True, slots=True)
+class Shortage:
+    """A period in which a node has little memory left (``shortages.py``)."""
+
+    at: float
+    until: float
+    node: int
+    free_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     seed: int
     groups: int
@@ -207,6 +217,7 @@ class Plan:
     """The zones that the hosts get in turn."""
     changes: tuple[Change, ...] = ()
     ambushes: tuple[Ambush, ...] = ()
+    shortages: tuple[Shortage, ...] = ()
     narrow: bool = False
     """Whether group 1 has nearly all unused slots, so that few moves are needed (``tables.py``)."""
     old_claims: bool = False

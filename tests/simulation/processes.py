@@ -20,6 +20,7 @@ from holdfast_shard.formation import FORMATION_FILE, Formation, fill_directory
 from holdfast_shard.node.cluster.joining import JoinSettings, join
 from holdfast_shard.node.cluster.waiting import WaitingNode
 from holdfast_shard.node.environment import NodeEnvironment, Recorder
+from holdfast_shard.node.memory_gauge import Memory
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
 from holdfast_shard.raft.disk_errors import DiskError, JournalFailed
@@ -162,6 +163,7 @@ class NodeMachine(Machine):
         """The part of the process that runs while the disk has no formation."""
         self.new_recorder: Callable[[Callable[[], tuple[int, int]]], Recorder] | None = None
         """The source of the next process's recorder. By default, the node keeps no history."""
+        self.memory: Callable[[], Memory] | None = None
 
     @classmethod
     def formed(cls, world: World, number: int, formation: Formation, on_start: Callable[[Self], None]) -> Self:
@@ -230,6 +232,7 @@ class NodeMachine(Machine):
             on_discard=_free_at_once,
             new_thread=lambda: SimThread(process),
             new_recorder=self.new_recorder,
+            memory=self.memory,
         )
         try:
             if self._hints:

@@ -61,6 +61,7 @@ from tests.simulation.processes import (
 from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.restores import Disaster, drawn_circumstances
+from tests.simulation.shortages import Shortages
 from tests.simulation.strays import MisledRouter, Stray
 from tests.simulation.tables import NarrowTables
 from tests.simulation.tenants import Tenants
@@ -226,6 +227,7 @@ class Run:
                 node.join_with(join, None)
         self.routers = [RouterMachine(world, number, file, join) for number in range(1, plan.routers + 1)]
         self.watch.conditions = Conditions(self.watch, self.logs.membership, self.nodes, self.routers)
+        self._shortages = Shortages(world, plan, self.nodes)
         self.recipes = Recipes(self.watch, plan)
         self.applications = [
             Applier(
@@ -396,6 +398,7 @@ class Run:
             why = self.logs.settled(self.nodes)
             raise NoProgress("replicas catch up", f"{SETTLED_S:g} s after the last operation: {why}")
         self.logs.compare_rows(self.nodes)
+        self._shortages.check_pauses_end()
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
             disaster = Disaster(self.logs, self.nodes, self.routers, key, drawn_circumstances(world, self.plan))

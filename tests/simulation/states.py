@@ -185,6 +185,7 @@ QUOTA_STATES = (
     "quotas changed",
     "shares at rest",
     "tenant created",
+    "tenant paused",
 )
 """The states that the runs with further tenants must reach."""
 
