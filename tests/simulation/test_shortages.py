@@ -27,7 +27,9 @@ def test_tenant_keeps_its_lock_and_gets_no_other_while_any_replica_is_short_of_m
     assert (verdict.violation, outcomes) == ("", {"outcome: QuotaExceeded": 1})
 
 
-def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("wait", [0.0, pytest.param(1.0, marks=pytest.mark.long)])
+def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: pytest.MonkeyPatch, wait: float) -> None:
+    late = Client(True, ((Step("hold", "late", think=4.0, wait=wait),),))
     monkeypatch.setattr(limits, "PAUSED_CLIENTS_MAX", 1)
     hold, errors = SdkWorker.hold, []
 
@@ -39,7 +41,7 @@ def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: py
             raise
 
     monkeypatch.setattr(SdkWorker, "hold", noting)
-    verdict = run(replace(_PLAN, shortages=(Shortage(3.0, 12.0, 1),)))
+    verdict = run(replace(_PLAN, clients=(_HOLDER, late), shortages=(Shortage(3.0, 12.0, 1),)))
     assert verdict.violation == ""
     assert ["short of memory" in error for error in errors] == [True]
     assert 0 < verdict.counts["state: tenant paused"] < 50
