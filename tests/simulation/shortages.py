@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 LIMIT_BYTES = 16 << 20
 """The limit of every node. It is so low that the nodes check their memory as often as they can."""
+RESIDENT_BYTES = 16 << 10
+"""The memory that a node seems to use. It limits the margin, so that a tenant with a few rows counts as large."""
 PAUSES_END_S = 5.0
 """The time after the replicas have settled within which no node may pause a tenant any more."""
 
@@ -27,7 +29,7 @@ def with_shortages(plan: Plan) -> Plan:
     for _ in range(chance.randint(1, 3)):
         at = chance.uniform(0.1, 0.9) * plan.faults_end
         until = min(at + chance.uniform(0.5, 3.0), plan.faults_end)
-        free_bytes = chance.choice([0, 0, 0, 10_000, 40_000])
+        free_bytes = chance.choice([0, 0, 0, RESIDENT_BYTES // 2, RESIDENT_BYTES - 1])
         shortages.append(Shortage(round(at, 3), round(until, 3), chance.randint(1, plan.nodes), free_bytes))
     return replace(plan, shortages=tuple(shortages))
 
@@ -45,7 +47,7 @@ class Shortages:
         free = [
             each.free_bytes for each in self._plan.shortages if each.node == node.number and each.at <= now < each.until
         ]
-        return Memory(min(free, default=LIMIT_BYTES), LIMIT_BYTES, resident=0)
+        return Memory(min(free, default=LIMIT_BYTES), LIMIT_BYTES, RESIDENT_BYTES)
 
     def _pausing_nodes(self) -> list[int]:
         running = [each for each in self._nodes if each.running and each.node is not None]
