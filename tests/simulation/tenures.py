@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from math import inf
 from typing import TYPE_CHECKING
 
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, QuotaExceeded
+from holdfast_common.protocol.frames import MEMORY
 from holdfast_common.protocol.names import slot_of
 from tests.simulation.conditions import SPACING_S
 from tests.simulation.failures import NoProgress
@@ -44,13 +45,14 @@ def must_keep(application: Applier, asks: Sequence[Ask], step: Step) -> Iterator
 
 @contextmanager
 def must_succeed(application: Applier, step: Step, who: str) -> Iterator[None]:
-    """Check that the calls in the block succeed, provided that slow disks are the only fault."""
+    """Check that the calls in the block succeed, if slow disks are the only fault and the tenant is not paused."""
     watch, world = application.watch, application.watch.world
     since = world.now
     try:
         yield
     except HoldfastError as error:
-        if watch.conditions.has_only_slow_disks(since - SPACING_S, world.now, PROGRESS_SYNC_S_MAX):
+        is_paused = isinstance(error, QuotaExceeded) and error.which == MEMORY
+        if not is_paused and watch.conditions.has_only_slow_disks(since - SPACING_S, world.now, PROGRESS_SYNC_S_MAX):
             text = f"{who} began a cycle of {step.name} at {since:.1f} s, and got {error!r} at {world.now:.1f} s"
             world.violate(NoProgress(PROGRESS_RULE, text))
         raise
