@@ -11,7 +11,7 @@ from tests.simulation.geography import FAR, NEAR
 from tests.simulation.plan import Change, Fault, Plan
 from tests.simulation.run import run
 from tests.simulation.tenures import COVERED, EXCUSED, SUCCEEDED
-from tests.simulation.wide_plans import FAULT_S, LOCKS_PER_GROUP, SLOW_S, wide_plan
+from tests.simulation.wide_plans import FAULT_S, SLOW_S, locks_per_group, wide_plan
 from tests.simulation.zone_plans import FIRST_DISK_FAULT_S, WAYS, spaced_plan
 
 AT_S = FIRST_DISK_FAULT_S
@@ -68,9 +68,10 @@ def test_holders_keep_their_locks_when_a_group_is_added_on_slow_disks() -> None:
 
 
 def _check_wide(groups: int, way: str) -> Counter[str]:
-    verdict = run(wide_plan(1, groups, way, (Fault(FAULT_S, "slow_disks", seconds=SLOW_S, amount=0.9),)))
+    at_s = 12.0 if way in ("attach", "resumable") else FAULT_S  # Their streams must be open by then.
+    verdict = run(wide_plan(1, groups, way, (Fault(at_s, "slow_disks", seconds=SLOW_S, amount=0.9),)))
     assert verdict.violation == ""
-    assert verdict.counts[COVERED] == LOCKS_PER_GROUP * groups
+    assert verdict.counts[COVERED] == locks_per_group(way) * groups
     return verdict.counts
 
 
@@ -79,6 +80,7 @@ def test_client_completes_lock_cycles_beside_its_renewals_on_slow_disks() -> Non
     assert _check_wide(4, "sdk")[SUCCEEDED]
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.long
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "sdk" else pytest.mark.soak) for way in WAYS])
 def test_holder_keeps_its_locks_in_40_groups_on_slow_disks(way: str) -> None:

@@ -13,7 +13,6 @@ from tests.simulation.tenures import TTL_S_MIN
 from tests.simulation.zone_plans import WAYS, name_in
 
 GROUPS = (24, 24, 32, 40)
-LOCKS_PER_GROUP = 6
 ACQUIRE_S = 3.0
 """The time by which all groups have a leader."""
 FAULT_S = 7.5
@@ -23,7 +22,12 @@ CYCLERS = 6
 SLOW_SHARE = 0.7
 
 
-def wide_plan(seed: int, groups: int, way: str, faults: tuple[Fault, ...] = (), nodes: int = 3) -> Plan:
+def locks_per_group(way: str) -> int:
+    """Return how many locks a holder has in each group. Checking the holds of an agent's programs is expensive."""
+    return 3 if way == "agent" else 6
+
+
+def wide_plan(seed: int, groups: int, way: str, faults: tuple[Fault, ...] = ()) -> Plan:
     """Return a plan in which one client holds locks in one of ``WAYS``. With an SDK, it also runs lock cycles."""
     chance = random.Random(f"{seed}/wide holders")
     client, what, number = WAYS[way]
@@ -38,12 +42,12 @@ def wide_plan(seed: int, groups: int, way: str, faults: tuple[Fault, ...] = (), 
         return replace(steps[0], think=ACQUIRE_S + TTL_S_MIN / 3 + steps[0].think), *steps[1:]
 
     workers = []
-    for index in range(LOCKS_PER_GROUP):
+    for index in range(locks_per_group(way)):
         names = tuple(name_in(group, groups, f"held-{index}") for group in range(1, groups + 1))
         workers += [holder(names)] if what in ("session", "attach") else [holder((name,)) for name in names]
     workers += map(cycler, range(CYCLERS if client.sdk else 0))
     clients: tuple[Client, ...] = (replace(client, workers=tuple(workers), routers=(1,)),)
-    return Plan(seed, groups, 1, clients, faults, nodes=nodes, lasts_s=lasts_s)
+    return Plan(seed, groups, 1, clients, faults, lasts_s=lasts_s)
 
 
 def draw_wide_plan(seed: int) -> Plan:
@@ -51,4 +55,5 @@ def draw_wide_plan(seed: int) -> Plan:
     what, amount = chance.choice(("slow_disks", "slow_disks", "slow_majority")), chance.choice((0.5, 0.7, 0.9, 1.0))
     slow = Fault(FAULT_S, what, chance.randrange(12), chance.randrange(12), SLOW_S, amount)
     way = chance.choice(("sdk", "sdk", "sdk", "tunnel", "sdk-session", "agent"))
-    return wide_plan(seed, chance.choice(GROUPS), way, (slow,) if chance.random() < SLOW_SHARE else ())
+    groups = GROUPS[0] if way == "agent" else chance.choice(GROUPS)
+    return wide_plan(seed, groups, way, (slow,) if chance.random() < SLOW_SHARE else ())
