@@ -7,7 +7,7 @@ import pytest
 from holdfast.core._stalls import Stalls
 from holdfast.core.base_channel import Channel
 from holdfast_router.dispatch import nodes
-from holdfast_router.sdk import requests
+from holdfast_router.sdk import connection
 from holdfast_shard.node.disk_speed import DiskSpeed
 from holdfast_shard.raft.replication import Replication
 
@@ -56,7 +56,7 @@ MUTANTS = (
     ),
     _mutant(
         "a connection has no room for the renewals of many groups",
-        patch(requests, "STALLED_OUTSTANDING_MAX", 128),
+        patch(connection, "STALLED_OUTSTANDING_MAX", 128),
         "test_holder_keeps_its_locks_in_40_groups_on_slow_disks[sdk]",
         "test_slow_disks.py",
         "wide",

@@ -58,6 +58,8 @@ class PendingBatch:
         """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
         effect."""
         self.done = False
+        self.counted_bytes = 0
+        """The size with which the batch counts against the limit of its caller's connection, or 0 if it is small."""
         self.scan_kinds = b""
         """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the
         operations scan."""
