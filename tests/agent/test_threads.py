@@ -134,6 +134,18 @@ def test_lost_lock_is_reported_and_no_longer_held(client: holdfast.sync.Client, 
     wait_until(lambda: reasons == [Reason.STOLEN], "the callback")
 
 
+def test_lock_can_be_renewed_by_id(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
+    for _ in range(3):  # The agent keeps a lock that is reused, and grants it by itself.
+        with client.lock("jobs/renewed"):
+            pass
+    for renewer in (client, operator):
+        with client.lock("jobs/renewed") as lock:
+            assert renewer.renew(lock.id, ttl=600) > 500
+            assert operator.get("jobs/renewed").holders[0].remaining > 500
+            assert lock.held
+    assert operator.try_lock("jobs/renewed")
+
+
 def test_lock_can_be_released_by_id(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.lock("jobs/5") as lock:
         client.release(lock.id)

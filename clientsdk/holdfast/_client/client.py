@@ -369,6 +369,30 @@ class Client(LocalObject):
         """
         await revoking.release(self._transport, lock_id)
 
+    async def renew(self, lock_id: str, ttl: Seconds) -> float:
+        """Extend the lease of a lock by its LockID. Any process of the tenant can do this.
+
+        A renewal never shortens the lease. A lock object that still holds the grant keeps its own deadline, and can
+        still release the lock. To extend the deadline of a lock object, call :meth:`Lock.extend`.
+
+        Args:
+            lock_id: The value of :attr:`Lock.id`.
+            ttl: The number of seconds from now for which the lease must last, from 0.1 to 86,400. The service reduces
+                it to the tenant's quota.
+
+        Returns:
+            The number of seconds for which the caller can rely on the lock, as for :meth:`Lock.remaining`.
+
+        Raises:
+            NotHeld: If the grant has already ended.
+            LockLost: If the lock is being broken, stolen or released. Stop the work, and then release the lock.
+            InvalidLockID: If the LockID is malformed or belongs to another tenant.
+            InvalidArgument: If ``ttl`` is out of range, or the lock is held through a session.
+            Unavailable: If the service did not respond within the client's ``timeout``.
+            OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
+        """
+        return await revoking.renew(self._transport, lock_id, ttl)
+
     async def force_release(self, name: str, *, token: int = 0, reason: str = "", now: bool = False) -> None:
         """Take a lock from its holders, so that the next waiter gets it.
 

@@ -18,7 +18,7 @@ from holdfast.errors import InvalidArgument, Unavailable
 from holdfast_common.protocol.frames import Kind, LockPage, LockView, Options, SessionPage, Status
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.names import check_name
-from holdfast_common.protocol.security.lockid import parse_lock_id
+from holdfast_common.protocol.security.lockid import LockID, parse_lock_id
 
 Page = TypeVar("Page", LockPage, SessionPage)
 
@@ -27,6 +27,12 @@ async def until_ready(transport: Transport) -> None:
     """Wait for the first connection. A client that was created with ``lazy=True`` may not have had one yet."""
     if not transport.core.ready:
         await transport.ready()
+
+
+async def grant_of(transport: Transport, lock_id: str) -> LockID:
+    """Verify a LockID with the tenant's key, which arrives with the first connection, and return its contents."""
+    await until_ready(transport)
+    return parse_lock_id(lock_id, transport.core.tenant, transport.core.signing_key)
 
 
 async def get(transport: Transport, name: str, cache: NegativeCache | None) -> LockInfo:
@@ -53,8 +59,7 @@ async def _is_cached(transport: Transport, name: str, cache: NegativeCache) -> b
 async def check(transport: Transport, lock: str, token: int | None) -> bool:
     """Return whether a grant holds its lock. Without ``token``, ``lock`` is a LockID."""
     if token is None:
-        await until_ready(transport)
-        parsed_id = parse_lock_id(lock, transport.core.tenant, transport.core.signing_key)
+        parsed_id = await grant_of(transport, lock)
         lock, token = parsed_id.name, parsed_id.token
     check_name(lock)
     token_of(token)

@@ -1,6 +1,7 @@
-"""The calls that end a grant or a session without its lock object, possibly one of another process.
+"""The calls that renew or end a grant, or end a session, without its object, which may belong to another process.
 
-If the holder belongs to the calling client, they notify it first, because its notification could arrive too late.
+If they end a grant of the calling client, they notify its holder first, because the service's notification could arrive
+too late.
 """
 
 from __future__ import annotations
@@ -8,20 +9,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 
-from holdfast._client.inspection import check, until_ready
+from holdfast._client.inspection import check, grant_of, until_ready
 from holdfast._transport.agent.aio import TransportWithAgent
 from holdfast._transport.base import Transport
-from holdfast._util.arguments import reason_of, token_of
+from holdfast._util.arguments import Seconds, reason_of, token_of, ttl_ms_of
 from holdfast._util.wait_for_release import wait_until_released
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import Hold
-from holdfast.core.refusals import refusal
+from holdfast.core.refusals import grant_refusal, refusal, renewal_refusal
 from holdfast.errors import HoldfastError, InvalidArgument, NotHeld, after_a_change
 from holdfast_common.protocol.frames import Kind, Options, Reason, Status
 from holdfast_common.protocol.names import check_name
-from holdfast_common.protocol.security.lockid import parse_lock_id
 
 
 async def notify_of_steal(transport: Transport, name: str, token: int, reason: str, agent: AgentCore) -> None:
@@ -34,8 +34,7 @@ async def notify_of_steal(transport: Transport, name: str, token: int, reason: s
 
 async def release(transport: Transport, lock_id: str) -> None:
     """Release a lock by its LockID, and wait until its holder has stopped relying on it."""
-    await until_ready(transport)
-    parsed_id = parse_lock_id(lock_id, transport.core.tenant, transport.core.signing_key)
+    parsed_id = await grant_of(transport, lock_id)
     transport.core.check_open()
     own_holds: Sequence[BackendHold] = Hold.find_valid(transport.core, parsed_id.name, parsed_id.token)
     if isinstance(transport, TransportWithAgent):
@@ -57,6 +56,16 @@ async def release(transport: Transport, lock_id: str) -> None:
     await wait_until_released(
         lambda: check(transport, lock_id, None), left_ms, pause=transport.pause, within=transport.within
     )
+
+
+async def renew(transport: Transport, lock_id: str, ttl: Seconds) -> float:
+    """Extend a lease by its LockID, and return the number of seconds for which the caller may rely on it."""
+    ttl_ms = ttl_ms_of(ttl)
+    grant = await grant_of(transport, lock_id)
+    answer = await transport.renew_grant(grant.name, grant.token, ttl_ms)
+    if answer.status != Status.OK:
+        raise renewal_refusal(answer.status, answer.detail, grant.name, grant.token)
+    return max(answer.until_ms - transport.core.clock(), 0.0) / 1000
 
 
 async def force_release(
@@ -89,10 +98,8 @@ async def _request_on_held_lock(
 ) -> object:
     """Send a request that requires the lock to be held, and return the detail of the response."""
     status, _, detail = await transport.ask(kind, name, token, options)
-    if status == Status.NOT_HELD:
-        raise NotHeld(f"lock {name!r} is not held{f' under token {token}' if token else ''}")
     if status != Status.OK:
-        raise refusal(status, detail, name, None)
+        raise grant_refusal(status, detail, name, token)
     return detail
 
 

@@ -15,7 +15,7 @@ from holdfast._transport.dialer import Dialer
 from holdfast._transport.exit_handlers import install_exit_handlers
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
-from holdfast.core.call import Answer, Call
+from holdfast.core.call import Answer, Call, LeaseAnswer, LeaseCall
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
@@ -216,21 +216,38 @@ class Transport(Dialer):
         Raise :class:`Forbidden` without sending anything if the API key may not do this. Errors of :meth:`ready` are
         raised too.
         """
+        answer: Answer = await self._call(Call, kind, name, token, options, group, 0)
+        return answer
+
+    async def renew_grant(self, name: str, token: int, ttl_ms: int) -> LeaseAnswer:
+        """Send a renewal by token like :meth:`ask`, and return the response with the lease's deadline."""
+        answer: LeaseAnswer = await self._call(LeaseCall, Kind.RENEW, name, token, None, None, ttl_ms)
+        return answer
+
+    async def _call(
+        self,
+        call_type: type[Call],
+        kind: Kind,
+        name: str,
+        token: int,
+        options: Options | None,
+        group: GroupClient | None,
+        ttl_ms: int,
+    ) -> Any:
         if not self.core.ready:
             await self.ready()
         self.core.check_open()
         self.core.check_permission(kind, name, options)
         waiter = awaited = self.waiter()
         if self.reporter is None:
-            Call(self.core, waiter, int(kind), name, token, options, group)
+            call_type(self.core, waiter, int(kind), name, token, options, group, ttl_ms)
         else:
-            call = partial(Call, self.core, waiter, int(kind), name, token, options, group)
+            call = partial(call_type, self.core, waiter, int(kind), name, token, options, group, ttl_ms)
             awaited = self.reporter.call(kind.name.lower(), name, waiter, lambda trace: call(trace=trace))
         try:
-            answer: Answer = await awaited
+            return await awaited
         finally:
             complete(waiter)  # If the caller was cancelled, this stops further retries.
-        return answer
 
     async def release_at_exit(self) -> None:
         """Release or hand over all locks at the end of the program, within ``CLOSE_TIMEOUT_S``."""
