@@ -21,6 +21,7 @@ from .tree import SetupError, build_tree, verify_tree
 RELEASES = {
     "0.5.0": "c3ce5846",
     "0.6.0": "30d01f5b",
+    "0.7.0": "2fac2e1c",
 }
 
 PUBLIC_TESTS = (
@@ -28,10 +29,10 @@ PUBLIC_TESTS = (
     *(f"tests/router/{name}" for name in ("sdk", "http", "grpc", "resp", "admin", "operations", "console")),
     *(f"tests/system/{name}" for name in ("contract", "deadlocks", "holders", "integration", "isolation", "languages")),
     "tests/loadtests/test_locust_user.py",
-    "tests/protocol",
-    "tests/servers/test_settings.py",
 )
 """All tests of everything that a program can import, start or connect to. They also run the examples in the docs."""
+COMMON_TESTS = ("protocol", "servers/test_settings.py")
+"""Further such tests, which are in ``tests/common`` from 0.7.0 on, and in ``tests`` before."""
 
 HERE = Path(__file__).parent
 
@@ -54,9 +55,11 @@ def run_release(version: str, options: list[str]) -> int:
             shutil.copy(HERE / name, tree)
         # Some tests replace PYTHONPATH with the tree.
         (tree / "sitecustomize.py").symlink_to(HERE / "aliases" / "sitecustomize.py")
+        common = "tests/common" if (tree / "tests/common").is_dir() else "tests"
+        paths = [*PUBLIC_TESTS, *(f"{common}/{name}" for name in COMMON_TESTS)]
         command = [
             *(sys.executable, "-m", "pytest", "-p", "expected_failures", f"--release={version}"),
-            *("-o", f"testpaths={' '.join(PUBLIC_TESTS)}", "-m", "not soak", "--continue-on-collection-errors"),
+            *("-o", f"testpaths={' '.join(paths)}", "-m", "not soak", "--continue-on-collection-errors"),
             "--tb=native",  # Other styles parse the source of each expected failure, which can crash Python 3.11.2.
         ]
         # The release's containers see the checkout only if it is on PYTHONPATH.

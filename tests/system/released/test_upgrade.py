@@ -14,17 +14,28 @@ import pytest
 from holdfast_common.protocol.levels import NEWEST
 from tests.support.polling import wait_until
 
-from .checkout import FIRST_RELEASE, LEVEL_2, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, ROOT, check_out, environment_of
+from .checkout import (
+    FIRST_RELEASE,
+    LEVEL_2,
+    RELEASE_0_4,
+    RELEASE_0_5,
+    RELEASE_0_6,
+    RELEASE_0_7,
+    ROOT,
+    check_out,
+    environment_of,
+)
 from .mixed_cluster import Agent, Servers, Worker
 
 TODAY = dict(os.environ)
-LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4, RELEASE_0_5: 5, RELEASE_0_6: 6}
+LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4, RELEASE_0_5: 5, RELEASE_0_6: 6, RELEASE_0_7: 7}
 OLD_ROUTER_SAYS = {
     FIRST_RELEASE: "this router runs an older release",
     LEVEL_2: "does not know level 2",
     RELEASE_0_4: "does not know level 4",
     RELEASE_0_5: "does not know level 5",
     RELEASE_0_6: "does not know level 6",
+    RELEASE_0_7: "does not know level 7",
 }
 SERVERS = ("node-1", "node-2", "node-3", "router-1", "router-2")
 
@@ -41,7 +52,7 @@ def short_path():
 @pytest.mark.parametrize(
     ("revision", "rolled_back"),
     [
-        pytest.param(RELEASE_0_6, SERVERS[:1], id=f"{RELEASE_0_6}-one-node"),
+        pytest.param(RELEASE_0_7, SERVERS[:1], id=f"{RELEASE_0_7}-one-node"),
         *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
     ],
 )
@@ -69,7 +80,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
         for name in SERVERS:
             servers.start(name, before)
         wait_until(servers.is_well, "the earlier release to serve", 60)
-        has_agent = revision in (RELEASE_0_4, RELEASE_0_5, RELEASE_0_6) and sys.platform == "linux"
+        has_agent = revision not in (FIRST_RELEASE, LEVEL_2) and sys.platform == "linux"
         agents = [Agent(servers, short_path, tree)] if has_agent else []
         urls = [servers.environment["HOLDFAST_URL"], *(agent.url for agent in agents)]
         workers = [Worker(servers, release, HOLDFAST_URL=url) for url in urls for release in (before, TODAY)]
