@@ -28,6 +28,8 @@ Amounts = tuple[int, int, int]
 USAGE_QUOTAS: Final = ("held", "waiters", "sessions")
 """The names of the quotas, in the order of the values in :data:`Amounts`."""
 
+STATUS_BYTES: Final = 128 << 10
+"""The size with which a status request counts against its connection's limit. All responses are sent at once."""
 STATUS_TIMEOUT_S = 1.5
 """The time for which a router waits for a server's status. Clients wait 3 s, including their handshake."""
 STATUS_INTERVAL_S = 0.1
@@ -71,6 +73,7 @@ class ClusterStatus:
     def on_request(self, caller: ClientConnection, request_id: int) -> None:
         """Count a status request as in flight, and queue it for the next collection of all servers' status."""
         caller.asked()
+        caller.count_bytes(STATUS_BYTES)
         self._requesters.append((caller, request_id))
         self._next_collection()
 
@@ -164,6 +167,7 @@ class ClusterStatus:
         full, reduced = encode(status), cache(lambda groups: encode(self._redact(status, groups)))
         for caller, request_id in requesters:
             caller.finish_request()
+            caller.count_bytes(-STATUS_BYTES)
             if caller.principal is not None:
                 tenant = caller.principal.tenant
                 body = full if tenant == OPERATOR else reduced(self._groups_seen_by(tenant))

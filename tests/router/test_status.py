@@ -1,11 +1,13 @@
 """Tests when a router collects the cluster status: after each request has arrived, but at a limited rate."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast_router.peers import Peers
+from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.status import STATUS_INTERVAL_S, ClusterStatus
 from tests.support.polling import until
 
@@ -94,6 +96,16 @@ async def test_request_neither_joins_nor_waits_for_a_collection_that_has_started
     await until(lambda: node.queries == 2)
     node.responds.set()
     assert await asyncio.gather(first, second) == [1, 2]
+
+
+async def test_connection_is_not_read_while_256_status_requests_are_in_flight(status):
+    caller = ClientConnection(Mock(paused=False, closed=False))
+    for request_id in range(256):
+        assert not caller.paused
+        status.on_request(caller, request_id)
+    assert caller.paused
+    await until(lambda: not caller.outstanding)
+    assert not caller.paused
 
 
 def test_status_right_after_a_kill_shows_the_node_as_down():
