@@ -38,6 +38,11 @@ def _restrict() -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+    raise_oom_score()
+
+
+def raise_oom_score() -> None:
+    """Have Linux kill this process instead of its node when their memory is used up."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("1000")
 

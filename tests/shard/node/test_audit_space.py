@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
 import os
 import random
 import shutil
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -27,6 +30,7 @@ from holdfast_shard.node.audit_space import trim as trimming
 from holdfast_shard.node.audit_space.room import AUDIT_FILE, must_trim
 from holdfast_shard.node.meta_group import AuditFile
 from holdfast_shard.raft.disk import RealDisk
+from tests.support.polling import until
 
 from .test_audit_file import audit_of, followed
 
@@ -207,3 +211,28 @@ def test_records_wait_during_a_pause_and_a_torn_end_is_written_again(tmp_path: P
     path.write_bytes(before[:-200])
     file.resume(may_be_torn=True)
     assert kept_by_writer(check_accounts(path.read_bytes(), 5)).total() == 5
+
+
+async def test_end_that_a_failed_write_has_torn_is_written_again(
+    tmp_path: Path, disk: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    path, file, program = tmp_path / AUDIT_FILE, AuditFile(RealDisk(tmp_path)), tmp_path / "failing"
+    file.append_new(audit_of(2000, "t" * 1000))
+    program.write_text(
+        f"#!{sys.executable}\nimport os\nos.truncate({str(path)!r}, {path.stat().st_size - 200})\n"
+        """print('{"count": 0, "tenants": {}, "why": "No space left on device"}')\n"""
+    )
+    program.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(program))
+    task = asyncio.create_task(file.keep_room(lambda error: pytest.fail(repr(error))))
+    await until(lambda: "cannot trim" in caplog.text)
+    task.cancel()
+    file.append_new(audit_of(2001, "t" * 1000))
+    assert kept_by_writer(check_accounts(path.read_bytes(), 2001)).total() == 2001
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this score")
+def test_kernel_kills_the_trimming_process_before_the_node(tmp_path: Path) -> None:
+    code = f"from {trimming.__name__} import main; main(); print(open('/proc/self/oom_score_adj').read())"
+    output = subprocess.check_output([sys.executable, "-c", code, str(os.getpid()), str(tmp_path)], text=True)
+    assert output.split()[-1] == "1000"

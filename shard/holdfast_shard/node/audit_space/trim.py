@@ -24,6 +24,7 @@ from typing import Final
 import msgspec
 
 from holdfast_common.protocol._durable import full_sync
+from holdfast_shard.recorder.launch import raise_oom_score
 
 from .room import AUDIT_FILE, DRAFT_FILE, audit_files, room
 
@@ -296,6 +297,7 @@ def _write(
 
 def main() -> int:
     node_pid, directory = sys.argv[1:]
+    raise_oom_score()
     dropped: Counter[str] = Counter()
     why = ""
     try:

@@ -43,8 +43,9 @@ async def keep_room(directory: Path, appender: Appender) -> None:
         else:
             appender.pause()
             result = await _trim(directory)
-            appender.resume(may_be_torn="count" not in result)
-            if why := result.pop("why", ""):
+            why = result.pop("why", "")
+            appender.resume(may_be_torn=bool(why))
+            if why:
                 log.error("cannot trim the audit files; retrying", extra={"why": why})
             if result.get("count"):
                 log.warning("the disk is nearly full: dropped audit records", extra=result)
@@ -65,7 +66,7 @@ def _remove_draft(directory: Path) -> None:
 
 
 async def _trim(directory: Path) -> dict[str, Any]:
-    """Run the process, and return the fields for the log. They have no ``count`` if it was killed."""
+    """Run the process, and return the fields for the log. ``why`` is the reason for a failure."""
     command = [sys.executable, "-P", "-m", f"{__package__}.trim", str(os.getpid()), str(directory)]
     try:
         # Popen uses vfork. The event loop's own functions would copy the page tables of all locks.
@@ -82,7 +83,7 @@ async def _trim(directory: Path) -> dict[str, Any]:
         process.kill()
         process.stdout.close()
         await _has_exited(process, KILL_S)
-        _remove_draft(directory)
+        await asyncio.to_thread(_remove_draft, directory)  # Freeing a large file would block the event loop.
 
 
 async def _has_exited(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
