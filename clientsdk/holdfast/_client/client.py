@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import tzinfo
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, Unpack, overload
 
 from holdfast._client import agent_lock, inspection, revoking
 from holdfast._client.decorators import LockDecorator, OnceDecorator
@@ -28,6 +28,7 @@ from holdfast._transport.agent.aio import TransportWithAgent
 from holdfast._transport.base import Transport
 from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.agent.client import AgentCore
 from holdfast.errors import InvalidArgument, LockTimeout
 from holdfast_common.protocol.frames import Kind, LockPage, SessionPage
@@ -64,6 +65,8 @@ class Client(LocalObject):
         return client_repr("holdfast.Client", origin.settings[0] if origin else None, state)
 
     # Life cycle.
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         return self
@@ -111,6 +114,7 @@ class Client(LocalObject):
     @overload
     def lock(self, name: Callable[..., str], **options: Unpack[LockOptions[Session]]) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def lock(
         self,
         name: str | Callable[..., str],
@@ -126,6 +130,7 @@ class Client(LocalObject):
         tree: bool = False,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object. No request is sent until the lock is acquired.
 
@@ -154,6 +159,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock, unknown)
         if callable(name):
             create = partial(
                 self.lock, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
@@ -184,6 +191,7 @@ class Client(LocalObject):
             lock._with_max_duration(max_duration)
         return ReentrantLock.wrap(lock, self) if reentrant else lock
 
+    @hide_unknown
     async def try_lock(
         self,
         name: str,
@@ -198,6 +206,7 @@ class Client(LocalObject):
         tree: bool = False,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -211,6 +220,8 @@ class Client(LocalObject):
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
+        if unknown:
+            raise keyword_error(self.try_lock, unknown)
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
             reentrant=reentrant, renew=renew, tree=tree, release=release, max_duration=max_duration,
@@ -232,6 +243,7 @@ class Client(LocalObject):
         self, name: Callable[..., str], capacity: int, permits: int = ..., **options: Unpack[SemaphoreOptions[Session]]
     ) -> LockDecorator[Semaphore]: ...
 
+    @hide_unknown
     def semaphore(
         self,
         name: str | Callable[..., str],
@@ -246,6 +258,7 @@ class Client(LocalObject):
         renew: bool = True,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Semaphore | LockDecorator[Semaphore]:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
@@ -262,6 +275,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.semaphore, unknown)
         if callable(name):
             create = partial(
                 self.semaphore, capacity=capacity, permits=permits, ttl=ttl, wait=wait, metadata=metadata,
@@ -289,7 +304,8 @@ class Client(LocalObject):
         )
         return lock if max_duration is None else lock._with_max_duration(max_duration)
 
-    def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
+    @hide_unknown
+    def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"", **unknown: Never) -> Session:
         """Create a session, which holds any number of locks under one lease.
 
         The service learns of the session when the first lock is requested through it.
@@ -304,8 +320,11 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid.
         """
+        if unknown:
+            raise keyword_error(self.session, unknown)
         return Session(self._transport, ttl_ms_of(ttl), metadata_of(metadata))
 
+    @hide_unknown
     async def steal(
         self,
         name: str,
@@ -318,6 +337,7 @@ class Client(LocalObject):
         now: bool = False,
         renew: bool = True,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock:
         """Take a lock from its current holder and acquire it ahead of all waiters.
 
@@ -343,6 +363,8 @@ class Client(LocalObject):
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
+        if unknown:
+            raise keyword_error(self.steal, unknown)
         core = session.core if session is not None else None
         lock = new_steal(self._lock_class, self._transport, name, ttl, wait, metadata, core, reason, now, renew)
         await lock._with_max_duration(max_duration).acquire()
@@ -449,6 +471,7 @@ class Client(LocalObject):
         self, name: Callable[..., str], *, every: Seconds, **options: Unpack[OnceOptions]
     ) -> OnceDecorator[Once]: ...
 
+    @hide_unknown
     def once(
         self,
         name: str | Callable[..., str],
@@ -462,6 +485,7 @@ class Client(LocalObject):
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Once | OnceDecorator[Once]:
         """Create a guard that starts a job at most once in each time window, however many hosts try.
 
@@ -492,6 +516,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.once, unknown)
         if callable(name):
             create = partial(
                 self.once, every=every, timezone=timezone, offset=offset, tolerance=tolerance, retry=retry, ttl=ttl,
@@ -501,6 +527,7 @@ class Client(LocalObject):
         once = new_once(Once, self._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
         return once._with_max_duration(max_duration)
 
+    @hide_unknown
     def claim_any(
         self,
         names: Iterable[str] | None = None,
@@ -511,6 +538,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Claim:
         """Create a lock on any one of several names. No request is sent until it is acquired.
 
@@ -529,9 +557,12 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.claim_any, unknown)
         claim = new_claim(Claim, self._transport, names, prefix, ttl, wait, metadata, lock_delay, self._claim_history)
         return claim._with_max_duration(max_duration)
 
+    @hide_unknown
     async def try_any(
         self,
         names: Iterable[str] | None = None,
@@ -541,6 +572,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Claim | None:
         """Acquire any one of several names if that is possible without waiting.
 
@@ -554,6 +586,8 @@ class Client(LocalObject):
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
+        if unknown:
+            raise keyword_error(self.try_any, unknown)
         claim = self.claim_any(
             names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay, max_duration=max_duration
         )
@@ -608,6 +642,7 @@ class Client(LocalObject):
         self, names: Callable[..., Iterable[str]], **options: Unpack[LockSetOptions]
     ) -> LockDecorator[LockSet]: ...
 
+    @hide_unknown
     def lock_all(
         self,
         names: Iterable[str] | Callable[..., Iterable[str]],
@@ -618,6 +653,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> LockSet | LockDecorator[LockSet]:
         """Create a lock on several names, which acquires either all of them or none.
 
@@ -637,6 +673,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock_all, unknown)
         if callable(names) and not isinstance(names, Iterable):
             create = partial(
                 self.lock_all, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay,
@@ -646,7 +684,10 @@ class Client(LocalObject):
         locks = new_lock_set(LockSet, self._transport, names, ttl, wait, shared, metadata, lock_delay, self._contended)
         return locks._with_max_duration(max_duration)
 
-    def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
+    @hide_unknown
+    def election(
+        self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None, **unknown: Never
+    ) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
 
         Args:
@@ -660,6 +701,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.election, unknown)
         check_name(name)
         return Election(self._transport, name, ttl_ms_of(ttl), self._terms, max_duration)
 

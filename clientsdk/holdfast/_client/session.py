@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, Unpack, overload
+from typing import TYPE_CHECKING, Never, Self, Unpack, overload
 
 from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
@@ -16,6 +16,7 @@ from holdfast._client.signals import Signal
 from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast_common.protocol.frames import Reason
@@ -125,6 +126,7 @@ class Session(LocalObject):
     @overload
     def lock(self, name: Callable[..., str], **options: Unpack[SessionLockOptions]) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def lock(
         self,
         name: str | Callable[..., str],
@@ -137,6 +139,7 @@ class Session(LocalObject):
         tree: bool = False,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
@@ -149,6 +152,8 @@ class Session(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock, unknown)
         if callable(name):
             create = partial(
                 self.lock, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
@@ -183,6 +188,7 @@ class Session(LocalObject):
         self, name: Callable[..., str], capacity: int, permits: int = ..., **options: Unpack[SessionSemaphoreOptions]
     ) -> LockDecorator[Semaphore]: ...
 
+    @hide_unknown
     def semaphore(
         self,
         name: str | Callable[..., str],
@@ -194,6 +200,7 @@ class Session(LocalObject):
         lock_delay: Seconds = 0.0,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Semaphore | LockDecorator[Semaphore]:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
@@ -205,6 +212,8 @@ class Session(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.semaphore, unknown)
         if callable(name):
             create = partial(
                 self.semaphore, capacity=capacity, permits=permits, wait=wait, metadata=metadata, lock_delay=lock_delay,
@@ -239,6 +248,8 @@ class Session(LocalObject):
         waiter = self._transport.waiter()
         self._core.end(waiter)
         await waiter
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         self._follow_restart()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import tzinfo
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, Unpack, overload
 
 import holdfast
 from holdfast._client.decorators import LockDecorator, OnceDecorator
@@ -19,6 +19,7 @@ from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
 from holdfast.errors import LockTimeout
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 
@@ -58,6 +59,8 @@ class Client(LocalObject):
         return client_repr("holdfast.sync.Client", origin.settings[0] if origin else None, state)
 
     # Life cycle.
+
+    __aenter__ = NEEDS_PLAIN_WITH
 
     def __enter__(self) -> Self:
         self._block = watch_block(self, self._close_in_background)
@@ -111,6 +114,7 @@ class Client(LocalObject):
     @overload
     def lock(self, name: Callable[..., str], **options: Unpack[ThreadLockOptions[Session]]) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def lock(
         self,
         name: str | Callable[..., str],
@@ -127,6 +131,7 @@ class Client(LocalObject):
         max_hold: Seconds | None = None,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object. No request is sent until the lock is acquired.
 
@@ -143,6 +148,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock, unknown)
         if callable(name):
             create = partial(
                 self.lock, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
@@ -165,6 +172,7 @@ class Client(LocalObject):
         lock._bind(holder, None, max_hold_ms)
         return ReentrantLock.wrap(lock, holder) if reentrant else lock
 
+    @hide_unknown
     def try_lock(
         self,
         name: str,
@@ -180,6 +188,7 @@ class Client(LocalObject):
         max_hold: Seconds | None = None,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -193,6 +202,8 @@ class Client(LocalObject):
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
+        if unknown:
+            raise keyword_error(self.try_lock, unknown)
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
             reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold, release=release, max_duration=max_duration,
@@ -218,6 +229,7 @@ class Client(LocalObject):
         **options: Unpack[ThreadSemaphoreOptions[Session]],
     ) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def semaphore(
         self,
         name: str | Callable[..., str],
@@ -233,6 +245,7 @@ class Client(LocalObject):
         max_hold: Seconds | None = None,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
@@ -245,6 +258,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.semaphore, unknown)
         if callable(name):
             create = partial(
                 self.semaphore, capacity=capacity, permits=permits, ttl=ttl, wait=wait, metadata=metadata,
@@ -266,7 +281,8 @@ class Client(LocalObject):
             lock._with_max_duration(max_duration)
         return lock._bind(holder, None, max_hold_ms)
 
-    def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
+    @hide_unknown
+    def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"", **unknown: Never) -> Session:
         """Create a session, which holds any number of locks under one lease.
 
         The service learns of the session when the first lock is requested through it.
@@ -279,8 +295,11 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid.
         """
+        if unknown:
+            raise keyword_error(self.session, unknown)
         return Session(self._process, lambda: self._client.session(ttl=ttl, metadata=metadata))
 
+    @hide_unknown
     def steal(
         self,
         name: str,
@@ -293,6 +312,7 @@ class Client(LocalObject):
         now: bool = False,
         renew: bool = True,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock:
         """Take a lock from its current holder and acquire it ahead of all waiters.
 
@@ -311,6 +331,8 @@ class Client(LocalObject):
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
+        if unknown:
+            raise keyword_error(self.steal, unknown)
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(
             Lock, holder.transport, name, ttl, wait, metadata, core() if core else None, reason, now, renew
@@ -416,6 +438,7 @@ class Client(LocalObject):
         self, name: Callable[..., str], *, every: Seconds, **options: Unpack[OnceOptions]
     ) -> OnceDecorator[Once]: ...
 
+    @hide_unknown
     def once(
         self,
         name: str | Callable[..., str],
@@ -429,6 +452,7 @@ class Client(LocalObject):
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Once | OnceDecorator[Once]:
         """Create a guard that starts a job at most once in each time window, however many hosts try.
 
@@ -446,6 +470,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.once, unknown)
         if callable(name):
             create = partial(
                 self.once, every=every, timezone=timezone, offset=offset, tolerance=tolerance, retry=retry, ttl=ttl,
@@ -457,6 +483,7 @@ class Client(LocalObject):
         )
         return once._with_max_duration(max_duration)._bind(self._process)
 
+    @hide_unknown
     def claim_any(
         self,
         names: Iterable[str] | None = None,
@@ -467,6 +494,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Claim:
         """Create a lock on any one of several names. No request is sent until it is acquired.
 
@@ -479,12 +507,15 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.claim_any, unknown)
         client = self._client
         claim = new_claim(
             Claim, client._transport, names, prefix, ttl, wait, metadata, lock_delay, client._claim_history
         )
         return claim._with_max_duration(max_duration)._bind(self._process)
 
+    @hide_unknown
     def try_any(
         self,
         names: Iterable[str] | None = None,
@@ -494,6 +525,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Claim | None:
         """Acquire any one of several names if that is possible without waiting.
 
@@ -507,6 +539,8 @@ class Client(LocalObject):
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
+        if unknown:
+            raise keyword_error(self.try_any, unknown)
         claim = self.claim_any(
             names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay, max_duration=max_duration
         )
@@ -561,6 +595,7 @@ class Client(LocalObject):
         self, names: Callable[..., Iterable[str]], **options: Unpack[LockSetOptions]
     ) -> LockDecorator[LockSet]: ...
 
+    @hide_unknown
     def lock_all(
         self,
         names: Iterable[str] | Callable[..., Iterable[str]],
@@ -571,6 +606,7 @@ class Client(LocalObject):
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> LockSet | LockDecorator[LockSet]:
         """Create a lock on several names, which acquires either all of them or none.
 
@@ -584,6 +620,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock_all, unknown)
         if callable(names) and not isinstance(names, Iterable):
             create = partial(
                 self.lock_all, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay,
@@ -596,7 +634,10 @@ class Client(LocalObject):
         )
         return locks._with_max_duration(max_duration)._bind(self._process)
 
-    def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
+    @hide_unknown
+    def election(
+        self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None, **unknown: Never
+    ) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
 
         For the arguments, see :meth:`holdfast.Client.election`.
@@ -607,6 +648,8 @@ class Client(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.election, unknown)
         return Election(self._process, lambda: self._client.election(name, ttl=ttl, max_duration=max_duration))
 
     def gate(self, resource: str, token: int, *, keep: Seconds | None = DEFAULT_GATE_KEEP) -> None:

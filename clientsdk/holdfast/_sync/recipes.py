@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from typing import ParamSpec, TypeVar
+from typing import Never, ParamSpec, TypeVar
 
 from holdfast._client.decorators import locked_function
 from holdfast._client.recipes import election
@@ -19,6 +19,7 @@ from holdfast._sync.process import ProcessClient
 from holdfast._transport.threaded.transport import BlockingTransport
 from holdfast._util.arguments import Seconds
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_CAMPAIGN, hide_unknown, keyword_error
 
 from .lock import Lock
 
@@ -151,6 +152,8 @@ class Election(LocalObject):
         name: The name of the election, which is also the name of its lock.
     """
 
+    __enter__ = __aenter__ = NEEDS_CAMPAIGN
+
     def __init__(self, process: ProcessClient, make: Callable[[], election.Election]) -> None:
         self._process = process
         self._create_election = make
@@ -160,8 +163,9 @@ class Election(LocalObject):
     def __repr__(self) -> str:
         return f"<holdfast.sync.Election {self.name!r}>"
 
+    @hide_unknown
     def campaign(
-        self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
+        self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True, **unknown: Never
     ) -> Leadership:
         """Create a candidacy. No request is sent until it is acquired.
 
@@ -182,6 +186,8 @@ class Election(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid.
         """
+        if unknown:
+            raise keyword_error(self.campaign, unknown)
         leadership = self._create_election()._campaign(Leadership, value, wait, handle_sigterm)._bind(self._process)
         leadership._handles_sigterm = handle_sigterm
         return leadership

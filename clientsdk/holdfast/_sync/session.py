@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, Unpack, overload
+from typing import TYPE_CHECKING, Never, Self, Unpack, overload
 
 import holdfast
 from holdfast._client.decorators import LockDecorator
@@ -19,6 +19,7 @@ from holdfast._util.arguments import Release, Seconds
 from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast._util.interruptible import InterruptibleEvent
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 
@@ -105,6 +106,7 @@ class Session(LocalObject):
     @overload
     def lock(self, name: Callable[..., str], **options: Unpack[SessionLockOptions]) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def lock(
         self,
         name: str | Callable[..., str],
@@ -117,6 +119,7 @@ class Session(LocalObject):
         tree: bool = False,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
@@ -129,6 +132,8 @@ class Session(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.lock, unknown)
         if callable(name):
             create = partial(
                 self.lock, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
@@ -153,6 +158,7 @@ class Session(LocalObject):
         self, name: Callable[..., str], capacity: int, permits: int = ..., **options: Unpack[SessionSemaphoreOptions]
     ) -> LockDecorator[Lock]: ...
 
+    @hide_unknown
     def semaphore(
         self,
         name: str | Callable[..., str],
@@ -164,6 +170,7 @@ class Session(LocalObject):
         lock_delay: Seconds = 0.0,
         release: Release = "eager",
         max_duration: Seconds | None = None,
+        **unknown: Never,
     ) -> Lock | LockDecorator[Lock]:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
@@ -175,6 +182,8 @@ class Session(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if unknown:
+            raise keyword_error(self.semaphore, unknown)
         if callable(name):
             create = partial(
                 self.semaphore, capacity=capacity, permits=permits, wait=wait, metadata=metadata, lock_delay=lock_delay,
@@ -209,6 +218,8 @@ class Session(LocalObject):
             self._transport is self._process.transport
         ):  # else its locks have ended with their transport, or are a parent's
             self._transport.call_in_background(partial(self._session.core.end, None))
+
+    __aenter__ = NEEDS_PLAIN_WITH
 
     def __enter__(self) -> Self:
         self._block = watch_block(self, self._end_in_background)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import Final, Self, TypeVar
+from typing import Final, Never, Self, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from holdfast._steps.parallel import check_accepted
 from holdfast._transport.base import Transport
 from holdfast._util.arguments import Seconds, max_duration_ms_of, metadata_of, wait_ms_of
 from holdfast._util.local_object import LocalObject
+from holdfast._util.mistakes import NEEDS_CAMPAIGN, hide_unknown, keyword_error
 from holdfast.errors import LockLost, NotHeld
 from holdfast_common.protocol.frames import Kind, LockView, Options, Reason
 
@@ -198,6 +199,8 @@ class Election(LocalObject):
         name: The name of the election, which is also the name of its lock.
     """
 
+    __enter__ = __aenter__ = NEEDS_CAMPAIGN
+
     def __init__(
         self, link: Transport, name: str, ttl_ms: int, terms: Terms, max_duration: Seconds | None = None
     ) -> None:
@@ -218,8 +221,9 @@ class Election(LocalObject):
         """The client's current transport. The test kit may have replaced the first one."""
         return self._first_transport.latest()
 
+    @hide_unknown
     def campaign(
-        self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True
+        self, value: bytes | str = b"", *, wait: Seconds | None = None, handle_sigterm: bool = True, **unknown: Never
     ) -> Leadership:
         """Create a candidacy. No request is sent until it is acquired.
 
@@ -240,6 +244,8 @@ class Election(LocalObject):
         Raises:
             InvalidArgument: If an argument is invalid.
         """
+        if unknown:
+            raise keyword_error(self.campaign, unknown)
         return self._campaign(Leadership, value, wait, handle_sigterm)
 
     def _campaign(
