@@ -20,11 +20,12 @@ import warnings
 import weakref
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, ParamSpec, Self, TypeVar, cast, overload
 
 from holdfast._client.decorators import locked_coroutine_function
 from holdfast._client.signals import Signal
 from holdfast._util.arguments import Seconds, wait_ms_of_call
+from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.grant import IDLE, LOST, RELEASING
 from holdfast.core.lock import SessionOfLocks
 from holdfast.core.session import SessionCore
@@ -32,7 +33,7 @@ from holdfast.errors import AlreadyHeld, HoldfastError, LockLost, LockTimeout
 from holdfast_common.protocol.frames import Options, Reason
 
 from .base_lock import BaseLock, LostCallback
-from .ownership import AcquireCall, TaskOwnership, mark_as_coroutine_function
+from .ownership import AcquireCall, LossSignal, TaskOwnership, mark_as_coroutine_function
 
 if TYPE_CHECKING:
     from holdfast._transport.base import Transport
@@ -58,7 +59,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
 
     _public_module = "holdfast"
     _transport: Transport
-    _lost_signal: Signal[Reason] | None
+    _lost_signal: LossSignal | None
 
     def __init__(
         self,
@@ -136,10 +137,11 @@ class Lock(TaskOwnership, BaseLock[_Task]):
         handle = self._caller_handle()
         handle._check_unambiguous()
         if handle._lost_signal is None:
-            handle._lost_signal = Signal()
+            handle._lost_signal = LossSignal()
             hold = handle._hold
             if hold.token and hold.state in (IDLE, RELEASING, LOST):
                 handle._lost_signal.set(hold.reason or Reason.RELEASED)
+        handle._lost_signal.note_reader(self._caller())
         return handle._lost_signal
 
     def on_lost(self, callback: LostCallback) -> None:
@@ -164,7 +166,10 @@ class Lock(TaskOwnership, BaseLock[_Task]):
     def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> Coroutine[Any, Any, bool]: ...
 
     @mark_as_coroutine_function
-    def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None) -> Coroutine[Any, Any, Self | bool]:
+    @hide_unknown
+    def acquire(
+        self, blocking: bool | None = None, timeout: Seconds | None = None, **unknown: Never
+    ) -> Coroutine[Any, Any, Self | bool]:
         """Wait until the lock is held, up to the ``wait`` with which the lock was created.
 
         An acquire that is cancelled or fails leaves the queue, and cannot obtain the lock later.
@@ -187,6 +192,8 @@ class Lock(TaskOwnership, BaseLock[_Task]):
             CapacityMismatch: If a semaphore of this name is in use with a different capacity.
             SessionLost: If the lock's session has ended.
         """
+        if unknown:
+            raise keyword_error(self.acquire, unknown)
         # This is not ``async def``, because it must see its caller before gather or shield move it to another task.
         return self._acquire(self._identify_call(), blocking, timeout)
 
@@ -351,6 +358,8 @@ class Lock(TaskOwnership, BaseLock[_Task]):
         return locked_coroutine_function(self, work)
 
     # async with.
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         if not self._hold.core.ready:

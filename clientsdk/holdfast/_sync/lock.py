@@ -7,16 +7,16 @@ import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Never, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.decorators import locked_function
-from holdfast._client.ownership import CallPath, ThreadOwnership
+from holdfast._client.ownership import CallPath, LossEvent, ThreadOwnership
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import detect_skipped_exit, watch_block
 from holdfast._util.clock import boottime_ms
-from holdfast._util.interruptible import InterruptibleEvent
+from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
 from holdfast._util.process_id import current_fork_marker
 from holdfast.core.backend import BackendHold
 from holdfast.core.grant import IDLE
@@ -43,7 +43,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
 
     _public_module = "holdfast.sync"
     _transport: ThreadTransport
-    _lost_signal: threading.Event | None
+    _lost_signal: LossEvent | None
     _grant_count = 0
     """The number of times that the lock was acquired through this object."""
     _is_cancelled = False
@@ -108,7 +108,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             old_handle._hold, old_handle._is_id_exposed = old, True
             if self._lost_signal is not None and self._is_granted:
                 # Set the event here, because the other object could set it after the next acquire has cleared it.
-                self._lost_signal.set()
+                self._lost_signal.set_lost()
             old.set_listener(old_handle)
             self._transport.call_in_background(old_handle._release_old_hold)
         session = self._session() if self._session is not None else None
@@ -172,9 +172,9 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
         handle._check_unambiguous()
         handle._transport.watch_losses()
         with handle._handles_mutex:
-            event = handle._lost_signal = handle._lost_signal or InterruptibleEvent()
+            event = handle._lost_signal = handle._lost_signal or LossEvent()
             if handle._hold.reason or handle._id_release_waiter is not None:
-                event.set()
+                event.set_lost()
         return event
 
     def on_lost(self, callback: LostCallback) -> None:
@@ -193,6 +193,10 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             handle._transport.submit_user_callback(callback, handle._hold.reason)
         handle._transport.watch_losses()
 
+    def _reset_lost_signal(self) -> None:
+        if self._lost_signal is not None:
+            self._lost_signal.forget_loss()
+
     def _notify_loss(self, reason: Reason) -> None:
         if self._lost_signal is not None or self._callbacks:
             callbacks = list(self._callbacks or ())
@@ -201,7 +205,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
     def _deliver_loss(self, token: int, callbacks: list[LostCallback], reason: Reason) -> None:
         with self._handles_mutex:
             if self._lost_signal is not None and self._hold.token == token:  # else the lock has been acquired again
-                self._lost_signal.set()
+                self._lost_signal.set_lost()
         for callback in callbacks:
             self._transport.submit_user_callback(callback, reason)
 
@@ -213,7 +217,8 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
     @overload
     def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> bool: ...
 
-    def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None) -> Self | bool:
+    @hide_unknown
+    def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None, **unknown: Never) -> Self | bool:
         """Wait until the lock is held, up to the ``wait`` with which the lock was created.
 
         An acquire that is interrupted or fails leaves the queue, and cannot obtain the lock later.
@@ -237,6 +242,8 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             CapacityMismatch: If a semaphore of this name is in use with a different capacity.
             SessionLost: If the lock's session has ended.
         """
+        if unknown:
+            raise keyword_error(self.acquire, unknown)
         path = self._identify_call()
         if blocking is None and timeout is None:
             return self._acquire(None, path)
@@ -439,6 +446,8 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             InvalidArgument: If ``work`` is a generator or coroutine function, whose body would run after the release.
         """
         return locked_function(self, work)
+
+    __aenter__ = NEEDS_PLAIN_WITH
 
     def __enter__(self) -> Self:
         block = watch_block(self)  # first, because other greenlets may run during the next steps

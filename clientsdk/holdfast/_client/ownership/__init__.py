@@ -9,8 +9,8 @@ Each grant lives in a *handle*, which is the lock object itself or a copy of it.
 4. Every other block waits for a grant of its own, even if the acquiring task has ended or its thread is reused.
 5. Any task or thread may release a grant.
 
-A block that would have entered a grant raises its loss instead, unless the grant is *settled*: it has been released, or
-its loss has been raised to its owner or to the block's task or thread.
+A block that would have entered a grant raises its loss instead, unless the grant is *settled*: it has been released,
+its loss has been raised to its owner or to the block's task or thread, or that task or thread has waited for it.
 
 Python does not say which call is running, so this package infers it from frames and from the ancestry of tasks. A lock
 class inherits :class:`TaskOwnership` or :class:`ThreadOwnership`, asks it for the handle, and reports what happened:
@@ -43,10 +43,13 @@ from .recipes import RecipeOwnership
 from .sharing import Owner, SharedLockObject
 from .tasks import TaskOwnership
 from .threads import ThreadOwnership
+from .waits import LossEvent, LossSignal
 
 __all__ = [
     "AcquireCall",
     "CallPath",
+    "LossEvent",
+    "LossSignal",
     "NestedAcquire",
     "NestedOwnership",
     "Owner",

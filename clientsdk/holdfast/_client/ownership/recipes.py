@@ -19,7 +19,6 @@ class RecipeOwnership(SharedLockObject[Any]):
     # Provided by the recipe.
     _is_running_steps: bool
     _was_acquired: bool
-    _lost_signal: Any
 
     def _reset(self) -> None:
         super()._reset()

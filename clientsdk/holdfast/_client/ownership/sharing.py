@@ -81,6 +81,7 @@ class SharedLockObject(Generic[Owner]):
     _hold: BackendHold
     _is_acquiring: bool
     _is_id_exposed: bool
+    _lost_signal: Any
 
     def _caller_handle(self) -> Self:
         """Return the lock object (the handle) through which the calling task or thread has acquired."""
@@ -184,8 +185,13 @@ class SharedLockObject(Generic[Owner]):
 
     def _is_grant_unsettled(self, owner: Owner | None) -> bool:
         """Return whether a block of ``owner`` that is meant for this object's grant must enter it or raise its loss."""
-        raised_to = self._loss_raised_to
-        return self._is_grant_unreleased and (raised_to is None or raised_to not in (_EVERYONE, owner))
+        return self._is_grant_unreleased and not self._is_loss_known_to(owner)
+
+    def _is_loss_known_to(self, owner: Owner | None) -> bool:
+        """Return whether a call has raised the loss of the latest grant to ``owner``, or a wait has returned it."""
+        if self._loss_raised_to is not None and self._loss_raised_to in (_EVERYONE, owner):
+            return True
+        return owner is not None and self._lost_signal is not None and self._lost_signal.has_reached(owner)
 
     def _note_loss_raised(self, caller: Owner | None) -> None:
         """Record that a call of the task or thread ``caller`` raises the loss of this object's grant."""
@@ -424,7 +430,7 @@ class SharedLockObject(Generic[Owner]):
         """Find a remembered loss whose grant a block of ``owner`` would have entered. No later block finds it."""
         for lost in self._unreleased_losses.find(self._keys_of_enterable(owner)) if self._unreleased_losses else ():
             stand_in = lost.stand_in
-            if stand_in is not None and stand_in._loss_raised_to is not owner and self._may_enter(stand_in, owner):
+            if stand_in is not None and not stand_in._is_loss_known_to(owner) and self._may_enter(stand_in, owner):
                 lost.stand_in = None
                 return lost
         return None

@@ -202,7 +202,7 @@ class TaskOwnership(SharedLockObject[Task]):
         other = self._copy()
         other._owner, other._awaiter, other._wait_for_callers = self._owner, self._awaiter, self._wait_for_callers
         other._acquire_call, other._call_path = self._acquire_call, self._call_path
-        other._loss_raised_to = self._loss_raised_to
+        other._loss_raised_to, other._lost_signal = self._loss_raised_to, self._lost_signal
         return other
 
     # Finding handles.

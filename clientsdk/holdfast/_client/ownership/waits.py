@@ -1,0 +1,96 @@
+"""The ``lost`` signal and event of a lock, which remember the tasks and threads whose waits have returned the loss."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Generator
+from weakref import WeakKeyDictionary, WeakSet
+
+from holdfast._client.signals import Signal
+from holdfast._util.interruptible import InterruptibleEvent
+from holdfast_common.protocol.frames import Reason
+
+from .probes import Task, awaiters, current_pool_job, find_wait_for_callers, has_returned
+
+
+class LossSignal(Signal[Reason]):
+    """The signal of one grant of an asyncio lock.
+
+    ``shield``, ``gather`` and ``wait`` run a wait in a helper task. A helper differs from a task that waits on its own
+    behalf in that it has not obtained the signal from the lock itself, and ends with the reason as its result.
+    """
+
+    __slots__ = ("_helpers", "_readers")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._readers: WeakSet[Task] = WeakSet()
+        self._helpers: WeakKeyDictionary[Task, tuple[Task, ...]] = WeakKeyDictionary()
+        """The tasks that were waiting for the loss, each with the helpers through which the result must pass."""
+
+    def note_reader(self, task: Task | None) -> None:
+        """Record that ``task`` has obtained this signal from the lock.
+
+        :meta private:
+        """
+        if task is not None:
+            self._readers.add(task)
+
+    def has_reached(self, task: Task) -> bool:
+        """Return whether a wait of ``task`` has returned the loss.
+
+        :meta private:
+        """
+        return any(
+            each in self._helpers and all(has_returned(helper, [self.value]) for helper in self._helpers[each])
+            for each in _with_wait_for_callers(task)
+        )
+
+    def __await__(self) -> Generator[object, None, Reason]:
+        reason = yield from super().__await__()
+        if (task := asyncio.current_task()) is not None:
+            self._note_waiter(task, ())
+        return reason
+
+    def _note_waiter(self, task: Task, helpers: tuple[Task, ...]) -> None:
+        callers = _with_wait_for_callers(task)
+        for each in callers:
+            if self._helpers.get(each) != ():
+                self._helpers[each] = helpers
+        if not any(each in self._readers for each in callers) and task not in helpers:
+            for awaiter in awaiters(callers[-1]):
+                self._note_waiter(awaiter, (*helpers, callers[-1]))
+
+
+def _with_wait_for_callers(task: Task) -> list[Task]:
+    """Return the task and those for which Python 3.11's ``wait_for`` runs it. In later versions they are one task."""
+    return [task, *(caller for caller, _ in find_wait_for_callers(task))]
+
+
+class LossEvent(InterruptibleEvent):
+    """The event of a lock for threads. It serves one grant after another, and the program may set or clear it too."""
+
+    _jobs: WeakKeyDictionary[threading.Thread, object] | None = None
+    """The threads whose waits have returned the loss, each with its pool job. It is None until the grant is lost."""
+
+    def set_lost(self) -> None:
+        """Set the event, because the grant is lost."""
+        if self._jobs is None:
+            self._jobs = WeakKeyDictionary()
+        self.set()
+
+    def forget_loss(self) -> None:
+        """Forget the waits for the previous grant."""
+        self._jobs = None
+
+    def has_reached(self, thread: threading.Thread) -> bool:
+        """Return whether a wait of the calling ``thread``, in its current job, has returned the loss."""
+        jobs = self._jobs
+        return jobs is not None and thread in jobs and jobs[thread] == current_pool_job()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        is_set = super().wait(timeout)
+        if is_set and (jobs := self._jobs) is not None:
+            jobs[threading.current_thread()] = current_pool_job()
+        return is_set
