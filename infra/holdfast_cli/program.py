@@ -14,7 +14,7 @@ import holdfast
 from holdfast_common.protocol.errors import HoldfastError
 from holdfast_common.protocol.redact import without_secrets
 
-from .commands import admin, contention, inspect, nodes, records, servers, tenants
+from .commands import admin, contention, inspect, nodes, pipeline, records, servers, tenants
 from .commands.agent import agent
 from .commands.backup import backup
 from .commands.bench import bench
@@ -63,6 +63,9 @@ LOCKS, ADMINISTRATION, SERVERS = "Locks", "Administration", "Servers"
 
 program.command(cls=CommandRunner, rich_help_panel=LOCKS)(lock)
 program.command(cls=CommandRunner, rich_help_panel=LOCKS)(inspect.steal)
+program.command(rich_help_panel=LOCKS)(pipeline.acquire)
+program.command(rich_help_panel=LOCKS)(pipeline.renew)
+program.command(rich_help_panel=LOCKS)(pipeline.release)
 program.command(rich_help_panel=LOCKS)(inspect.get)
 program.command(name="list", rich_help_panel=LOCKS)(inspect.list_)
 program.command(rich_help_panel=LOCKS)(inspect.check)

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import shlex
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
 import typer
 
 import holdfast
+import holdfast.admin
 from holdfast._client.info import MarkInfo
-from holdfast.errors import NotHeld
+from holdfast.errors import HoldfastError, NotHeld
 from holdfast_cli import credentials
 from holdfast_cli.durations import parse_seconds, parse_ttl
 from holdfast_cli.exits import CommandError, Exit
-from holdfast_cli.output import Json, note, print_json, print_rows, printable
+from holdfast_cli.output import Json, format_duration, note, print_json, print_rows, printable
 from holdfast_common.protocol.admin.requests import HolderDetail, LockDetail
 from holdfast_common.protocol.text.metadata import metadata_bytes, metadata_fields
 
@@ -41,7 +44,7 @@ def get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
     if tenant:
         _print_locks([_to_lock_info(_fetch_lock(name, tenant))], as_json=as_json)
     else:
-        _print_locks([asyncio.run(_with_client(lambda client: client.get(name)))], as_json=as_json)
+        _print_locks([asyncio.run(with_client(lambda client: client.get(name)))], as_json=as_json)
     return Exit.OK
 
 
@@ -54,7 +57,7 @@ def list_(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> in
     if tenant:
         _print_locks([_to_lock_info(detail) for detail in _fetch_locks(prefix, tenant)], as_json=as_json)
     else:
-        _print_locks(asyncio.run(_with_client(list_locks)), as_json=as_json)
+        _print_locks(asyncio.run(with_client(list_locks)), as_json=as_json)
     return Exit.OK
 
 
@@ -66,7 +69,9 @@ def check(
 
     The exit code is 0 if it does, and 1 if not.
     """
-    return Exit.OK if asyncio.run(_with_client(lambda client: client.check(lock, token))) else Exit.NO
+    if token is None:
+        lock = lock.strip()  # A LockID from a file may have kept its line ending.
+    return Exit.OK if asyncio.run(with_client(lambda client: client.check(lock, token))) else Exit.NO
 
 
 def steal(
@@ -99,20 +104,55 @@ def steal(
 
 
 def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "", now: Now = False) -> int:
-    """Take the lock NAME from its holder and pass it to the next waiter.
+    """Take the lock NAME from its holder.
+
+    The holder is notified and can no longer renew the lock. The lock stays closed until the holder releases it or its
+    lease expires, and the command says for how long. If the holder is dead, pass --now to free the lock at once.
 
     The exit code is 1 if the lock was not held.
     """
     if tenant:
         return _break_as_admin(name, tenant, token, reason, now)
+
+    async def run(client: holdfast.Client) -> None:
+        await client.force_release(name, token=token, reason=reason, now=now)
+        if not now:
+            await explain_closed(client.get(name), name, token)
+
     try:
-        asyncio.run(_with_client(lambda client: client.force_release(name, token=token, reason=reason, now=now)))
+        asyncio.run(with_client(run))
     except NotHeld as error:
         raise CommandError(Exit.NO, str(error)) from None
     return Exit.OK
 
 
-async def _with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> T:
+async def explain_closed(
+    reading: Awaitable[holdfast.LockInfo], name: str, token: int, tenant: str = ""
+) -> float | None:
+    """Print for how long revoked holds keep a lock closed, if they do. A nonzero ``token`` selects one hold.
+
+    Return that time in seconds, or None if it is unknown. The revocation has succeeded, so ``reading`` may fail.
+    """
+    closed_s = None
+    with contextlib.suppress(HoldfastError):
+        lock = await reading
+        holders = [each for each in lock.holders if each.leaving is not None and token in (0, each.token)]
+        if not holders and len(lock.holders) == lock.holder_count:
+            return 0.0
+        if holders:
+            closed_s = max(each.remaining for each in holders)
+            token = holders[0].token if lock.holder_count == 1 else token
+    # With the token, the command cannot hit the next holder.
+    options = [*(["--tenant", tenant] if tenant else []), *(["--token", str(token)] if token else []), "--now"]
+    state = "may stay closed" if closed_s is None else f"stays closed for up to {format_duration(closed_s * 1000)},"
+    note(
+        f"lock {name!r} {state} until its holder releases it or its lease expires. "
+        f"If the holder is dead, run: {shlex.join(['holdfast', 'break', name, *options])}"
+    )
+    return closed_s
+
+
+async def with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> T:
     creds = credentials.find()
     async with holdfast.connect(creds.url, creds.api_key) as client:
         return await operation(client)
@@ -132,9 +172,16 @@ def _fetch_locks(prefix: str, tenant: str) -> list[LockDetail]:
 
 def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) -> int:
     """Break a tenant's lock through the admin API: at once if ``now`` is set, otherwise by revoking the hold."""
-    ask(lambda admin: admin.break_lock(name, tenant, token=token, reason=reason, now=now))
-    if not now:
-        note("the hold is revoked: the lock is free once it is released or its lease expires")
+
+    async def read(admin: holdfast.admin.Admin) -> holdfast.LockInfo:
+        return _to_lock_info(await admin.lock(name, tenant))
+
+    async def run(admin: holdfast.admin.Admin) -> None:
+        await admin.break_lock(name, tenant, token=token, reason=reason, now=now)
+        if not now:
+            await explain_closed(read(admin), name, token, tenant)
+
+    ask(run)
     return Exit.OK
 
 

@@ -10,7 +10,8 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from contextlib import AbstractAsyncContextManager
+from typing import Annotated, Any, TypeVar
 
 import typer
 
@@ -20,14 +21,16 @@ from holdfast._client.recipes.once import Once
 from holdfast._util.arguments import MAX_DURATION_S_MAX, MAX_DURATION_S_MIN
 from holdfast._util.clock import boottime_ms
 from holdfast.cluster import Guardian
-from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
+from holdfast.errors import CapacityMismatch, HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
 from holdfast_cli import credentials
 from holdfast_cli.durations import parse_seconds, parse_ttl
 from holdfast_cli.exits import CommandError, Exit, SignalExitCode
+from holdfast_cli.integers import integer
 from holdfast_cli.job.foreground import FORWARDED_SIGNALS, KILL_AFTER_S, Foreground, handle
 from holdfast_cli.job.lease_watch import LeaseWatch, margin_s, renew_early
 from holdfast_cli.output import note, printable
 from holdfast_common.protocol._recipes import RunOutcome
+from holdfast_common.protocol.limits import PERMITS_MAX
 from holdfast_common.protocol.names import check_tree_name, folders_of
 
 T = TypeVar("T")
@@ -38,6 +41,18 @@ KILL_AFTER = f"{KILL_AFTER_S:g}s"
 KillAfter = Annotated[
     str, typer.Option(help="Time that CMD's child processes get to exit after a signal has stopped CMD.")
 ]
+Shared = Annotated[bool, typer.Option("--shared", help="Hold the lock together with other shared holders.")]
+Tree = Annotated[bool, typer.Option("--tree", help="Also exclude the tree locks above and below NAME.")]
+Capacity = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        parser=integer(1, PERMITS_MAX),
+        help="Take one of the N permits of the semaphore NAME. All its users must pass the same N.",
+    ),
+]
+Acquire = Callable[[holdfast.Client, str], Awaitable[holdfast.Lock]]
+"""A function that acquires a lock with the given client and holder metadata."""
 
 
 def lock(
@@ -50,8 +65,8 @@ def lock(
         str | None,
         typer.Option(help="How long to wait for the lock; 0 tries once.", show_default="30s, or 0 with --once-per"),
     ] = None,
-    shared: Annotated[bool, typer.Option("--shared", help="Hold the lock together with other shared holders.")] = False,
-    tree: Annotated[bool, typer.Option("--tree", help="Also exclude the tree locks above and below NAME.")] = False,
+    shared: Shared = False,
+    tree: Tree = False,
     once_per: Annotated[
         str | None,
         typer.Option(help="Run CMD at most once per time window of this length (such as 1d) across all hosts."),
@@ -75,6 +90,17 @@ def lock(
         str | None,
         typer.Option(help="Stop CMD after it has run this long, as if the lock were lost.", show_default="no limit"),
     ] = None,
+    capacity: Capacity = None,
+    conflict_exit_code: Annotated[
+        int,
+        typer.Option(
+            "--conflict-exit-code",
+            "-E",
+            metavar="CODE",
+            parser=integer(0, 255),
+            help="Exit code if the lock was not acquired in time.",
+        ),
+    ] = Exit.TIMED_OUT.value,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
@@ -86,9 +112,10 @@ def lock(
     --timezone. Otherwise a timer that fires early, or daylight saving time, can skip a run. HOLDFAST_LOCK_WINDOW is the
     start of the window in Unix seconds.
 
-    The exit code is that of CMD, or 75 if the lock was not acquired in time, 70 if it was lost and CMD was stopped, and
-    69 if the service is unreachable. With --once-per, it is 0 if the run was skipped. With --retry, a successful CMD
-    gives 0 only if the service has recorded the success; after 69 or 70, CMD may run again in this window.
+    The exit code is that of CMD, or 75 (see -E) if the lock was not acquired in time, 70 if it was lost and CMD was
+    stopped, and 69 if the service is unreachable. With --once-per, it is 0 if the run was skipped. With --retry, a
+    successful CMD gives 0 only if the service has recorded the success; after 69 or 70, CMD may run again in this
+    window.
     """
     window_options = {"--retry": retry or None, "--timezone": timezone, "--offset": offset, "--tolerance": tolerance}
     for option, value in window_options.items():
@@ -96,6 +123,9 @@ def lock(
             raise InvalidArgument(f"{option} needs --once-per")
     if once_per is not None and (shared or tree):
         raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --shared and --tree")
+    if once_per is not None and capacity is not None:
+        raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --capacity")
+    check_mode(shared, tree, capacity)
     if wait is None:
         wait = "30s" if once_per is None else "0"
     ttl_s, wait_s = parse_seconds(ttl, "--ttl"), parse_seconds(wait, "--wait")
@@ -105,8 +135,8 @@ def lock(
     max_duration_s = None if max_duration is None else _lock_duration_s(max_duration, ttl_s)
 
     async def acquire(client: holdfast.Client, metadata: str) -> holdfast.Lock:
-        await _warn_of_enclosing_holder(client, name, shared=shared, tree=tree)
         if every_s is not None:
+            await _warn_of_enclosing_holder(client, name, shared=False, tree=False)
             return await client.once(
                 name,
                 every=every_s,
@@ -119,17 +149,46 @@ def lock(
                 metadata=metadata,
                 max_duration=max_duration_s,
             ).acquire()
-        return await client.lock(
-            name,
-            ttl=parse_ttl(ttl),
-            wait=wait_s,
-            shared=shared,
-            tree=tree,
-            metadata=metadata,
-            max_duration=max_duration_s,
-        ).acquire()
+        return await acquire_lock(
+            client, name, shared, tree, capacity,
+            ttl=parse_ttl(ttl), wait=wait_s, metadata=metadata, max_duration=max_duration_s,
+        )  # fmt: skip
 
-    return asyncio.run(run_under_lock(name, acquire, command, ttl_s, parse_seconds(kill_after, "--kill-after")))
+    kill_after_s = parse_seconds(kill_after, "--kill-after")
+    try:
+        return asyncio.run(run_under_lock(name, acquire, command, ttl_s, kill_after_s))
+    except CommandError as error:
+        if error.code != Exit.TIMED_OUT:
+            raise
+        if conflict_exit_code == 0:
+            return _skip(error)
+        raise CommandError(conflict_exit_code, str(error)) from None
+
+
+def check_mode(shared: bool, tree: bool, capacity: int | None) -> None:
+    if capacity is not None and (shared or tree):
+        raise InvalidArgument("--capacity takes a permit of a semaphore: leave out --shared and --tree")
+
+
+async def acquire_lock(
+    client: holdfast.Client, name: str, shared: bool, tree: bool, capacity: int | None, **options: Any
+) -> holdfast.Lock:
+    """Acquire a lock, or one permit of a semaphore if there is a ``capacity``."""
+    if capacity is None or capacity == 1:  # With more permits, another holder's release can end the wait.
+        await _warn_of_enclosing_holder(client, name, shared=shared, tree=tree)
+    if capacity is None:
+        return await client.lock(name, shared=shared, tree=tree, **options).acquire()
+    try:
+        return await client.semaphore(name, capacity, **options).acquire()
+    except CapacityMismatch as error:
+        raise CommandError(Exit.USAGE, str(error)) from None
+
+
+def _skip(reason: Exception) -> int:
+    """Return the exit code of a run that is skipped as planned."""
+    if sys.stderr.isatty():  # cron would mail this line from every other host
+        note(f"skipped: {reason}")
+    return 0
 
 
 def _lock_duration_s(max_duration: str, ttl_s: float) -> float:
@@ -144,7 +203,7 @@ def _lock_duration_s(max_duration: str, ttl_s: float) -> float:
 
 async def run_under_lock(
     name: str,
-    acquire: Callable[[holdfast.Client, str], Awaitable[holdfast.Lock]],
+    acquire: Acquire,
     command: list[str],
     ttl_s: float,
     kill_after_s: float = KILL_AFTER_S,
@@ -154,26 +213,16 @@ async def run_under_lock(
     Raises :class:`CommandError` if the lock was not acquired in time (TIMED_OUT), or was lost while the command ran
     (LOST).
     """
-    creds = credentials.find()
-    # An agent would release the lock as soon as this process is killed, although the command may still be running.
-    async with holdfast.connect(creds.url, creds.api_key, held_by="client") as client:
+    async with connect_as_holder() as client:
         signals: list[int] = []
-        explain_task = asyncio.create_task(_explain_wait(client, name))
         try:
-            held = await _await_unless_signalled(acquire(client, _holder_metadata()), signals)
+            held = await wait_for_lock(client, name, acquire, signals)
         except NotDue as error:
-            if sys.stderr.isatty():  # cron would mail this line from every other host
-                note(f"skipped: {error}")
-            return 0
-        except LockTimeout as error:
-            raise CommandError(Exit.TIMED_OUT, str(error)) from None
-        finally:
-            explain_task.cancel()
+            return _skip(error)
         if isinstance(held, Once):
             held._report(RunOutcome.FAILED)
         try:
-            if signals:
-                raise _signal_error(signals)
+            raise_if_signalled(signals)
             held.in_block = True
             code = await _run(held, command, ttl_s, kill_after_s)
             # From here on Ctrl-C must not interrupt the cleanup, but it still has to stop a calling script.
@@ -187,6 +236,23 @@ async def run_under_lock(
         finally:
             await _release(held)
     return SignalExitCode(signals[0]) if signals else code
+
+
+def connect_as_holder() -> AbstractAsyncContextManager[holdfast.Client]:
+    creds = credentials.find()
+    # An agent would release the lock as soon as this process is killed, although the work may still be running.
+    return holdfast.connect(creds.url, creds.api_key, held_by="client")
+
+
+async def wait_for_lock(client: holdfast.Client, name: str, acquire: Acquire, signals: list[int]) -> holdfast.Lock:
+    """Run ``acquire``, and explain a long wait. Raise :class:`CommandError` after a timeout or a signal."""
+    explain_task = asyncio.create_task(_explain_wait(client, name))
+    try:
+        return await await_unless_signalled(acquire(client, _holder_metadata()), signals)
+    except LockTimeout as error:
+        raise CommandError(Exit.TIMED_OUT, str(error)) from None
+    finally:
+        explain_task.cancel()
 
 
 async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after_s: float) -> int:
@@ -231,7 +297,7 @@ async def _release(held: holdfast.Lock) -> None:
         pass
 
 
-async def _await_unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
+async def await_unless_signalled(awaitable: Awaitable[T], signals: list[int]) -> T:
     """Await ``awaitable``. If a signal arrives, append it to ``signals``, leave the lock's queue and raise
     :class:`CommandError`.
 
@@ -248,8 +314,7 @@ async def _await_unless_signalled(awaitable: Awaitable[T], signals: list[int]) -
     try:
         return await task
     except asyncio.CancelledError:
-        if signals:
-            raise _signal_error(signals) from None
+        raise_if_signalled(signals)
         raise
 
 
@@ -307,8 +372,9 @@ def _describe_blocker(lock: holdfast.LockInfo) -> str:
     return f"held by {owner}{others} for {holder.held_for:.0f} s"
 
 
-def _signal_error(signals: list[int]) -> CommandError:
-    return CommandError(SignalExitCode(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
+def raise_if_signalled(signals: list[int]) -> None:
+    if signals:
+        raise CommandError(SignalExitCode(signals[0]), f"stopped by {signal.Signals(signals[0]).name} while waiting")
 
 
 def _holder_metadata() -> str:
