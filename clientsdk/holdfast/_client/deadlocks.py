@@ -21,12 +21,13 @@ from holdfast_common.protocol.deadlocks import (
     REPORT_BYTES_MAX,
     REPORT_EVERY_MS,
     TASK_CHARS_MAX,
+    DeadlockInfo,
     Wait,
     WaitReport,
     decode_deadlock_notice,
     describe,
 )
-from holdfast_common.protocol.frames import Options, encode
+from holdfast_common.protocol.frames import Mode, Options, encode
 from holdfast_common.protocol.messages import Msg
 
 from .enclosing import enclosing_grants, is_enclosed
@@ -44,11 +45,28 @@ OMITTED_MAX: Final = 16
 LOGGED_MAX: Final = 1024
 EXPLAIN_AFTER_MS: Final = 10_000
 _ENVELOPE_BYTES: Final = 512
+_DEADLOCK_WARNING: Final = "deadlock %s: %s%s"
+_WAIT_WARNING: Final = "long wait: %s"
+_NESTING_ADVICE: Final = "; to nest blocks on one name, create both locks with reentrant=True"
 
 _transports: Final[weakref.WeakValueDictionary[int, Any]] = weakref.WeakValueDictionary()
 """All transports of this process. A task or thread may hold a lock through one and wait through another."""
 _holdings: Final[weakref.WeakValueDictionary[bytes, Holdings]] = weakref.WeakValueDictionary()
 """The latest holdings of each tenant, by signing key. They are shared, because a process may have many clients."""
+
+
+class HangHandler(logging.NullHandler):
+    """Prints the warnings about waits that will not end, if the program has no log handler, and drops other records."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        if record.msg not in (_DEADLOCK_WARNING, _WAIT_WARNING) or logging.lastResort is None:
+            return False
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            if not all(isinstance(handler, logging.NullHandler) for handler in logger.handlers):
+                return False
+            logger = logger.parent if logger.propagate else None
+        return bool(logging.lastResort.handle(record))
 
 
 def check_on_deadlock(on_deadlock: object) -> None:
@@ -184,7 +202,7 @@ class WaitReporter:
             self.start()
         for acquire in self._pending.values():
             if core.clock() - acquire.first_seen_ms >= EXPLAIN_AFTER_MS and (advice := explain_wait(acquire.hold)):
-                self._warn_once(advice, "%s", advice)
+                self._warn_once(advice, _WAIT_WARNING, advice)
         waits = self._describe([acquire for key, acquire in self._pending.items() if key in previous])
         if waits and not core.connected:
             self._transport.start()  # A client that holds its locks through the agent has not needed a router so far.
@@ -257,11 +275,27 @@ class WaitReporter:
                 del self._logged[next(iter(self._logged))]
             self._transport.log(logging.WARNING, text, *arguments)
 
+    def _is_nested(self, deadlock: DeadlockInfo) -> bool:
+        """Return whether the cycle is one task or thread that waits for a lock of its own, not of a command."""
+        if len(deadlock.waiters) != 1 or deadlock.omitted or self._holdings is None:
+            return False
+        name = deadlock.waiters[0].waits_for
+        return any(
+            held == name
+            for acquire in self._pending.values()
+            if acquire.hold.name == name and (acquire.hold.options or Options()).mode != Mode.PERMITS
+            for held, _ in self._holdings.blocked_by(acquire.owner, acquire.hold)
+        )
+
     def on_notice(self, body: bytes) -> None:
         """Log a deadlock once, and fail the wait that the router has chosen."""
         notice = decode_deadlock_notice(body)
         deadlock, text = notice.deadlock, describe(notice.deadlock)
-        self._warn_once(deadlock.id, "deadlock %s: %s", deadlock.id, text)
+        if any(waiter.failed for waiter in deadlock.waiters):  # An error ends this one, so it is an ordinary record.
+            self._warn_once(deadlock.id, "deadlock %s: %s", deadlock.id, text)
+        else:
+            advice = _NESTING_ADVICE if self._is_nested(deadlock) else ""
+            self._warn_once(deadlock.id, _DEADLOCK_WARNING, deadlock.id, text, advice)
         for acquire in self._pending.values():
             if acquire.id == notice.victim and acquire.is_waiting and self._raises_on_deadlock:
                 acquire.error = Deadlock(acquire.hold.name, tuple(one.waits_for for one in deadlock.waiters), text)
