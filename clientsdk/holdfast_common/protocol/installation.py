@@ -1,7 +1,7 @@
 """Builds the commands that add an extra to this installation or compile it, for use in messages.
 
-The package is on no package index, so a command must name its source. pip records that source at installation
-(PEP 610).
+The package is on no package index, so a command must name its source. pip and uv record that source at
+installation (PEP 610).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import shlex
 import sys
 from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -44,12 +45,13 @@ class _Installation(NamedTuple):
     """The checkout or the URL from which pip installed the package, or None if it is unknown or gone."""
     is_editable: bool = False
     has_extensions: bool = False
+    is_by_uv: bool = False
 
 
 def install_command(extra: str) -> str:
     """Return the shell command that adds ``extra`` to this installation. A compiled installation stays compiled."""
     installation = _find_installation()
-    command = _pip_command(installation.source, f"[{extra}]", *(["-e"] if installation.is_editable else []))
+    command = _pip_command(installation, f"[{extra}]", *(["-e"] if installation.is_editable else []))
     # pip builds the package again, unless it comes from a wheel.
     return f"{_COMPILE} {command}" if installation.has_extensions and not _is_wheel(installation.source) else command
 
@@ -67,9 +69,10 @@ def compile_command() -> str:
         # The Makefile's environment must stay editable, so the Makefile builds a copy.
         copy = shlex.quote(str(installation.source / ".venv" / "compiled-packages"))
         return f"make -C {shlex.quote(str(installation.source))} compiled && export PYTHONPATH={copy}"
-    source = None if _is_wheel(installation.source) else installation.source
+    if _is_wheel(installation.source):
+        installation = installation._replace(source=None)
     # Without these options, pip would keep the installed package or reuse its uncompiled wheel.
-    return f"{_COMPILE} {_pip_command(source, '', '--force-reinstall', '--no-deps', '--no-cache-dir')}"
+    return f"{_COMPILE} {_pip_command(installation, '', '--force-reinstall', '--no-deps', '--no-cache-dir')}"
 
 
 def uncompiled_advice() -> str | None:
@@ -80,9 +83,14 @@ def uncompiled_advice() -> str | None:
     return f"to use less CPU, run this and start again: {compile_command()}"
 
 
-def _pip_command(source: Path | str | None, extras: str, *options: str) -> str:
+def _pip_command(installation: _Installation, extras: str, *options: str) -> str:
+    source = installation.source
     requirement = f"{PACKAGE}{extras} @ {source}" if isinstance(source, str) else f"{source or '.'}{extras}"
-    command = shlex.join([sys.executable, "-m", "pip", "install", *options, requirement])
+    if installation.is_by_uv or find_spec("pip") is None:  # uv puts no pip into its environments.
+        installer = ["uv", "pip", "install", "--python", sys.executable]
+    else:
+        installer = [sys.executable, "-m", "pip", "install"]
+    command = shlex.join([*installer, *options, requirement])
     return command if source else command + _IN_CHECKOUT
 
 
@@ -97,13 +105,15 @@ def _find_installation() -> _Installation:
     for distribution in distributions(name=PACKAGE):
         if (record := distribution.read_text("RECORD")) is None:
             continue
-        has_extensions = "__mypyc" in record
+        is_by_uv = (distribution.read_text("INSTALLER") or "").strip() == "uv"
+        installation = _Installation(has_extensions="__mypyc" in record, is_by_uv=is_by_uv)
         try:
             origin = msgspec.json.decode(distribution.read_text("direct_url.json") or "", type=_DirectUrl)
         except msgspec.DecodeError:
-            return _Installation(has_extensions=has_extensions)
+            return installation
         source = _install_source(origin)
-        return _Installation(source, bool(source and origin.dir_info and origin.dir_info.editable), has_extensions)
+        is_editable = bool(source and origin.dir_info and origin.dir_info.editable)
+        return installation._replace(source=source, is_editable=is_editable)
     return _Installation()
 
 

@@ -75,3 +75,15 @@ def test_compiled_installation_stays_compiled(install) -> None:
     install(GIT, record="holdfast__mypyc.cpython-311-x86_64-linux-gnu.so,,\n")
     assert install_command("cli").startswith(f"HOLDFAST_COMPILE=1 {PIP} ")
     assert compile_command() == "unset HOLDFAST_PURE_PYTHON"
+
+
+@pytest.mark.parametrize("has_pip", [False, True])
+def test_environment_of_uv_gets_commands_of_uv(install, tmp_path: Path, monkeypatch, has_pip: bool) -> None:
+    install(GIT)
+    if has_pip:
+        (tmp_path / "holdfast_locks-9.dist-info" / "INSTALLER").write_text("uv")
+    else:
+        monkeypatch.setitem(sys.modules, "pip", None)
+    uv = f"uv pip install --python {shlex.quote(sys.executable)}"
+    assert install_command("cli") == f"{uv} 'holdfast-locks[cli] @ git+https://git.example/locks@abc'"
+    assert compile_command().startswith(f"HOLDFAST_COMPILE=1 {uv} --force-reinstall ")
