@@ -303,7 +303,11 @@ def test_missing_home_directory_disables_local_discovery(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize(
     ("greeting", "protocol"),
-    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "HTTP"), (b"\0\0\x12\4\0\0\0\0\0" + bytes(18), "gRPC")],
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "HTTP"),
+        (b"-ERR unknown command\r\n", "Redis"),
+        (b"\0\0\x12\4\0\0\0\0\0" + bytes(18), "gRPC"),
+    ],
 )
 @pytest.mark.usefixtures("steady_clock")
 async def test_connecting_to_http_or_grpc_port_explains_the_mistake(greeting: bytes, protocol: str) -> None:

@@ -7,7 +7,10 @@ import ssl
 from typing import Final
 
 from holdfast_common.protocol.security.tls import CA_VARIABLE, CERT_KEY_VARIABLE, CERT_VARIABLE, TrustStore
+from holdfast_common.protocol.stream import SDK_PORT_ADVICE
 
+SILENCE_HINT: Final = f"(if this is the port for Redis clients: {SDK_PORT_ADVICE})"
+"""The advice after a timeout. A Redis port does not respond to HELLO, because it waits for the end of a line."""
 _OUTSIDE_VALIDITY: Final = (9, 10)
 """OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
 _FOR_ANOTHER_HOST: Final = (62, 64)
@@ -19,7 +22,10 @@ def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
     if tls is None:
         # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
         return f"{reason} without a response (if the router uses TLS, the URL must start with holdfasts://)"
-    return f"{reason} without a response (the router may require a client certificate that it trusts: {_fix(tls)})"
+    return (
+        f"{reason} without a response (the router may require a client certificate that it trusts: {_fix(tls)}) "
+        f"(if this is the port for gRPC: {SDK_PORT_ADVICE})"
+    )
 
 
 def _fix(tls: TrustStore) -> str:
@@ -51,4 +57,4 @@ def explain_dial_error(error: Exception, tls: TrustStore | None) -> str:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None)
         detail = reason or "the router closed the connection"
         return f"TLS: {detail} (if the router does not use TLS, the URL must start with holdfast://)"
-    return str(error) or f"timed out while connecting{'' if tls is None else ' with TLS'}"
+    return str(error) or f"timed out while connecting{'' if tls is None else ' with TLS'} {SILENCE_HINT}"

@@ -12,7 +12,7 @@ from queue import Empty, SimpleQueue
 import msgspec
 
 from holdfast._transport.api_keys import key_source_of
-from holdfast._transport.diagnosis import explain_dial_error, explain_handshake_failure
+from holdfast._transport.diagnosis import SILENCE_HINT, explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.url import Address, parse_url
@@ -107,6 +107,8 @@ def _fetch(host: str, port: int, ip: str, api_key: str, timeout_s: float, tls: T
                 return _read_status(stream, deadline)
             except (ConnectionError, ssl.SSLError) as error:
                 reason = explain_handshake_failure(error.strerror or str(error), tls)
+    except TimeoutError:
+        reason = f"timed out {SILENCE_HINT}"
     except OSError as error:
         reason = explain_dial_error(error, tls) if tls is not None else error.strerror or str(error)
     except DECODE_ERRORS as error:

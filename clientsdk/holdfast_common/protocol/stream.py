@@ -47,6 +47,7 @@ _KEEPALIVE: Final = {
     "TCP_KEEPCNT": KEEPALIVE_PROBES,
 }
 """The TCP keepalive options by name. No platform supports all of them."""
+SDK_PORT_ADVICE: Final = "SDKs use another port of the same router, by default 8420: holdfast://host:8420"
 _PROTOCOL_HINT: Final = (
     f"is the peer speaking another protocol? This is {ALPN} (docs/internals/protocol.md), which begins with HELLO"
 )
@@ -60,13 +61,13 @@ def pack(kind: int, group: int, request_id: int, body: bytes) -> bytes:
 
 
 def _header_error(size: int, kind: int, header: bytes) -> BadMessage | TooLarge:
-    """Return the error for an invalid header. It recognizes a peer that speaks HTTP or gRPC by its first bytes."""
+    """Return the error for an invalid header. It recognizes a peer that speaks HTTP, gRPC or Redis."""
     # HTTP/2, and with it gRPC, begins with SETTINGS: a frame of type 4 without flags, on stream 0.
     protocol = "HTTP" if header.startswith(b"HTTP/") else "gRPC" if header[3:9] == b"\4\0\0\0\0\0" else ""
+    if header.startswith((b"-ERR ", b"-NOAUTH ")):
+        protocol = "Redis"
     if protocol:
-        return BadMessage(
-            f"this port is for {protocol}; SDKs use another port of the same router, by default 8420: holdfast://host:8420"
-        )
+        return BadMessage(f"this port is for {protocol}; {SDK_PORT_ADVICE}")
     if not 0 < kind <= _KIND_MAX:
         return BadMessage(f"unknown message kind {kind}: {_PROTOCOL_HINT}")
     return TooLarge(f"a message must be at most {MESSAGE_BYTES_MAX} bytes, got a header for {size}: {_PROTOCOL_HINT}")
