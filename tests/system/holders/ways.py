@@ -181,6 +181,7 @@ WAYS = (
     _cli("cli", is_fast=True),
     _cli("cli_agent", traits=Trait.AGENT),
     _cli("cli_once", "--once-per", "200ms", "--retry", recipe="once"),
+    Way("steps", "`holdfast acquire`", _python("steps", "--kind", "lock"), ("response",), Trait.CALLER_RENEWS),
     _over("http", "renew", "HTTP: acquire and renew", _RENEWED),
     _over("http", "session", "HTTP: session", _SESSION),
     _over("http", "resumable", "`/v1/hold`, resumable", Trait.REQUEST_ID),

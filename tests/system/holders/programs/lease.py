@@ -1,4 +1,4 @@
-"""Shared code of the programs that use no SDK. Those for HTTP and gRPC follow ``docs/reference/http.md`` and
+"""Shared code of the programs that use no lock object. Those for HTTP and gRPC follow ``docs/reference/http.md`` and
 ``docs/reference/grpc.md``.
 
 SIGUSR1 after the end of the work sends a late copy of the acquire request.
