@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from threading import get_ident
-from time import time_ns
+from time import time_ns  # noqa: ICN003 - gevent replaces no clock
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -309,7 +309,7 @@ class Reporter:
 
     def flush(self) -> None:
         """Pass the pending spans and records to the providers. This may block."""
-        thread_id = get_ident()
+        thread_id = threading.get_ident()
         if thread_id in _reporting_threads:
             return
         try:

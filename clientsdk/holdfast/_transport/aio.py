@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import socket
 import sys
+import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import wait
 from functools import partial
 from math import inf
 from random import Random
-from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from holdfast._transport.base import CLOSE_POLL_S, CLOSE_TIMEOUT_S, Transport
@@ -169,12 +169,12 @@ class AsyncTransport(Transport):
     def current_task(self) -> asyncio.Task[Any] | None:
         task = asyncio.current_task(self.loop)
         # In Python 3.11, get_running_loop makes a system call. It is not needed while a task runs in the loop's thread.
-        if task is None or get_ident() != self._loop_thread:
+        if task is None or threading.get_ident() != self._loop_thread:
             if asyncio.get_running_loop() is not self.loop:
                 raise RuntimeError(
                     "this client belongs to another event loop; create a separate client for each event loop"
                 )
-            self._loop_thread = get_ident()
+            self._loop_thread = threading.get_ident()
         return task
 
     def shielded(self, waiter: asyncio.Future[None]) -> asyncio.Future[None]:

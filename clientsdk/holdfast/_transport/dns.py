@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import encodings.idna  # noqa: F401 - the resolver, ssl and uvloop would import it in a background thread
+import queue
 import socket
 import threading
 from collections.abc import Callable
 from ipaddress import ip_address
-from queue import Empty, SimpleQueue
 
 from holdfast._util.fork import delaying_forks
 
@@ -36,11 +36,11 @@ async def addresses_of(host: str, port: int) -> list[str]:
 def addresses_within(host: str, port: int, limit_s: float) -> list[str]:
     """Return all addresses of the host, blocking for up to ``limit_s``. Raise ``OSError`` or ``TimeoutError`` on
     failure."""
-    queue: SimpleQueue[LookupResult] = SimpleQueue()
-    _start_lookup(host, port, queue.put)
+    results: queue.SimpleQueue[LookupResult] = queue.SimpleQueue()
+    _start_lookup(host, port, results.put)
     try:
-        return _addresses_or_raise(queue.get(timeout=limit_s))
-    except Empty:
+        return _addresses_or_raise(results.get(timeout=limit_s))
+    except queue.Empty:
         raise TimeoutError from None
 
 

@@ -18,7 +18,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from threading import get_ident, get_native_id
 from typing import Final
 
 from holdfast._util.interruptible import STEP_S
@@ -106,11 +105,11 @@ def unblock_signals(blocked: Iterable[int] | None) -> None:
 
 def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None:
     """Start a daemon thread that blocks signals. Return None if the system cannot start another thread."""
-    starter, unlisted = get_native_id(), threading.Lock()
+    starter, unlisted = threading.get_native_id(), threading.Lock()
     unlisted.acquire()
 
     def run() -> None:
-        thread_id = get_native_id()
+        thread_id = threading.get_native_id()
         if thread_id == starter:  # gevent runs all its threads in one system thread, which must keep receiving signals.
             unlisted.release()
             work()
@@ -127,7 +126,11 @@ def start_thread(name: str, work: Callable[[], None]) -> threading.Thread | None
 
     thread = threading.Thread(target=run, name=name, daemon=True)
     try:
-        if sys.version_info >= (3, 12) or starter in _sdk_threads or get_ident() == threading.main_thread().ident:
+        if (
+            sys.version_info >= (3, 12)
+            or starter in _sdk_threads
+            or threading.get_ident() == threading.main_thread().ident
+        ):
             thread.start()
             unlisted.acquire(timeout=STEP_S)  # Until then, the new thread would count as one of the program's.
         else:
@@ -209,7 +212,7 @@ class CallbackThread:
 @contextlib.contextmanager
 def signals_unblocked() -> Iterator[None]:
     """Unblock signals while an SDK thread runs the program's code, because child processes inherit the signal mask."""
-    thread_id = get_native_id()
+    thread_id = threading.get_native_id()
     if thread_id not in _sdk_threads:
         yield
         return

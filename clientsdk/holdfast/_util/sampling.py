@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 from random import Random
-from time import monotonic
+from time import monotonic  # noqa: ICN003 - gevent replaces no clock
 from typing import Any, Final, Protocol
 
 from holdfast.core.lock import Hold

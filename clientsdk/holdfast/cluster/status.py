@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import queue
 import socket
 import ssl
 import threading
 import time
-from queue import Empty, SimpleQueue
 
 import msgspec
 
@@ -56,7 +56,7 @@ def fetch_status(
     if isinstance(address, str):
         address = parse_url(address)
     trust = as_trust_store(tls) if address.tls else None
-    results: SimpleQueue[ClusterStatus | Exception | list[_Target]] = SimpleQueue()
+    results: queue.SimpleQueue[ClusterStatus | Exception | list[_Target]] = queue.SimpleQueue()
 
     def fetch(host: str, port: int, ip: str) -> None:
         try:
@@ -69,7 +69,7 @@ def fetch_status(
         if untried:
             threading.Thread(target=fetch, args=untried.pop(0), name="holdfast status", daemon=True).start()
             in_flight += 1
-        with contextlib.suppress(Empty):
+        with contextlib.suppress(queue.Empty):
             result = results.get(timeout=STAGGER_S_MAX if untried else None)
             in_flight -= 1
             if isinstance(result, ClusterStatus):

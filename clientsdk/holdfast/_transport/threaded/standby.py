@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import select
+import socket
 from math import ceil
-from socket import socketpair
 from typing import Final
 
 ALARMS_MAX: Final = 4096
@@ -39,7 +39,7 @@ class Alarm:
     """A pair of sockets with which any thread wakes the thread that sleeps in :meth:`wait`."""
 
     def __init__(self) -> None:
-        self._sender, self._receiver = socketpair()
+        self._sender, self._receiver = socket.socketpair()
         self._sender.setblocking(False)
         self._receiver.setblocking(False)
 

@@ -24,7 +24,6 @@ from functools import partial
 from itertools import islice
 from math import inf
 from random import Random
-from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from holdfast._transport.base import Transport, log
@@ -160,7 +159,7 @@ class BlockingTransport(Transport):
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` and return its result. If the calling thread is interrupted, the work is cancelled."""
-        thread_id = get_ident()
+        thread_id = threading.get_ident()
         call = BlockingCall(work)
         if self._core_thread == thread_id:
             self.call_soon(call.resume)
@@ -265,7 +264,7 @@ class BlockingTransport(Transport):
 
         ``call`` is the call for which this thread will read the socket until it has finished.
         """
-        if get_ident() != self._main_thread:
+        if threading.get_ident() != self._main_thread:
             self._use_core(work, call)
             return
         blocked = None
@@ -280,7 +279,7 @@ class BlockingTransport(Transport):
         with self._core_mutex:
             if self.is_broken:
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
-            self._core_thread = get_ident()
+            self._core_thread = threading.get_ident()
             try:
                 if call is not None and self._standby is not None and self._listener_thread in (0, self._core_thread):
                     self._listening_call = call
@@ -719,7 +718,7 @@ class BlockingTransport(Transport):
 
     def _run_polling_keeper(self) -> None:
         """Listen whenever the program has stopped making calls, or a timer is due between two calls."""
-        thread_id, calls = get_ident(), -1
+        thread_id, calls = threading.get_ident(), -1
         while not self._closed.is_set():
             late_ms = self._clock_ms() - self._due_ms
             is_overdue = late_ms > OVERDUE_MS
