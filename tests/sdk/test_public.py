@@ -112,6 +112,16 @@ async def types_of_decorators(client: holdfast.Client, threads: holdfast.sync.Cl
     await lock(in_task)("1")  # type: ignore[arg-type]
 
 
+async def types_of_lazy_client(is_lazy: bool) -> None:
+    """State the types of a client that is created at import for mypy. This function is never called."""
+    client = holdfast.connect(lazy=True)
+    assert_type(client.lock("a"), holdfast.Lock)
+    assert_type(await client, holdfast.Client)
+    assert_type(holdfast.connect(lazy=is_lazy), holdfast.Connecting)
+    client.lock("a", tll=3)  # type: ignore[call-overload]
+    holdfast.connect().lock("a")  # type: ignore[attr-defined]
+
+
 def types_of_threads(client: holdfast.sync.Client) -> None:
     """State the types of the API for threads for mypy. This function is never called."""
     with client.lock("a", ttl=1.5, wait=0, shared=True, session=client.session(ttl=5)) as lock:

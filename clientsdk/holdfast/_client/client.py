@@ -27,6 +27,7 @@ from holdfast._steps.gate import DEFAULT_GATE_KEEP, pass_gate
 from holdfast._transport.agent.aio import TransportWithAgent
 from holdfast._transport.base import Transport
 from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of
+from holdfast._util.fork import notice_fork
 from holdfast._util.local_object import LocalObject
 from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.agent.client import AgentCore
@@ -43,7 +44,7 @@ class Client(LocalObject):
     """An asyncio client of the lock service. Create it with :func:`holdfast.connect`.
 
     One client is enough for a process. The client belongs to the event loop that opened it. In a forked child process,
-    it is closed and holds no locks.
+    it is closed and holds no locks, unless the parent has never used it.
 
     Durations are given in seconds or as a :class:`datetime.timedelta`. Besides the errors that a method lists, every
     request can raise ``Forbidden`` (the API key does not allow it), ``Throttled``, ``Overloaded`` or ``ClientClosed``.
@@ -82,6 +83,7 @@ class Client(LocalObject):
         If the service cannot be reached within a second, the locks stay held until their leases expire. So does a lock
         that was broken or stolen, unless its holder has left the block or called ``release()``.
         """
+        notice_fork()
         try:
             await step_down(self._transport, self._terms)
         finally:
@@ -91,6 +93,7 @@ class Client(LocalObject):
     def connected(self) -> bool:
         """Whether the client is connected to a router. While it is not, calls wait up to ``timeout`` for a
         connection."""
+        notice_fork()
         return self._core.connected
 
     def on_connection(self, callback: Callable[[bool], object]) -> None:
@@ -104,6 +107,7 @@ class Client(LocalObject):
     @property
     def closed(self) -> bool:
         """Whether the client has been closed, or belongs to the parent of this forked process."""
+        notice_fork()
         return self._core.closed
 
     # Locks.

@@ -8,12 +8,13 @@ from collections.abc import Generator
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, cast, overload
 
 from holdfast._client.client import Client
 from holdfast._client.deadlocks import check_on_deadlock, watch_deadlocks
 from holdfast._transport.agent.aio import TransportWithAgent
 from holdfast._transport.aio import AsyncTransport
+from holdfast._transport.base import Transport
 from holdfast._transport.origins import ConnectionSettings, Origin
 from holdfast._transport.reporting import add_reporter, check_telemetry
 from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
@@ -30,21 +31,19 @@ class Connecting:
     """The result of :func:`holdfast.connect`. Await it, or use it in ``async with``, to get the connected client."""
 
     def __init__(self, link: AsyncTransport, *, lazy: bool = False) -> None:
-        self._transport = link
+        self._transport: Transport = link
         self._lazy = lazy
-        self._client = Client(link)
+        self._connected_client = Client(link)
         link.close_when_collected(self._client)
+
+    @property
+    def _client(self) -> Client:
+        return self._connected_client
 
     def __repr__(self) -> str:
         return f"<holdfast.Connecting for {self._client!r}>"
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they still report the mistake
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(
-                f"{name!r} needs a connected client: use 'client = await holdfast.connect()' or 'async with "
-                "holdfast.connect() as client'; without asyncio, use holdfast.sync.connect()"
-            )
 
         def __enter__(self, *_: object) -> NoReturn:
             raise TypeError("holdfast.connect() needs 'async with'; without asyncio, use holdfast.sync.connect()")
@@ -71,6 +70,57 @@ class Connecting:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._client.close()
+
+
+class _EagerConnecting(Connecting):
+    """The result of ``connect`` without ``lazy``, which explains that it is not a client yet."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"{name!r} needs a connected client: use 'client = await holdfast.connect()' or 'async with "
+            "holdfast.connect() as client'; at import, use holdfast.connect(lazy=True); without asyncio, use "
+            "holdfast.sync.connect()"
+        )
+
+
+class LazyClient(Connecting, Client):
+    """The result of ``holdfast.connect(lazy=True)``: a :class:`Client` that can be created without an event loop.
+
+    It connects at its first call, and belongs to the event loop of that call until the loop is closed. Awaiting it, or
+    entering ``async with``, starts connecting and gives the client itself.
+    """
+
+    def __init__(self, link: AsyncTransport) -> None:
+        Client.__init__(self, link)
+        self._lazy = link.is_lazy = True
+        link.close_when_collected(self)
+
+    @property
+    def _client(self) -> Client:
+        return self
+
+    def __repr__(self) -> str:
+        return Client.__repr__(self)
+
+    async def __aenter__(self) -> Self:
+        await self._open()
+        return self
+
+
+@overload
+def connect(
+    url: str | None = ..., api_key: str | None = ..., *, timeout: Seconds = ..., tls: ssl.SSLContext | None = ...,
+    lazy: Literal[True], telemetry: Telemetry | bool = ..., held_by: Literal["client", "agent"] | None = ...,
+    process: ProcessInfo | Literal[False] | None = ..., on_deadlock: Literal["warn", "raise"] = ...,
+) -> LazyClient: ...  # fmt: skip
+
+
+@overload
+def connect(
+    url: str | None = ..., api_key: str | None = ..., *, timeout: Seconds = ..., tls: ssl.SSLContext | None = ...,
+    lazy: bool = ..., telemetry: Telemetry | bool = ..., held_by: Literal["client", "agent"] | None = ...,
+    process: ProcessInfo | Literal[False] | None = ..., on_deadlock: Literal["warn", "raise"] = ...,
+) -> Connecting: ...  # fmt: skip
 
 
 def connect(
@@ -100,7 +150,8 @@ def connect(
         tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
             ``HOLDFAST_CA``, or else those of the system, and presents ``HOLDFAST_CERT`` with ``HOLDFAST_CERT_KEY``.
         lazy: Whether to return without waiting for a connection, so that the program can start while the service is
-            down. Later calls then raise the connection errors.
+            down. Later calls then raise the connection errors. The result is then a :class:`LazyClient`, which needs
+            no ``await`` and can be created at import.
         telemetry: Whether to report spans and metrics to the global OpenTelemetry providers, if the program has set
             them. Pass a :class:`holdfast.otel.Telemetry` to use other providers.
         held_by: With ``"agent"``, the agent in the URL holds the client's ordinary locks. It grants reused names
@@ -130,13 +181,20 @@ def connect(
         if wants_agent and origin.settings[0].agent
         else AsyncTransport(*origin.settings)
     )
-    transport.describe(origin.process())
-    add_reporter(transport, telemetry)
     origin.on_deadlock = on_deadlock
-    watch_deadlocks(transport, on_deadlock)
-    connecting = Connecting(transport, lazy=lazy)
+    set_up_transport(origin, transport)
+    connecting = LazyClient(transport) if lazy else _EagerConnecting(transport)
     origin.register(connecting._client, transport)
     return connecting
+
+
+def set_up_transport(origin: Origin, transport: AsyncTransport) -> None:
+    """Give a transport the process description, the telemetry and the deadlock detection of its ``connect`` call."""
+    transport.set_up = partial(set_up_transport, origin)
+    transport.describe(origin.process())
+    if transport.reporter is None:
+        add_reporter(transport, origin.telemetry)
+    watch_deadlocks(transport, origin.on_deadlock)
 
 
 def resolve_endpoint(

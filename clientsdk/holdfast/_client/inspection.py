@@ -27,6 +27,7 @@ async def until_ready(transport: Transport) -> None:
     """Wait for the first connection. A client that was created with ``lazy=True`` may not have had one yet."""
     if not transport.core.ready:
         await transport.ready()
+    transport.check_caller()
 
 
 async def grant_of(transport: Transport, lock_id: str) -> LockID:

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Never, ParamSpec, Self, TypeVar, cast, ov
 from holdfast._client.decorators import locked_coroutine_function
 from holdfast._client.signals import Signal
 from holdfast._util.arguments import Seconds, wait_ms_of_call
+from holdfast._util.fork import notice_fork
 from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.grant import IDLE, LOST, RELEASING
 from holdfast.core.lock import SessionOfLocks
@@ -122,6 +123,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
 
     def _caller_handle(self) -> Self:
         """Return the copy of this lock object that the calling task uses, after following a restart by the test kit."""
+        notice_fork()
         if self._transport.successor is not None:
             self._follow_restart()
         return self._find_own_handle() if self._other_handles else self
@@ -273,6 +275,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
+        notice_fork()
         hold = self._hold
         if self._unreleased_losses or self._other_handles:
             self._check_late_release(self._transport.current_task())
@@ -398,6 +401,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
     ) -> None:
         handle = None
         try:
+            notice_fork()
             handle = self._exiting_handle() if self._other_handles is not None else self
             entering_task, handle._block_task = handle._block_task, None
             cancelled, handle._cancelled_by_loss = handle._cancelled_by_loss, False

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Self
 
+from holdfast._util.fork import notice_fork
 from holdfast._util.index import Index
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld
 from holdfast_common.protocol.frames import Mode
@@ -39,6 +40,7 @@ class Nesting(NestedOwnership, BaseLock[Any]):
         self._callbacks = []
 
     def _caller_handle(self) -> Any:
+        notice_fork()
         grant = self._find_own_grant()
         return self._latest_lock._caller_handle() if grant is None else grant.lock
 
@@ -49,6 +51,7 @@ class Nesting(NestedOwnership, BaseLock[Any]):
 
     def _nest(self, acquire: NestedAcquire, owner: Hashable) -> ReentrantGrant | None:
         """Add the acquire to the owner's grant and return that. Return None if the owner must acquire the lock."""
+        notice_fork()
         grant = self._grant_of(owner)
         if grant is None or grant.owner != owner:
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -15,6 +16,7 @@ from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
 from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
+from holdfast._util.fork import after_fork_in_child, notice_fork
 from holdfast._util.local_object import LocalObject
 from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.session import SessionCore
@@ -55,6 +57,7 @@ class Session(LocalObject):
     """
 
     def __init__(self, link: Transport, ttl_ms: int, metadata: bytes) -> None:
+        notice_fork()
         self._callbacks: list[SessionLostCallback] = []
         self._start(link, ttl_ms, metadata)
 
@@ -64,6 +67,7 @@ class Session(LocalObject):
         self._id = transport.rng.randbytes(16)
         self._core = SessionCore(transport.core, self, self._id, ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()
+        _sessions.add(self)
 
     def __repr__(self) -> str:
         return f"<holdfast.Session {self._describe()}>"
@@ -80,6 +84,7 @@ class Session(LocalObject):
 
     def _follow_restart(self) -> None:
         """Become a new session if the test kit has restarted the client, unless this one still has locks."""
+        notice_fork()
         if (transport := self._transport.latest()) is not self._transport and not self._has_leases:
             self._start(transport, self._core.ttl_ms, self._core.metadata)
 
@@ -245,6 +250,8 @@ class Session(LocalObject):
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         self._follow_restart()
+        if not self._transport.core.closed:
+            self._transport.check_caller()
         waiter = self._transport.waiter()
         self._core.end(waiter)
         await waiter
@@ -271,3 +278,16 @@ class Session(LocalObject):
         self._lost.set(loss)
         for callback in self._callbacks:
             self._transport.notify(callback, loss)
+
+
+_sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    """Give each session that a forked child can still use an id of its own. Otherwise all children would share it."""
+    for session in list(_sessions):
+        if not session._transport.core.closed:
+            session._id = session._core.id = session._transport.rng.randbytes(len(session._id))
+
+
+after_fork_in_child(_after_fork)

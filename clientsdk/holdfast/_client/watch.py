@@ -45,6 +45,8 @@ class Watching:
         changed = self._watch.changed
         if not self._transport.core.ready and self._watch.lives:
             await self._transport.ready()
+        if self._watch.lives:
+            self._transport.check_caller()
         if not changed:
             waiter = self._transport.waiter()
             self._watch.wait(waiter)

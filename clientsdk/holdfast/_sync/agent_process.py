@@ -17,6 +17,7 @@ from holdfast._sync.agent_threads import BlockingAgentTransport, CompletedWaiter
 from holdfast._sync.process import OWNER_CHECK_MS, ProcessClient, ThreadTransport
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
+from holdfast._util.fork import notice_fork
 from holdfast._util.process_id import FORK_MARKER
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.pool import ConnectionLost
@@ -71,9 +72,12 @@ class AgentProcess(ProcessClient):
     @property
     def transport(self) -> ThreadTransport:
         agent = self._agent
-        if agent is self._transport and agent is not None:  # noqa: SIM102 - every lock takes this path three times
+        if self._get_ident is not threading.get_ident:
+            self._follow_gevent()
+        elif agent is self._transport and agent is not None:  # noqa: SIM102 - every lock takes this path three times
             if not agent.is_broken if agent.has_routers else agent.core.creator_marker == FORK_MARKER[0]:
                 return agent
+        notice_fork()
         if boottime_ms() >= self._recheck_at_ms:
             self._transport = None  # Locks that are held through a router stay there.
         return super().transport

@@ -276,6 +276,11 @@ class BlockingAgentTransport:
             return core.is_forked
         return not self.is_connected()
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether the transport has no connection, no lock and no listener."""
+        return not (self._connections or self._listeners or self.core.holds_locks)
+
     def is_connected(self) -> bool:
         pool = self.core.pool
         pool.read_losses()  # This also detects that the agent has exited.

@@ -16,6 +16,7 @@ from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import detect_skipped_exit, watch_block
 from holdfast._util.clock import boottime_ms
+from holdfast._util.fork import process_mutex
 from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
 from holdfast._util.process_id import current_fork_marker
 from holdfast.core.backend import BackendHold
@@ -79,11 +80,18 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
         child."""
         if self._transport is self._process.transport or self._remaining_s():
             return
-        is_forked = self._process_marker != current_fork_marker()
-        if is_forked:
-            self._replace_mutexes()
-            self._process_marker = current_fork_marker()
+        if self._process_marker == current_fork_marker():
+            self._start_afresh(is_forked=False)
+            return
+        with process_mutex():  # Several threads of a child may make their first calls together.
+            if self._process_marker != current_fork_marker():
+                self._replace_mutexes()
+                self._start_afresh(is_forked=True)
+
+    def _start_afresh(self, *, is_forked: bool) -> None:
+        """Reset this object on the current transport, unless a thread of this process still uses it."""
         with self._handles_mutex:
+            self._process_marker = current_fork_marker()
             predates_restart = self._predates_restart
             if is_forked or predates_restart or not self._has_users:
                 lost = self._find_handle(self._caller())._lost_signal  # the program may have kept this event

@@ -22,7 +22,8 @@ from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.origins import Origin
 from holdfast._transport.threaded.call import BlockingCall
 from holdfast._util.clock import boottime_ms
-from holdfast._util.fork import after_fork_in_child
+from holdfast._util.fork import after_fork_in_child, notice_fork
+from holdfast._util.process_id import current_fork_marker
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
@@ -57,6 +58,8 @@ class ThreadTransport(LockTransport, Protocol):
     @property
     def is_broken(self) -> bool: ...
     @property
+    def is_unused(self) -> bool: ...
+    @property
     def releases_at_exit(self) -> bool: ...
     def run(self, work: Coroutine[Any, Any, T], /) -> T: ...
     def call_in_background(self, callback: Callable[[], object], /) -> None: ...
@@ -86,33 +89,48 @@ class ProcessClient:
     """The ``connect`` call that created this object."""
 
     def __init__(self, create_transport: Callable[[], ThreadTransport]) -> None:
+        notice_fork()
         self._create_transport = create_transport
         self._test_transport_factory: Callable[[ProcessClient], ThreadTransport] | None = None
         self.restarts = 0
         self._transport: ThreadTransport | None = None
         self._client: Client | None = None
+        self._process_marker = current_fork_marker()
+        """The marker of the process that created the latest transport."""
+        self._get_ident = threading.get_ident
+        """A function that gevent replaces, which shows whether it has patched the process since."""
         _all_clients.add(self)
 
     @property
     def transport(self) -> ThreadTransport:
         """The transport of this process. Locks and sessions of earlier transports belong to the parent process or were
         lost."""
+        notice_fork()
+        if self._get_ident is not threading.get_ident:
+            self._follow_gevent()
         current = self._transport
-        if current is None or current.is_broken:
+        while current is None or current.is_broken:
             with _creation_mutex:
-                transport = self._new_transport() if self._transport is current else None
-                if (
-                    transport is not None and self._transport is current
-                ):  # a signal handler may have created one meanwhile
-                    self._client = client_of(transport)
-                    self._transport = transport  # set last, because other threads read it without the mutex
+                if self._transport is current:
+                    transport = self._new_transport()
+                    if self._transport is current:  # a signal handler may have created one meanwhile
+                        self._client, self._process_marker = client_of(transport), current_fork_marker()
+                        self._transport = transport  # set last, because other threads read it without the mutex
+                        return transport
                 current = self._transport
-                assert current is not None
         return current
+
+    def _follow_gevent(self) -> None:
+        """Drop an unused transport from before gevent's patching, because its mutexes would block all greenlets."""
+        self._get_ident, transport = threading.get_ident, self._own_transport()
+        if transport is not None and transport.is_unused and not transport.core.closed:
+            transport.forked()
+            self._transport = None
 
     @property
     def is_closed(self) -> bool:
         """Whether the client of this process has been closed. Unlike ``transport``, this never creates a transport."""
+        notice_fork()
         return self._transport is not None and self._transport.core.closing
 
     def _new_transport(self) -> ThreadTransport:
@@ -191,6 +209,7 @@ class ProcessClient:
         transport = self._own_transport()
         if (
             transport is None
+            or self._process_marker != current_fork_marker()
             or transport.core.closing
             or transport.core.closed
             or not transport.releases_at_exit

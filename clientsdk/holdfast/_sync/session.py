@@ -13,10 +13,11 @@ import holdfast
 from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
-from holdfast._sync.process import ProcessClient
+from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
 from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
+from holdfast._util.fork import process_mutex
 from holdfast._util.interruptible import InterruptibleEvent
 from holdfast._util.local_object import LocalObject
 from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
@@ -52,12 +53,13 @@ class Session(LocalObject):
 
     def _start(self) -> None:
         self._session = self._create_session()
-        self._transport = self._process.transport
+        transport = self._process.transport
         lost = self._lost = InterruptibleEvent()
         self._restarts = self._process.restarts
         self._session.on_lost(lambda loss: lost.set())
         for callback in self._callbacks:
-            self._session.on_lost(partial(self._transport.submit_user_callback, callback))
+            self._session.on_lost(partial(transport.submit_user_callback, callback))
+        self._transport: ThreadTransport = transport  # set last, because other threads read it without the mutex
 
     @property
     def lost(self) -> threading.Event:
@@ -89,8 +91,10 @@ class Session(LocalObject):
 
         :meta private:
         """
-        if self._transport is not self._process.transport and not self._session._has_leases:
-            self._start()
+        if self._transport is not self._process.transport:
+            with process_mutex():  # Several threads of a child may make their first calls together.
+                if self._transport is not self._process.transport and not self._session._has_leases:
+                    self._start()
         return self._session
 
     def _core(self) -> SessionCore:

@@ -8,7 +8,7 @@ import socket
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from concurrent.futures import wait
 from functools import partial
 from math import inf
@@ -19,12 +19,12 @@ from holdfast._transport.base import CLOSE_POLL_S, CLOSE_TIMEOUT_S, Transport
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.dialing import Attempt
 from holdfast._transport.dns import addresses_of
-from holdfast._transport.exit_handlers import at_exit
+from holdfast._transport.exit_handlers import at_exit, install_exit_handlers
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.opening import connect_protocol
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
-from holdfast._util.fork import after_fork_in_child
+from holdfast._util.fork import after_fork_in_child, notice_fork
 from holdfast._util.wait_for_release import within
 from holdfast.core.runtime import complete
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
@@ -46,7 +46,13 @@ that they can release their locks at exit."""
 
 
 class AsyncTransport(Transport):
-    """Drives a :class:`ClientCore` with asyncio. Call its methods only from the event loop that opened it."""
+    """Drives a :class:`ClientCore` with asyncio. Call its methods only from the event loop that started it."""
+
+    is_lazy = False
+    """Whether the transport moves to the event loop of the next call once its own loop is closed."""
+
+    set_up: Callable[[AsyncTransport], None] | None = None
+    """A function that adds the process description, telemetry and deadlock detection. It may be called again."""
 
     def __init__(
         self,
@@ -71,6 +77,12 @@ class AsyncTransport(Transport):
         self._opening_connections: dict[Connection, Attempt] = {}
         """The connections of the attempts that are under way."""
         self._forked = False
+        self._is_inherited = False
+        """Whether the transport was created by a parent process, which had not started it."""
+        self._start_mutex = threading.Lock()
+        """The mutex that decides between the event loops of two threads."""
+        self._loop_watcher: AsyncGenerator[None, None] | None = None
+        self.waiter = self._start_and_create_waiter
         self._loop_thread = 0
         """The thread in which the event loop was last seen running."""
         self._callback_tasks: set[asyncio.Task[object]] = set()
@@ -79,17 +91,100 @@ class AsyncTransport(Transport):
 
     # Life cycle.
 
+    @property
+    def has_loop(self) -> bool:
+        return hasattr(self, "loop")
+
+    @property
+    def _needs_loop(self) -> bool:
+        """Whether the next call chooses the event loop."""
+        return not self.has_loop or (self.is_lazy and self.loop.is_closed() and not self.core.closing)
+
     def start(self) -> None:
-        if self._task is not None:
+        notice_fork()
+        if self._needs_loop:
+            with self._start_mutex:
+                if self._needs_loop:
+                    self._take_running_loop()
+        elif not self.core.closing and self.loop is asyncio.get_running_loop():
             self._keep_connected()
-            return
+
+    def _start_and_create_waiter(self) -> asyncio.Future[Any]:
+        self.start()
+        self.check_caller()
+        return self.loop.create_future()
+
+    def _take_running_loop(self) -> None:
+        """Start in the running event loop, which is the first one or follows a closed one."""
         self.core.check_open()
-        self.loop = asyncio.get_running_loop()
+        asyncio.get_running_loop()  # Outside a loop, fail before anything has changed.
+        if self.has_loop:
+            self._leave_loop()
+        if self.has_loop or self._is_inherited:
+            self._set_up_again()
+        self._enter_loop()
+        if self.is_lazy:
+            self._loop_watcher = self._watch_loop()
+            _step(self._loop_watcher.asend(None))
+
+    def _set_up_again(self) -> None:
+        """Replace what belonged to an earlier event loop or to the parent process."""
+        install_exit_handlers()
+        if self.set_up is not None:
+            self.set_up(self)
+
+    async def _watch_loop(self) -> AsyncGenerator[None, None]:
+        """Disconnect an idle client when its event loop shuts down, which closes all asynchronous generators.
+
+        A closed loop can no longer close a socket, so a server with a loop per request would run out of descriptors.
+        """
+        try:
+            yield
+        finally:
+            notice_fork()
+            watcher, self._loop_watcher = self._loop_watcher, None
+            if watcher is not None:  # Otherwise the transport itself has closed the generator.
+                await self._on_loop_shutdown()
+
+    async def _on_loop_shutdown(self) -> None:
+        core = self.core
+        if core.connected and core.busy:
+            await self._wait_for_responses()
+        self.waiter = self._start_and_create_waiter
+        if self._connection is not None and not (core.closing or core.needs_exit_cleanup):
+            connection, self._connection = self._connection, None
+            connection.close()
+            connection.abort()  # TLS would wait for the router's response.
+            core.stop("the client's event loop was closed")
+            self._dial_plan.on_disconnected(-inf)
+            core.reconnect_now, self._reconnect_at_s = self._end_reconnect_delay, inf
+
+    def _stop_watching_loop(self) -> None:
+        watcher, self._loop_watcher = self._loop_watcher, None
+        if watcher is not None:
+            _step(watcher.aclose())
+
+    def _leave_loop(self) -> None:
+        """Drop the connection and the attempts of an event loop that has stopped."""
+        self._hang_up()
+        self._stop_watching_loop()
+        self._task = self._dialer_sleep = None
+        self._opening_connections.clear()
+        self._dial_plan.attempts.clear()
+        self._dial_plan.on_disconnected(-inf)
+        self._end_reconnect_delay()
+        self.core.stop("the client's event loop was closed")
+        self.core.flush()  # This replaces a flush that the old loop has not run.
+
+    def _enter_loop(self) -> None:
+        had_loop, self.loop = self.has_loop, asyncio.get_running_loop()
         self.waiter = self.loop.create_future
         self.flush_soon = partial(turn_end().defer, self.core.flush)
         self._start_task()
         if self.releases_at_exit:
             _keep_until_exit(self)
+        if had_loop:
+            self.advance()  # The core's timer was lost with the old loop.
 
     async def open(self) -> None:
         """Connect to one of the routers. If :meth:`ready` fails, close the transport and raise its error."""
@@ -100,6 +195,7 @@ class AsyncTransport(Transport):
             raise
 
     async def close(self) -> None:
+        notice_fork()
         if self._forked or self.core.closed:
             self.core.forked()
             return
@@ -128,14 +224,9 @@ class AsyncTransport(Transport):
     async def _move_to_running_loop(self, *, connect: bool) -> None:
         """Move from a closed event loop to the running one. With ``connect``, wait up to ``CLOSE_TIMEOUT_S`` for a
         connection."""
-        self._hang_up()
-        self._task = self._dialer_sleep = None
-        self._dial_plan.attempts.clear()  # Their tasks and connections belong to the old loop.
-        self._dial_plan.on_disconnected(-inf)
-        self._end_reconnect_delay()
-        self.core.stop("the client's event loop was closed")
-        self.start()
-        self.advance()  # The core's timer was lost with the old loop.
+        self._leave_loop()
+        self.core.check_open()
+        self._enter_loop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 while connect and not self.core.connected:  # noqa: ASYNC110 - this happens once, when the client closes
@@ -158,6 +249,7 @@ class AsyncTransport(Transport):
 
     def _end_core(self) -> None:
         self.core.close()
+        self._stop_watching_loop()
         _unclosed.pop(self, None)
         if self._timer is not None:
             self._timer.cancel()
@@ -165,17 +257,44 @@ class AsyncTransport(Transport):
     def forked(self) -> None:
         self._forked = True
         self.core.forked()
+        self.core.ready = False  # This sends every call to :meth:`ready`, which rejects it.
+
+    def _after_fork(self) -> None:
+        """Disable the transport in a forked child if the parent has used it. Otherwise the child can start it."""
+        self._start_mutex = threading.Lock()
+        if self.has_loop:
+            self.forked()
+        else:
+            self._is_inherited = True
 
     def current_task(self) -> asyncio.Task[Any] | None:
-        task = asyncio.current_task(self.loop)
+        notice_fork()
+        try:
+            task = asyncio.current_task(self.loop)
+        except AttributeError:  # This is the first call.
+            task = None
         # In Python 3.11, get_running_loop makes a system call. It is not needed while a task runs in the loop's thread.
         if task is None or threading.get_ident() != self._loop_thread:
-            if asyncio.get_running_loop() is not self.loop:
-                raise RuntimeError(
-                    "this client belongs to another event loop; create a separate client for each event loop"
-                )
-            self._loop_thread = threading.get_ident()
+            return self._check_loop()
         return task
+
+    def _check_loop(self) -> asyncio.Task[Any] | None:
+        """Return the calling task, after making sure that it runs in the transport's event loop."""
+        if self._forked:
+            self.core.check_open()
+        if self._needs_loop:
+            self.start()
+        if asyncio.get_running_loop() is not self.loop:
+            self.core.check_open()
+            raise RuntimeError(
+                "this client belongs to another event loop, which is still open; create a separate client for each "
+                "event loop, or use holdfast.sync if every request has its own loop, as under WSGI"
+                if not self.loop.is_closed()
+                else "this client belongs to another event loop, which is closed; only a client from "
+                "connect(lazy=True) moves on to the next loop"
+            )
+        self._loop_thread = threading.get_ident()
+        return asyncio.current_task()
 
     def shielded(self, waiter: asyncio.Future[None]) -> asyncio.Future[None]:
         return asyncio.shield(waiter)
@@ -184,7 +303,9 @@ class AsyncTransport(Transport):
         await within(seconds, work)
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        if not self.loop.is_closed():
+        if not self.has_loop:
+            callback()
+        elif not self.loop.is_closed():
             self.loop.call_soon_threadsafe(callback)
 
     def notify(self, callback: Callable[[T], object], value: T) -> None:
@@ -204,6 +325,7 @@ class AsyncTransport(Transport):
         self.client_ref = weakref.ref(client, self._on_client_collected)
 
     def _on_client_collected(self, _: object) -> None:
+        notice_fork()
         if self._task is None or self.core.closing or not self.releases_at_exit or sys.is_finalizing():
             return
         if not self.loop.is_closed():
@@ -236,6 +358,7 @@ class AsyncTransport(Transport):
         self._timer = self.loop.call_later(max(due_ms - self._clock_ms(), 0.0) / 1000, self.advance)
 
     def advance(self) -> None:
+        notice_fork()
         self._timer = None
         self._keep_connected()
         self.core.advance()
@@ -251,6 +374,7 @@ class AsyncTransport(Transport):
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, _: object) -> None:
+        notice_fork()
         self.core.send_deferred()  # ``asyncio.run`` cancels all tasks just before it closes the loop.
         if not self.core.closing and not self.core.connected:
             self.core.wake(self._clock_ms() + RESTART_S * 1000)
@@ -337,6 +461,11 @@ class AsyncTransport(Transport):
             complete(self._connection_closed)
 
 
+def _step(step: Awaitable[None]) -> None:
+    """Run a step of an asynchronous generator that awaits nothing."""
+    next(step.__await__(), None)
+
+
 def _keep_until_exit(transport: AsyncTransport) -> None:
     """Keep the transport alive so that it can release its locks at exit, and drop old or finished transports."""
     earlier = [*_unclosed]
@@ -347,9 +476,8 @@ def _keep_until_exit(transport: AsyncTransport) -> None:
 
 
 def _after_fork() -> None:
-    """Disable all transports in a forked child, which must not use its parent's locks or connections."""
     for transport in list(_transports):
-        transport.forked()
+        transport._after_fork()
 
 
 @at_exit
@@ -361,7 +489,10 @@ def _release_at_exit() -> None:
     unclosed = [
         transport
         for transport in _transports
-        if transport.releases_at_exit and not transport.core.closed and transport.core.needs_exit_cleanup
+        if transport.releases_at_exit
+        and transport.has_loop
+        and not transport.core.closed
+        and transport.core.needs_exit_cleanup
     ]
     running = [transport for transport in unclosed if transport.loop.is_running()]
     stopped = [transport for transport in unclosed if transport not in running]

@@ -15,6 +15,7 @@ from holdfast._transport.dialer import Dialer
 from holdfast._transport.exit_handlers import install_exit_handlers
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
+from holdfast._util.fork import notice_fork
 from holdfast.core.call import Answer, Call, LeaseAnswer, LeaseCall
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
@@ -61,6 +62,7 @@ class Transport(Dialer):
         wall: Callable[[], float],
         rng: Random | None,
     ) -> None:
+        notice_fork()  # Otherwise a new child would later take this transport for its parent's.
         install_exit_handlers()
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
@@ -130,6 +132,10 @@ class Transport(Dialer):
         """Return the calling asyncio task, or None for threads. Raise ``RuntimeError`` in a different event loop."""
         return None
 
+    def check_caller(self) -> None:
+        """Raise an error unless the calling process and event loop may use this transport."""
+        self.current_task()
+
     def start(self) -> None:
         """Start connecting, unless that has already started."""
         raise NotImplementedError
@@ -188,6 +194,7 @@ class Transport(Dialer):
         Raise :class:`Unavailable` if no router responds in time, or the router's error if it rejects the API key.
         """
         self.start()
+        self.check_caller()
         if self.core.ready:
             return
         self.core.check_open()
@@ -236,6 +243,7 @@ class Transport(Dialer):
     ) -> Any:
         if not self.core.ready:
             await self.ready()
+        self.check_caller()
         self.core.check_open()
         self.core.check_permission(kind, name, options)
         waiter = awaited = self.waiter()

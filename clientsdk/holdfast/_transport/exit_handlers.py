@@ -9,6 +9,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from holdfast._util.fork import notice_fork
+
 SIGTERM_GRACE_S: Final = 10.0
 """How long a process may take to unwind after SIGTERM."""
 
@@ -25,6 +27,7 @@ def at_exit(handler: Callable[[], None]) -> Callable[[], None]:
     """Register an exit handler. The handler may be called more than once."""
 
     def unless_skipped() -> None:
+        notice_fork()
         if not any(applies() for applies in _reasons_to_skip):
             handler()
 

@@ -1,4 +1,8 @@
-"""Hooks for forks, on the systems that can fork."""
+"""Hooks for forks, on the systems that can fork.
+
+A server that forks in C, as uWSGI does, runs none of Python's hooks. Every entry into the SDK therefore calls
+:func:`notice_fork`, which runs the child's hooks late.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
+
+from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 
 FORK_WAIT_S: Final = 3.0
 """The longest time that a fork waits for other threads. No connection attempt of the process begins meanwhile."""
@@ -22,17 +28,53 @@ _no_fork_sections: Final[dict[object, tuple[int, str, float]]] = {}
 _forking_threads: Final[set[int]] = set()
 """The threads that are about to fork."""
 
+_child_hooks: Final[list[Callable[[], object]]] = []
+_mutexes: Final[dict[int, threading.RLock]] = {}
+_marker = current_fork_marker()
+"""The marker of the latest process in which the hooks have finished."""
+_pid = os.getpid()
+"""The id of that process."""
+_running_marker = 0
+"""The marker of the process in which the hooks are running, or 0."""
+
 
 def before_fork(callback: Callable[[], object]) -> None:
     """Call ``callback`` before each fork. Do nothing on a system without ``fork``, such as Windows."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(before=callback)
+        os.register_at_fork(before=notice_fork)  # This runs first.
 
 
 def after_fork_in_child(callback: Callable[[], object]) -> None:
-    """Call ``callback`` in each forked child. Do nothing on a system without ``fork``, such as Windows."""
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=callback)
+    """Call ``callback`` once in each forked child, before the child uses the SDK. Any thread may run it."""
+    _child_hooks.append(callback)
+
+
+def process_mutex() -> threading.RLock:
+    """Return the mutex under which a child replaces what it has inherited. No thread of a parent can hold it."""
+    return _mutexes.setdefault(current_fork_marker(), threading.RLock())
+
+
+def notice_fork() -> None:
+    """Run the child's hooks if this process is a new child, or wait for the thread that is running them."""
+    if FORK_MARKER[0] != _marker:
+        _run_child_hooks()
+
+
+def _run_child_hooks() -> None:
+    global _marker, _pid, _running_marker  # noqa: PLW0603 - they describe the process
+    with process_mutex():
+        marker, pid = current_fork_marker(), os.getpid()
+        # Compare the id too, because some emulators do not clear the marker. A finalizer may interrupt a hook.
+        if (marker, pid) == (_marker, _pid) or marker == _running_marker:
+            return
+        try:
+            _running_marker = marker
+            for hook in _child_hooks:
+                hook()
+            _marker, _pid = marker, pid
+        finally:
+            _running_marker = 0
 
 
 @contextlib.contextmanager
@@ -42,6 +84,7 @@ def delaying_forks(subject: str) -> Iterator[None]:
     Imports, the resolver and OpenSSL take process-wide mutexes, which would stay locked forever in the child.
     ``subject`` names the work. While one block is overdue, forks do not wait for others with the same subject.
     """
+    notice_fork()
     thread_id, section = threading.get_ident(), object()
     until_s = time.monotonic() + 2 * FORK_WAIT_S
     # A pending fork is already waiting for this thread's other sections, which could not end while it sleeps here.
@@ -62,6 +105,7 @@ def delaying_forks(subject: str) -> Iterator[None]:
 
 def _wait_for_sections() -> None:
     """Delay a fork until other threads have left their :func:`delaying_forks` blocks, or those have timed out."""
+    notice_fork()
     thread_id, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
     _forking_threads.add(thread_id)
     while sections := [
@@ -80,10 +124,11 @@ def _reset_child() -> None:
     _forking_threads.clear()
 
 
+after_fork_in_child(_reset_child)
 if hasattr(os, "register_at_fork"):
     # This hook runs after the SDK's others, which may need a connection, and before ``logging`` takes its mutex.
     os.register_at_fork(
         before=_wait_for_sections,
         after_in_parent=lambda: _forking_threads.discard(threading.get_ident()),
-        after_in_child=_reset_child,
+        after_in_child=_run_child_hooks,
     )

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from holdfast._client.client import Client
+from holdfast._client.connecting import set_up_transport
 from holdfast._client.deadlocks import watch_deadlocks
 from holdfast._steps.claims import History
 from holdfast._sync.process import ProcessClient, ThreadTransport
@@ -208,11 +209,8 @@ class Restarter:
             self._transport_class(*origin.settings) if self._factory is None else self._factory(AsyncTransport, origin)
         )
         self._close_parked_with(transport)
-        transport.describe(origin.process())
-        add_reporter(transport, origin.telemetry)
-        watch_deadlocks(transport, origin.on_deadlock)
-        transport.origin, transport._listeners = origin, old._listeners
-        transport.waiter = partial(_start_and_create_waiter, transport)
+        set_up_transport(origin, transport)
+        transport.origin, transport._listeners, transport.is_lazy = origin, old._listeners, old.is_lazy
         self._transport = transport
         old.successor = self._current_transport
         old.core.ready = False  # which sends its locks to the slow path, where they look for a successor
@@ -234,12 +232,6 @@ def _callbacks_of(transport: Any) -> list[Callable[[bool], object]]:
     """
     listeners: list[Any] = transport._listeners
     return [each.args[0] for each in listeners] if isinstance(transport, BlockingTransport) else list(listeners)
-
-
-def _start_and_create_waiter(transport: AsyncTransport) -> Any:
-    """Start a restarted transport in the event loop that first calls it. Starting it replaces ``waiter``."""
-    transport.start()
-    return transport.waiter()
 
 
 def _closed_transport(

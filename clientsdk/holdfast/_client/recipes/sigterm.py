@@ -165,6 +165,8 @@ def exit_on_sigterm() -> None:
     handler = signal.getsignal(signal.SIGTERM)
     if handler == signal.SIG_DFL or isinstance(handler, _Handler):
         _watch_forks()
+        if _Handler.current is not None and _Handler.current._pid != os.getpid():  # A fork in C runs no hooks.
+            _remove_inherited_handler()
         _Handler.current = _Handler.current or _Handler()
         _Handler.current.install()
 
@@ -188,9 +190,13 @@ def _restore_mask() -> None:
 
 
 def _reset_child() -> None:
-    handler, _Handler.current = _Handler.current, None
     try:
-        if handler is not None:
-            handler.remove_from_child()
+        _remove_inherited_handler()
     finally:
         _restore_mask()
+
+
+def _remove_inherited_handler() -> None:
+    handler, _Handler.current = _Handler.current, None
+    if handler is not None:
+        handler.remove_from_child()

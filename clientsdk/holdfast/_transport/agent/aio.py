@@ -7,6 +7,7 @@ import errno
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -291,8 +292,20 @@ class TransportWithAgent(AsyncTransport):
     releases_lazily = False
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ClientTls) -> None:
-        self.agent = AsyncAgentTransport(self, address, api_key, timeout_s)
+        self._new_agent = partial(AsyncAgentTransport, self, address, api_key, timeout_s)
+        self.agent = self._new_agent()
         super().__init__(address, api_key, timeout_s, tls)
+
+    def _set_up_again(self) -> None:
+        """Also log in at the agent with a new identity, unless locks depend on the old one."""
+        if self.agent.core.closed or not self.agent.core.holds_locks:
+            self.agent.end()
+            self.agent = self._new_agent()
+        super()._set_up_again()
+
+    def _enter_loop(self) -> None:
+        super()._enter_loop()
+        self.agent.wake()  # The timer of an earlier loop is gone.
 
     def describe(self, process: bytes) -> None:
         """Set the packed description of this process for both the router and the agent."""

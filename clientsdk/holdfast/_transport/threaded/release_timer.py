@@ -240,6 +240,7 @@ def _before_fork() -> None:
 
 
 def _after_fork() -> None:
+    _rescuers.clear()
     for timer in list(_timers):
         timer.forked()
 

@@ -47,6 +47,7 @@ from holdfast._transport.threads import (
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.interruptible import STEP_S
+from holdfast._util.process_id import current_fork_marker
 from holdfast.core.runtime import complete
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast_common.protocol.frames import DECODE_ERRORS
@@ -143,6 +144,7 @@ class BlockingTransport(Transport):
         """A mutex that is released to wake the dialer thread."""
         self._closed = threading.Event()
         self._is_forked = False
+        self._process_marker = current_fork_marker()
         self._notifications = CallbackThread("holdfast news")
         """The queue of callbacks that set threading events.
 
@@ -380,6 +382,11 @@ class BlockingTransport(Transport):
         if not lazy:
             await self.ready()
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether the transport has neither connected nor started a thread."""
+        return self._unused_since_ms is not None and self._keeper is None
+
     def is_connected(self) -> bool:
         if (since_ms := self._unused_since_ms) is not None:
             # Wait no longer than the client has existed: a program that checks at once does not expect a connection.
@@ -448,6 +455,8 @@ class BlockingTransport(Transport):
             self._standby.close()
 
     def __del__(self) -> None:
+        if getattr(self, "_connection", None) is not None and self._process_marker != current_fork_marker():
+            self.forked()  # A graceful close would end the parent's TLS session.
         for resource in (
             getattr(self, "_alarm", None),
             getattr(self, "_standby", None),
