@@ -20,6 +20,12 @@ def until(condition):
 """
 """Source code that defines ``until(condition)``, to be prepended to a program."""
 
+GEVENT = {
+    "patched first": "from gevent import monkey; monkey.patch_all(); import holdfast.sync\n",
+    "imported first": "import holdfast.sync; from gevent import monkey; monkey.patch_all()\n",
+}
+"""Source code that patches the process and imports the SDK, in either order."""
+
 
 async def output_at(url: str, program: str, key: str = KEY) -> str:
     """Run a program and return its output. In a subprocess, signals reach the main thread and a hang can be ended."""

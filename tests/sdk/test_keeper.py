@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.cluster.certificates import make_certificates
 from holdfast_common.protocol.security.tls import TlsFiles, listening_context
-from tests.sdk.programs import UNTIL, output_at
+from tests.sdk.programs import GEVENT, UNTIL, output_at
 from tests.sdk.service import Service
 
 needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="the keeper needs epoll to stand by")
@@ -17,7 +17,7 @@ needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="the keepe
 SYSTEMS = [
     pytest.param("", id="default"),
     pytest.param("import select; vars(select).pop('epoll', None)", id="without epoll", marks=pytest.mark.long),
-    pytest.param("from gevent import monkey; monkey.patch_all()", id="gevent", marks=pytest.mark.long),
+    *(pytest.param(start, id=f"gevent {order}", marks=pytest.mark.long) for order, start in GEVENT.items()),
 ]
 
 WITHOUT_TIMERS = f"""{UNTIL}

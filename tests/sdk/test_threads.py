@@ -11,7 +11,7 @@ import holdfast.sync
 from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import pack
-from tests.sdk.programs import output_at
+from tests.sdk.programs import GEVENT, output_at
 from tests.sdk.service import KEY, Service
 from tests.support.sampling import mostly_long
 
@@ -66,11 +66,10 @@ print(undone)
 
 
 @pytest.mark.long
-async def test_client_under_gevent_renews_lock_and_leaves_signals_unblocked(service: Service) -> None:
+@pytest.mark.parametrize("order", GEVENT)
+async def test_client_under_gevent_renews_lock_and_leaves_signals_unblocked(service: Service, order: str) -> None:
     pytest.importorskip("gevent")
-    program = """
-from gevent import monkey
-monkey.patch_all()
+    program = f"""{GEVENT[order]}
 import signal
 import gevent
 import holdfast.sync
@@ -84,11 +83,10 @@ with holdfast.sync.connect() as client, client.lock("a", ttl=0.5) as lock:
 
 
 @pytest.mark.long
-async def test_waiting_greenlet_ends_in_a_forked_child(service: Service) -> None:
+@pytest.mark.parametrize("order", GEVENT)
+async def test_waiting_greenlet_ends_in_a_forked_child(service: Service, order: str) -> None:
     pytest.importorskip("gevent")
-    program = """
-from gevent import monkey
-monkey.patch_all()
+    program = f"""{GEVENT[order]}
 import os
 import gevent
 import holdfast.sync

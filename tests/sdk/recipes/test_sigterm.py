@@ -18,6 +18,7 @@ import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.testing import fresh_tenant
 from tests.sdk.kit.test_isolation import agent_of
+from tests.sdk.programs import GEVENT
 from tests.support.polling import wait_until
 from tests.support.sampling import mostly_long
 
@@ -128,9 +129,10 @@ def test_leader_without_busy_threads_resigns_on_sigterm(kind: str) -> None:
 
 
 @pytest.mark.long
-def test_leader_under_gevent_resigns_on_sigterm() -> None:
+@pytest.mark.parametrize("order", GEVENT)
+def test_leader_under_gevent_resigns_on_sigterm(order: str) -> None:
     pytest.importorskip("gevent")
-    with python("import gevent.monkey; gevent.monkey.patch_all()" + program(QUIET["threads"])) as process:
+    with python(GEVENT[order] + program(QUIET["threads"])) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"\n"
         assert steps_under_successor(process, signal.SIGTERM) == 0

@@ -1,0 +1,61 @@
+"""The client for threads under gevent, whenever the process is patched."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster.certificates import make_certificates
+from tests.sdk.programs import GEVENT, output_at
+from tests.sdk.service import Service
+
+PATCH = "from gevent import monkey; monkey.patch_all()"
+CREATE = 'client = holdfast.sync.connect(lazy=True, timeout=20); lock = client.lock("a", wait=30)'
+STARTS = {
+    **{order: f"{start}{CREATE}" for order, start in GEVENT.items()},
+    "created first": f"import holdfast.sync\n{CREATE}\n{PATCH}",
+    "used and forked first": f"""
+import os, holdfast.sync
+{CREATE}
+with lock:
+    pass
+if child := os.fork():
+    raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+{PATCH}""",
+}
+COUNT = """
+import gevent
+
+count = 0
+
+def add():
+    global count
+    with lock:
+        before = count
+        gevent.sleep(0.005)
+        count = before + 1
+
+gevent.joinall([gevent.spawn(add) for _ in range(10)], raise_error=True)
+print(count)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", STARTS)
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
+async def test_greenlets_take_turns_through_a_host_name(
+    start: str, has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, service = None, Service()
+    if has_tls:
+        make_certificates(tmp_path, "test", [1])
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / "router.pem", tmp_path / "router-key.pem")
+        monkeypatch.setenv("HOLDFAST_CA", str(tmp_path / "authority.pem"))
+    await service.start(tls=context)
+    try:
+        assert await output_at(service.url.replace("127.0.0.1", "localhost"), STARTS[start] + COUNT) == "10"
+    finally:
+        await service.stop()
