@@ -64,10 +64,11 @@ class Reads:
             case Kind.SESSIONS:
                 return self._sessions(tenant, asked)
             case Kind.HOLDS if asked.options.session:
-                view = self._held(self._book.session(tenant, asked.options.session), [])
+                part = self._book.session(tenant, asked.options.session)
+                view = self._held(part, [])
                 if asked.token == 1:
                     view[2:5], view[7] = ([], [], []), None
-                return (Status.OK, 0, 0, view)
+                return (Status.OK, 0, 0 if part is None else int(part.deadline - self._book.clock), view)
         if client is None:
             return (Status.UNREGISTERED, 0, 0, None)
         if asked.kind == Kind.TICKETS:

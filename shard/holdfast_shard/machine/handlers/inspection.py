@@ -149,7 +149,8 @@ class Inspection:
                     if session is not None and is_brief
                     else self._read_holds(session, _UNKNOWN_END, budget)
                 )
-                return _with_cost((int(Status.OK), 0, 0, held), rows_before, budget)
+                left_ms = 0 if session is None else session.deadline - self._lock_table.clock
+                return _with_cost((int(Status.OK), 0, left_ms, held), rows_before, budget)
             case Kind.HOLDS | Kind.TICKETS if client is None:
                 return (int(Status.UNREGISTERED), 0, 0, None)
             case Kind.HOLDS if client is not None:

@@ -135,6 +135,34 @@ def names(locks):
     return {lock.name for lock in locks}
 
 
+@pytest.mark.parametrize("is_recent", [True, False])
+async def test_listing_that_overtakes_its_keepalive_does_not_hide_a_loss(cluster, monkeypatch, is_recent):
+    session = await cluster.session()
+    grant = await session.acquire(1)
+    await asyncio.sleep(1.0)  # The keepalive moves the deadline by this much.
+    is_released = asyncio.Event()
+
+    async def ask_late(core, kind, *given, group, **named):
+        if kind == Kind.KEEPALIVE:
+            await is_released.wait()
+        answer = await ask(core, kind, *given, group=group, **named)
+        if kind == Kind.HOLDS and group.number == 1 and not is_released.is_set():
+            await ask(core, Kind.RELEASE, grant.name, grant.token)
+            is_released.set()
+        return answer
+
+    for module in (session_parts, sessions):
+        monkeypatch.setattr(module, "ask", ask_late)
+    if not is_recent:
+        monkeypatch.setattr(session_parts, "EARLY_LISTING_LAG_DIVISOR", TTL_MS)
+    kept = await session.keep()
+    if grant.name in names(kept.locks):
+        assert is_recent
+        assert kept.expires_in_ms < grant.expires_in_ms
+    else:
+        assert kept.expires_in_ms > TTL_MS / 2
+
+
 @pytest.mark.parametrize(("down", "up", "has_id"), [(1, 2, False), (2, 1, True)])
 async def test_session_is_opened_used_and_ended_while_a_group_is_down(cluster, down, up, has_id):
     cluster.down = {down}
