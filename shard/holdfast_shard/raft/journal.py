@@ -388,6 +388,11 @@ class Journal:
             self.flushed = self.appended
         return self.flushed
 
+    @property
+    def has_new_segment(self) -> bool:
+        """Whether a segment was started since the last :meth:`sync`, which makes the next one sync several files."""
+        return bool(self._sealed_files)
+
     def sync(self) -> int:
         """Block until all flushed records are durable, and return the highest durable write number."""
         if self._failure is not None:
