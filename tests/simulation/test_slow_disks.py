@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.geography import FAR, NEAR
 from tests.simulation.plan import Change, Fault, Plan
+from tests.simulation.processes import NodeMachine
 from tests.simulation.run import run
 from tests.simulation.tenures import COVERED, EXCUSED, SUCCEEDED
 from tests.simulation.wide_plans import FAULT_S, SLOW_S, locks_per_group, wide_plan
@@ -68,8 +69,7 @@ def test_holders_keep_their_locks_when_a_group_is_added_on_slow_disks() -> None:
 
 
 def _check_wide(groups: int, way: str) -> Counter[str]:
-    at_s = 12.0 if way in ("attach", "resumable") else FAULT_S  # Their streams must be open by then.
-    verdict = run(wide_plan(1, groups, way, (Fault(at_s, "slow_disks", seconds=SLOW_S, amount=0.9),)))
+    verdict = run(wide_plan(1, groups, way, (Fault(FAULT_S, "slow_disks", seconds=SLOW_S, amount=0.9),)))
     assert verdict.violation == ""
     assert verdict.counts[COVERED] == locks_per_group(way) * groups
     return verdict.counts
@@ -78,6 +78,33 @@ def _check_wide(groups: int, way: str) -> Counter[str]:
 @pytest.mark.long
 def test_client_completes_lock_cycles_beside_its_renewals_on_slow_disks() -> None:
     assert _check_wide(4, "sdk")[SUCCEEDED]
+
+
+@pytest.mark.long
+def test_first_keepalive_after_an_acquire_succeeds_on_slow_disks() -> None:
+    """Its response must list the session's locks, which takes a read."""
+    _check_wide(6, "attach")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "amount",
+    [2 / 3, pytest.param(1.0, marks=pytest.mark.xfail(strict=True, reason="a bug: the next commit takes four syncs"))],
+    ids=["1-s", "1.5-s"],
+)
+def test_leader_stays_when_its_first_slow_sync_starts_a_segment(amount: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_down = NodeMachine.slow_down
+
+    def start_segment_and_slow_down(machine: NodeMachine, sync_s: float, seconds: float, *, varies: bool) -> None:
+        assert machine.node is not None
+        while machine.replicas[1].leading and not machine.node.engine.journal.has_new_segment:
+            machine.node.engine.journal.append_filler()
+        slow_down(machine, sync_s, seconds, varies=varies)
+
+    monkeypatch.setattr(NodeMachine, "slow_down", start_segment_and_slow_down)
+    fault = replace(ALL_SLOW, seconds=11.0, amount=amount)
+    counts = _check_all_kept(spaced_plan(1, ALL_WAYS, [fault], NEAR, groups=1))
+    assert counts[ELECTED] == counts["state: leader moved by the controller"]
 
 
 @pytest.mark.timeout(300)
