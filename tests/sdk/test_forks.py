@@ -88,6 +88,19 @@ async def test_fork_does_not_wait_forever_for_a_hung_lookup(run):
     )
 
 
+async def test_child_of_a_fork_in_c_collects_its_client_without_ending_the_parents_tls_session(run):
+    await run(
+        "import ctypes, gc, logging",
+        "client.get('a')",
+        "logging.getLogger('holdfast').addFilter(lambda record: os._exit(1))  # A lost connection is logged.",
+        "time.sleep(0.1)  # No thread may wait for the GIL during the fork.",
+        "if not (pid := ctypes.PyDLL(None).fork()): del client; gc.collect(); os._exit(0)",
+        "os.waitpid(pid, 0)",
+        "client.get('a')",
+        "time.sleep(0.1)",
+    )
+
+
 async def test_lazy_client_starts_no_thread_until_it_is_used(run):
     await run(
         "socket.getaddrinfo = slow(socket.getaddrinfo)",

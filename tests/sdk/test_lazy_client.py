@@ -7,8 +7,11 @@ import asyncio
 import pytest
 
 import holdfast
+from holdfast.testing.fixtures import holdfast_sync_sim
 from tests.sdk.programs import output_at
 from tests.sdk.service import KEY, Service
+
+__all__ = ["holdfast_sync_sim"]
 
 
 async def test_lazy_client_is_its_own_awaitable_and_context_manager(service: Service) -> None:
@@ -79,3 +82,14 @@ assert asyncio.run(session.lock("h")(work)())
 print(asyncio.run(first_change()), asyncio.run(client.get("kept")).held)
 """
     assert await output_at(service.url, program) == "w False"
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_lazy_client_follows_a_loop_per_call_in_the_test_kit() -> None:
+    client = holdfast.connect(lazy=True)
+
+    @client.lock("a", wait=0)
+    async def token() -> int:
+        return holdfast.current_token()
+
+    assert asyncio.run(token()) < asyncio.run(token())
