@@ -59,3 +59,23 @@ async def test_greenlets_take_turns_through_a_host_name(
         assert await output_at(service.url.replace("127.0.0.1", "localhost"), STARTS[start] + COUNT) == "10"
     finally:
         await service.stop()
+
+
+JOBS = """
+from concurrent.futures import ThreadPoolExecutor
+
+shared = client.lock("b", reentrant=True)
+with ThreadPoolExecutor(1) as pool:
+    print([pool.submit(shared.acquire, False).result() for _ in range(2)])
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", GEVENT)
+async def test_next_job_of_a_pool_does_not_reenter_a_lock(start: str) -> None:
+    service = Service()
+    await service.start()
+    try:
+        assert await output_at(service.url, STARTS[start] + JOBS) == "[True, False]"
+    finally:
+        await service.stop()

@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
-from functools import partial
+from functools import cache, partial
 from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final, TypeVar
 
@@ -181,20 +181,20 @@ _POOL_WORKER_FUNCTIONS: Final[dict[tuple[str, str], tuple[tuple[str, ...], Calla
 """The main functions of pool threads, each with the variables that identify its job and a function to make a key."""
 
 
-class _PoolThread(threading.local):
-    """The frame of the pool's main function in this thread, which is searched for once per thread."""
-
-    def __init__(self) -> None:
-        loops = (frame for frame in frames_up_to(get_frame(1)) if function_of(frame) in _POOL_WORKER_FUNCTIONS)
-        self.worker_frame = next(loops, None)
-
-
-_pool_thread: Final = _PoolThread()
+@cache
+def _pool_thread(kind: type[threading.local]) -> threading.local:
+    """Return the storage for each thread's frame of its pool's main function. gevent may replace the class later."""
+    return kind()
 
 
 def current_pool_job() -> object:
     """Return a hashable key for the job that the calling pool thread runs, or None outside such a job."""
-    worker_frame = _pool_thread.worker_frame
+    thread = _pool_thread(threading.local)
+    try:
+        worker_frame = thread.worker_frame
+    except AttributeError:
+        loops = (frame for frame in frames_up_to(get_frame(1)) if function_of(frame) in _POOL_WORKER_FUNCTIONS)
+        worker_frame = thread.worker_frame = next(loops, None)
     if worker_frame is None:
         return None
     names, make_key = _POOL_WORKER_FUNCTIONS[function_of(worker_frame)]
