@@ -93,3 +93,27 @@ def test_lazy_client_follows_a_loop_per_call_in_the_test_kit() -> None:
         return holdfast.current_token()
 
     assert asyncio.run(token()) < asyncio.run(token())
+
+
+async def test_wait_for_a_loss_as_the_first_call_of_a_new_loop_returns(service: Service) -> None:
+    program = """
+import asyncio, time
+import holdfast
+
+async def signal(holder):
+    await holder.lost
+
+async def callback(lock):
+    called = asyncio.Event()
+    lock.on_lost(lambda reason: called.set())
+    await called.wait()
+
+client = holdfast.connect(lazy=True)
+a, b, session = client.lock("a", ttl=0.2), client.lock("b", ttl=0.2), client.session(ttl=0.2)
+for lock, wait in (a, signal(a)), (b, callback(b)), (session.lock("c"), signal(session)):
+    asyncio.run(lock.acquire())
+    time.sleep(lock.remaining())
+    asyncio.run(asyncio.wait_for(wait, 20))
+print("reported")
+"""
+    assert await output_at(service.url, program) == "reported"

@@ -138,6 +138,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
         """
         handle = self._caller_handle()
         handle._check_unambiguous()
+        handle._transport.follow_loop()
         if handle._lost_signal is None:
             handle._lost_signal = LossSignal()
             hold = handle._hold
@@ -155,6 +156,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
             callback: The function. It runs in the event loop and receives the :class:`~holdfast.Reason`. If it returns
                 a coroutine, that is run as a task.
         """
+        self._transport.follow_loop()
         self._add_callback(callback)
         if self.loss:
             self._transport.notify(callback, self.loss)

@@ -110,6 +110,7 @@ class Session(LocalObject):
         """A signal that is set when the session loses a lease. ``await session.lost`` returns the
         :class:`SessionLoss`."""
         self._follow_restart()
+        self._transport.follow_loop()
         return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
@@ -121,6 +122,7 @@ class Session(LocalObject):
             callback: The function. It runs in the event loop and receives the :class:`~holdfast.SessionLoss`.
         """
         self._follow_restart()
+        self._transport.follow_loop()
         self._callbacks.append(callback)
         if self._lost.value is not None:
             self._transport.notify(callback, self._lost.value)

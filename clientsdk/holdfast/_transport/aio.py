@@ -109,6 +109,11 @@ class AsyncTransport(Transport):
         elif not self.core.closing and self.loop is asyncio.get_running_loop():
             self._keep_connected()
 
+    def follow_loop(self) -> None:
+        if self.has_loop and self._needs_loop and not self.core.closed:
+            with contextlib.suppress(RuntimeError):  # No loop is running.
+                self.start()
+
     def _start_and_create_waiter(self) -> asyncio.Future[Any]:
         self.start()
         self.check_caller()

@@ -136,6 +136,9 @@ class Transport(Dialer):
         """Raise an error unless the calling process and event loop may use this transport."""
         self.current_task()
 
+    def follow_loop(self) -> None:
+        """Move a lazy asyncio client from its closed event loop to the running one, where it can report losses."""
+
     def start(self) -> None:
         """Start connecting, unless that has already started."""
         raise NotImplementedError
