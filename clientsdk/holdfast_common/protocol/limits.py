@@ -178,6 +178,8 @@ ELECTION_TIMEOUT_S_MAX: Final = 10.0
 META_SILENCE_S: Final = 10.0
 """The default time without contact with the meta group after which a router rejects new work."""
 
+PROCESSES_MAX: Final = 64
+"""The most nodes or routers that one service runs."""
 CONNECTIONS_MAX: Final = 16_384
 CONNECTIONS_PER_ADDRESS_MAX: Final = 4_096
 """The most connections that a listener keeps from one address, or from one /64 network for IPv6. A router counts only

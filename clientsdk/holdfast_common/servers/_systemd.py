@@ -9,6 +9,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from .processes.child import this_child
+
 CHECK_S: Final = 0.25
 CLUSTER_DOWN_CHECKS: Final = 20
 """The number of consecutive checks after which a cluster counts as not up. They cover connecting and an election."""
@@ -16,16 +18,23 @@ CLUSTER_DOWN_CHECKS: Final = 20
 log = logging.getLogger("holdfast.systemd")
 
 
-async def report_start(why_unready: Callable[[], Awaitable[str]], is_cluster_down: Callable[[], bool]) -> None:
+async def report_start(
+    why_unready: Callable[[], Awaitable[str]],
+    is_cluster_down: Callable[[], bool],
+    why_not_voting: Callable[[], str] = lambda: "",
+) -> None:
     """Send READY=1 once the server is ready, and show the reason in the unit's status until then.
 
     A server that finds its cluster down sends it too, because the operator may start the next host only afterwards.
+    A child reports to its parent instead, for as long as it runs.
     """
+    if child := this_child():
+        child.report(why_unready, is_cluster_down, why_not_voting)
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
     last_message, down_checks = "", 0
-    while reason := await why_unready():
+    while reason := await why_unready() or why_not_voting():
         down_checks = down_checks + 1 if is_cluster_down() else 0
         message = f"STATUS=Not ready: {reason}"
         if down_checks >= CLUSTER_DOWN_CHECKS:

@@ -15,6 +15,7 @@ from holdfast_common.protocol.limits import LOG_THROTTLE_S
 from holdfast_common.protocol.redact import without_secrets
 from holdfast_common.protocol.version import package_version
 
+from .processes.child import this_child
 from .settings import Configuration
 
 THROTTLE_KEYS_MAX: Final = 10_000
@@ -46,7 +47,7 @@ class JsonLines(logging.Formatter):
     """Formats a record as one line of JSON.
 
     The fields are ``event`` (the message), ``level``, the caller's ``extra`` fields, ``timestamp`` in UTC, and
-    ``exception`` if there is a traceback.
+    ``exception`` if there is a traceback. A child of a service with several processes adds ``process``.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -54,7 +55,11 @@ class JsonLines(logging.Formatter):
         if record.stack_info:
             line["stack_info"] = record.stack_info
         line["level"] = record.levelname.lower()
+        if child := this_child():
+            line["process"] = child.number
         line.update((name, value) for name, value in record.__dict__.items() if name not in _STANDARD_FIELDS)
+        if hasattr(record, "child"):  # The logging module reserves the name "process".
+            line["process"] = line.pop("child")
         line["timestamp"] = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat()[:-6] + "Z"
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)

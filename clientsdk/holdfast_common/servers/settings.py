@@ -13,6 +13,7 @@ import json
 import os
 import re
 import socket
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -33,6 +34,7 @@ from holdfast_common.protocol.limits import (
     HISTORY_ROUND_S_ABOVE,
     MEMORY_LIMIT_BYTES_MIN,
     META_SILENCE_S,
+    PROCESSES_MAX,
     TRACES_PER_SECOND,
 )
 from holdfast_common.protocol.redact import REDACTED, contains_api_key, quoted, without_secrets
@@ -172,6 +174,17 @@ def _parse_connections(text: str) -> int:
         if 1 <= (count := parse_int(text)) <= CONNECTIONS_MAX:
             return count
     raise ValueError(f"must be an integer from 1 to {CONNECTIONS_MAX}, got {quoted(text)}")
+
+
+def _parse_processes(text: str) -> int:
+    count = 0
+    with contextlib.suppress(ValueError):
+        count = parse_int(text)
+    if not 1 <= count <= PROCESSES_MAX:
+        raise ValueError(f"must be an integer from 1 to {PROCESSES_MAX}, got {quoted(text)}")
+    if count > 1 and sys.platform != "linux":
+        raise ValueError(f"must be 1 on systems other than Linux, got {count}")
+    return count
 
 
 def parse_history_size(text: str) -> int:
@@ -320,6 +333,10 @@ SETTINGS: Final = (
         parse=_check_join_token, secret=True,
     ),
     _file_setting("join-token-file", (NODE, ROUTER), "file with the cluster's join token; it may appear later"),
+    Setting(
+        "processes", (NODE, ROUTER), "number of {server}s that this service runs, each on one core; Linux only", "N",
+        parse=_parse_processes, toml_type=int, default=1,
+    ),
     Setting(
         "zone", (NODE,), "zone of this node, such as eu/a; a group's replicas are spread over zones", "ZONE",
         parse=_parse_zone, default="", may_be_empty=True,
@@ -543,6 +560,19 @@ class Configuration(msgspec.Struct, frozen=True):
             else:
                 lines.append(f"{setting.name} = {_to_toml(_with_absolute_paths(setting, value))}  # {origin}")
         return "\n".join(lines).encode(errors="backslashreplace").decode()  # A path need not be valid UTF-8.
+
+    def with_values(self, **values: Any) -> Configuration:
+        return Configuration(self.server, {**self.values, **values}, self.origins)
+
+    def environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
+        """Return ``inherited`` with the variables that give another process exactly these settings."""
+        variables = dict(inherited)
+        for setting in settings_of(self.server):
+            name, value = setting.variable_of(self.server), self.values[setting.attribute]
+            variables.pop(name, None)
+            if value is not None:
+                variables[name] = ",".join(value) if setting.repeatable else str(value)
+        return variables
 
     def for_log(self) -> dict[str, Any]:
         """Return the settings that have a value, with secrets redacted, for the log."""

@@ -6,27 +6,18 @@ Its standard input is a socket to the node.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import resource
 import signal
 import sys
 from typing import Final
 
+from holdfast_common.lifetime import die_with
+
 MEMORY_BYTES: Final = 256 << 20
 NICENESS: Final = 10
 """The amount by which the priority is below the node's, which gives a tenth of its share of a busy core. With 19, a
 recorder on a busy machine could not even respond to probes."""
-_PR_SET_PDEATHSIG: Final = 1
-
-
-def _die_with(node_pid: int) -> None:
-    """Have Linux kill this process when the node exits, even if it hangs. Elsewhere it exits when its socket closes."""
-    if sys.platform == "linux":
-        with contextlib.suppress(ImportError):
-            importlib.import_module("ctypes").CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != node_pid:
-        sys.exit(0)
 
 
 def _restrict() -> None:
@@ -52,7 +43,7 @@ def main() -> int:
     # A terminal sends these to the node too, which then ends the recorder after its last report.
     for signum in (signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
-    _die_with(int(node_pid))
+    die_with(int(node_pid))  # On other systems than Linux, it exits when its socket closes.
     os.umask(0o077)
     from .process import serve  # noqa: PLC0415 - slow, so the signals come first
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, Protocol
 
 from holdfast_common.protocol.security.tls import Certificates
 from holdfast_common.protocol.text.addresses import join_address
@@ -14,7 +14,6 @@ from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.logs import LogThrottle
 
 from ._first_samples import TIMEOUT_HEADER, zero_period_s
-from .metrics import Instruments
 
 CALLERS_MAX: Final = 16
 HEAD_BYTES_MAX: Final = 8192
@@ -22,6 +21,12 @@ REQUEST_TIMEOUT_S: Final = 10.0
 """The time limit for one request, from accepting the connection to the end of the response."""
 
 log = logging.getLogger("holdfast.telemetry")
+
+
+class Scraped(Protocol):
+    """The instruments of one process, or a parent that merges those of its children."""
+
+    async def scrape(self, accept: str, zero_period_s: float = 0.0) -> tuple[str, bytes]: ...
 
 
 class MetricsServer:
@@ -34,7 +39,7 @@ class MetricsServer:
 
     def __init__(
         self,
-        instruments: Instruments | None,
+        instruments: Scraped | None,
         tls: Certificates | None,
         why_unready: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
