@@ -12,11 +12,12 @@ import msgspec
 from holdfast_common.protocol.admin.cluster import PoolInfo
 from holdfast_common.protocol.admin.requests import ClusterHealth, ServerHealth
 from holdfast_common.protocol.frames import encode
+from holdfast_common.protocol.machines import Machines
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.relay import RouterRecord, RouterState
 from holdfast_common.protocol.status import ClusterStatus as Report
 from holdfast_common.protocol.tenants import OPERATOR
-from holdfast_common.protocol.zones import zone_warnings
+from holdfast_common.protocol.zones import placement_warnings
 from holdfast_common.servers.health import find_problems, find_warnings
 
 from .dispatch.nodes import NodeConnections
@@ -203,13 +204,14 @@ class ClusterStatus:
             for (node, address), status in zip(addresses.items(), node_statuses, strict=True)
         ]
         layout = self._node_connections.layout
+        up = [node for node, status in zip(addresses, node_statuses, strict=True) if status is not None]
         status = {
             "whole": True,
             "router": routers[0],
             "routers": routers,
             "unlisted_routers": self._peers.count_unlisted(self._router_count()),
             "nodes": nodes,
-            "zone_warnings": zone_warnings(layout) if layout is not None else [],
+            "zone_warnings": placement_warnings(layout, Machines(addresses), up) if layout is not None else [],
         }
         return {**status, "pools": msgspec.to_builtins(pools)} if (pools := self._pools(status)) else status
 

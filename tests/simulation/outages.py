@@ -154,7 +154,7 @@ WAYS = {
 def fixed_placement(outage: Outage) -> Iterator[None]:
     """Keep the replicas where the formation has put them, and found further groups by the same rule."""
 
-    def place(layout: Layout, up: Collection[int], down: Any, leaders: Any, new_groups: Iterable[int] = ()) -> Any:
+    def place(layout: Layout, up: Collection[int], down: Any, leaders: Any, new_groups: Iterable[int], _: Any) -> Any:
         new = {group: set(nodes_of(group, outage.groups)).intersection(up) for group in new_groups}
         return {each.group: each.wanted_voters for each in layout.groups} | new
 

@@ -171,7 +171,7 @@ class ClusterStatus(msgspec.Struct):
     unlisted_routers: int = 0
     """The number of routers that are missing from ``routers``, because the nodes run a release that lists none."""
     zone_warnings: list[str] = []
-    """The ways in which the replicas are badly spread over zones. The list is empty in a tenant's view."""
+    """The ways in which the replicas are badly spread. The list is empty in a tenant's view."""
     pools: list[PoolInfo] = []
     """All pools, if there are several. The list is empty in a tenant's view, which has only its own pool's groups."""
 

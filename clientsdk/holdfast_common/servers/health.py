@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, Literal
 
 import msgspec
 
 from holdfast_common.protocol.limits import CPU_WINDOW_S
+from holdfast_common.protocol.machines import Machines
 from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.status import ClusterStatus, GroupStatus, MemoryStatus, NodeStatus, RouterStatus
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
+from holdfast_common.protocol.zones import format_numbers
 
 CATCH_UP_S: Final = 2.0
 """The time that a replica gets to apply committed entries. Any replica may lag briefly."""
@@ -39,10 +41,8 @@ class Finding(msgspec.Struct, frozen=True):
 
 def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
     """Yield the faults that need action: servers down, leaderless groups, differing replicas and lost log entries."""
-    for node in cluster.nodes:
-        if not node.up:
-            location = f" at {node.address}" if node.address else ""
-            yield Finding("down", f"node {node.node}{location} does not respond", (node.node,))
+    addresses = {node.node: node.address for node in cluster.nodes}
+    yield from find_down_nodes(addresses, [node.node for node in cluster.nodes if not node.up])
     for router in cluster.routers:
         if not router.up:
             yield Finding("router", f"router {router.name} does not respond")
@@ -59,6 +59,17 @@ def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
         for member in replica.members_diverged:
             text = f"node {member} has lost entries of group {group} that it had acknowledged: replace its disk"
             yield Finding("lost", text, (member,), group)
+
+
+def find_down_nodes(addresses: Mapping[int, str], down: Collection[int]) -> Iterator[Finding]:
+    """Yield one finding for each machine whose nodes are all down, and one for each other node that is down."""
+    machines = Machines(addresses)
+    for first, *others in machines.bundle(down):
+        if others:
+            name = f"machine {machines.of(first)} with {format_numbers('node', (first, *others))}"
+        else:
+            name = f"node {first} at {addresses[first]}" if addresses[first] else f"node {first}"
+        yield Finding("down", f"{name} does not respond", (first, *others))
 
 
 def find_lagging(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:

@@ -60,7 +60,8 @@ def status(
 
     The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
     diverged. A slow disk or event loop, a shortage of CPU or memory, a wrong clock, a certificate that expires soon, a
-    zone with the majority of a group and a violation of Raft's protocol are warnings, and the exit code stays 0.
+    zone or machine with the majority of a group, nodes without replicas and a violation of Raft's protocol are
+    warnings, and the exit code stays 0.
     """
     creds = credentials.find(allow_operator=True)
     address, key = credentials.address_of(creds), creds.operator_key or creds.api_key

@@ -12,6 +12,7 @@ from typing import Final
 
 from holdfast_common.protocol.admin.cluster import Waiting
 from holdfast_common.protocol.layout import GroupLayout, Layout
+from holdfast_common.protocol.machines import NO_SHARED_MACHINES, Machines
 from holdfast_common.protocol.zones import preferred_leaders
 from holdfast_shard.machine import META_GROUP
 from holdfast_shard.machine.meta_state.layout import Added, Committed, Joined, Record, Wanted, Zoned
@@ -29,8 +30,15 @@ FIRST_GROUPS_AT_ONCE: Final = 4
 class MembershipPlan:
     """The steps for one round of the controller. ``slow`` names the nodes that should not take over a group."""
 
-    def __init__(self, layout: Layout, reports: Mapping[int, NodeReport], slow: Collection[int] = ()) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        reports: Mapping[int, NodeReport],
+        slow: Collection[int] = (),
+        machines: Machines = NO_SHARED_MACHINES,
+    ) -> None:
         self._layout = layout
+        self._machines = machines
         self._reports = reports
         self._slow_nodes = slow
         self._remaining_nodes = set(layout.remaining_nodes)
@@ -106,7 +114,7 @@ class MembershipPlan:
             return {group.group: group.wanted_voters for group in self._layout.groups}
         connected = {peer for report in self._reports.values() for peer in report.connected_s}
         down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
-        return place_replicas(self._layout, self._reports.keys(), down, self.leaders, new_groups)
+        return place_replicas(self._layout, self._reports.keys(), down, self.leaders, new_groups, self._machines)
 
     def _add_groups(self, placement: Mapping[int, set[int]]) -> None:
         """Record new groups. A group is added only with all its replicas, because it gets slots at once."""
@@ -150,7 +158,7 @@ class MembershipPlan:
 
     def _advance(self, group: GroupLayout) -> Waiting | None:
         """Choose the next step for the group's leader. Return None if the group is as wanted."""
-        size = wanted_size(self._layout, group.group)
+        size = wanted_size(self._layout, group.group, self._machines)
         has_work = bool(group.newcomers or group.withdrawing) or _has_surplus(group, size)
         leader = self.leaders.get(group.group)
         if leader is None:
@@ -165,8 +173,9 @@ class MembershipPlan:
         self._choose_learners(group, leader)
         if _has_surplus(group, size):
             return self._remove_voter(group, leader)
-        ready = [node for node in group.newcomers if self.can_promote(group, report, node)]
         disconnected = self.disconnected_outgoing_voters(group, leader)
+        next_newcomers = self._next_newcomers(group, disconnected)
+        ready = [node for node in next_newcomers if self.can_promote(group, report, node)]
         if group.outgoing and not disconnected:
             # A running voter is worth more than a newcomer that may not lead.
             ready = [node for node in ready if not self._reports[node].unreached]
@@ -180,11 +189,19 @@ class MembershipPlan:
         if group.withdrawing:
             # The unchanged list voids any command that is still on its way to promote these nodes.
             return self._configure(group, leader, set(group.voters), f"withdraw {_format_nodes(group.withdrawing)}")
-        if group.newcomers:
-            return self._explain_newcomer(group, leader, next(node for node in group.newcomers if node not in ready))
+        if next_newcomers:
+            return self._explain_newcomer(group, leader, next(node for node in next_newcomers if node not in ready))
         return self._explain_shortage(group, size)
 
     # Adding.
+
+    def _next_newcomers(self, group: GroupLayout, disconnected: list[int]) -> list[int]:
+        """Return the newcomers, without those that would give their machine a majority on the way to a better set."""
+        voters = set(group.voters).difference(disconnected[:1] if len(group.voters) % 2 else ())
+        if len(voters) % 2 or self._machines.with_majority(group.wanted_voters):
+            return list(group.newcomers)
+        machines = self._machines
+        return [node for node in group.newcomers if machines.with_majority({*voters, node}) != machines.of(node)]
 
     def has_synced_layout(self, group: GroupLayout, node: int) -> bool:
         """Return whether a newcomer has synced a layout that wants it, so that no earlier one can delete its
@@ -233,8 +250,9 @@ class MembershipPlan:
     def _explain_shortage(self, group: GroupLayout, size: int) -> Waiting | None:
         """Explain why a group that has no step to take is not as wanted. Return None if it is."""
         count = len(self._remaining_nodes.intersection(group.voters))
-        if count == size:
+        if count == size and not group.newcomers:
             return None
+        count = min(count, size - 1)
         others = self._remaining_nodes.difference(group.voters)
         return _waiting(
             group, "node_down", f"needs {size - count} more of {size} voters{self._unresponsive_clause(others)}"
@@ -247,9 +265,17 @@ class MembershipPlan:
         return [node for node in group.outgoing if node != leader and node not in self._reports[leader].connected_s]
 
     def _remove_voter(self, group: GroupLayout, leader: int) -> Waiting:
-        """Remove one outgoing voter, beginning with those that do not follow the leader. The leader comes last."""
-        report = self._replicas[group.group][leader]
-        node = min(group.outgoing, key=lambda each: (each == leader, each in report.streaming, each in self._reports))
+        """Remove an outgoing voter from the machine that has most voters.
+
+        Those that do not follow the leader come first, and the leader comes last.
+        """
+        report, counts = self._replicas[group.group][leader], self._machines.count(group.voters)
+        node = min(
+            group.outgoing,
+            key=lambda each: (
+                -counts[self._machines.of(each)], each == leader, each in report.streaming, each in self._reports
+            ),
+        )  # fmt: skip
         if node != leader:
             return self._configure(group, leader, set(group.voters) - {node}, f"remove node {node}")
         followers = [each for each in self._streaming_voters(group, leader) if each not in group.outgoing]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from holdfast_common.protocol.layout import Layout
@@ -12,6 +12,26 @@ from holdfast_shard.node.control.eligibility import has_applied, leader_commit
 from holdfast_shard.raft.replica import Replica
 
 POLL_S: Final = 0.05
+VOTERS_STABLE_S: Final = 2.0
+"""The time without a change of voters after which a node that shares its machine first becomes ready."""
+
+
+class VoterChanges:
+    """Notices when groups change their voters. While a replica moves within a machine, that has two of four voters."""
+
+    def __init__(self, layout: Layout, now: Callable[[], float]) -> None:
+        self._now = now
+        self._voters = [group.voters for group in layout.groups]
+        self._changed_at = now()
+
+    def observe(self, layout: Layout) -> None:
+        voters = [group.voters for group in layout.groups]
+        if voters != self._voters:
+            self._voters, self._changed_at = voters, self._now()
+
+    @property
+    def is_recent(self) -> bool:
+        return self._now() - self._changed_at < VOTERS_STABLE_S
 
 
 def why_not_voting(node: int, layout: Layout) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
+from holdfast_common.protocol.machines import Machines
 from holdfast_shard.node.control.messages import NodeReport, ReplicaReport, VoterList
 from holdfast_shard.node.control.voter_plan import MembershipPlan
 from tests.shard.machine.meta_driver import Meta, record_with
@@ -35,12 +36,17 @@ class ModelCluster:
         self.unreached = {}
         """The nodes that lack routers, each with the reason that it reports."""
         self.zones = {}
+        self.addresses = {}
         self.synced = dict.fromkeys(range(1, nodes + 1), self.layout)
         """The layout that each node has stored."""
 
     @property
     def layout(self):
         return self.meta.machine.layout
+
+    @property
+    def machines(self):
+        return Machines({each.node: self.addresses.get(each.node, "") for each in self.layout.nodes})
 
     @property
     def up(self):
@@ -91,7 +97,7 @@ class ModelCluster:
         return group.leader
 
     def plan(self):
-        plan = MembershipPlan(self.layout, self.reports())
+        plan = MembershipPlan(self.layout, self.reports(), machines=self.machines)
         plan.choose()
         return plan
 
