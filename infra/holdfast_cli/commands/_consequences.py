@@ -1,13 +1,15 @@
-"""Describes what ``holdfast cluster set`` is about to do."""
+"""Describes what ``holdfast cluster set`` or ``holdfast node remove`` is about to do."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
-from holdfast_cli.output import format_duration, pluralize
+from holdfast_cli.output import format_duration, pluralize, printable
 from holdfast_common.protocol.admin.cluster import ClusterInfo, SetCluster
 from holdfast_common.protocol.layout import even_slots
+from holdfast_common.protocol.machines import Machines
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
+from holdfast_common.protocol.zones import format_numbers
 
 from ._goals import groups_of
 
@@ -59,6 +61,38 @@ def describe_moves(state: ClusterInfo, pool: str, count: int) -> Iterator[str]:
     if count > sum(each.slots > 0 for each in groups):
         advice = "'holdfast pool create'" if state.pools else "'Pinned slots' in docs/operations/scaling.md"
         yield f"To add capacity for new tenants without moving any slot, see {advice}."
+
+
+def describe_removal(nodes: Collection[int], state: ClusterInfo, *, cancel: bool) -> str:
+    """Return the text that the user confirms before these nodes leave, or with ``cancel``, stay."""
+    known = {each.node: each for each in state.nodes if each.node in nodes}
+    lines = [f"Cluster {state.cluster} has no node {node}." for node in nodes if node not in known]
+    leave = f"leave cluster {state.cluster}, and its replicas will move to other nodes"
+    for node in known.values():
+        name = f"Node {node.node} at {printable(node.address)}, which is {'up' if node.up else 'down'},"
+        lines.append(f"{name} will {f'stay in cluster {state.cluster}' if cancel else leave}.")
+    if known and not cancel:
+        lines.append(
+            f"{'It' if len(known) == 1 else 'Each'} can then return only with an empty directory, as a new node."
+        )
+        if shortage := describe_machine_shortage(state, nodes):
+            lines.append(f"Warning: {shortage}.")
+    return "\n".join(lines)
+
+
+def describe_machine_shortage(state: ClusterInfo, nodes: Collection[int]) -> str:
+    """Return a sentence if removing the nodes leaves enough nodes, but on fewer machines than before and than there
+    are replicas."""
+    machines, replicas = Machines({each.node: each.address for each in state.nodes}), state.wanted.replicas
+    staying = [each.node for each in state.nodes if each.state != "leaving" and each.node not in nodes]
+    removed = [each.node for each in state.nodes if each.node in nodes]
+    count = len(machines.count(staying))
+    if not count < replicas <= len(staying) or count == len(machines.count([*staying, *removed])):
+        return ""
+    return (
+        f"without {format_numbers('node', removed)}, the cluster has fewer machines ({count}) than replicas "
+        f"({replicas}), so one machine has several voters of each group"
+    )
 
 
 def _describe_group_change(state: ClusterInfo, pool: str, groups: int, subject: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -47,11 +47,11 @@ def pool_ready(name: str) -> Goal:
     return Goal(lambda state: any(each.name == name and each.ready for each in state.pools), name.__eq__, name.__eq__)
 
 
-def node_decided(node: int) -> Goal:
-    """Return the goal that a node has left or stays, and that no group is halfway through replacing a voter."""
+def nodes_decided(nodes: Collection[int]) -> Goal:
+    """Return the goal that each node has left or stays, and that no group is halfway through replacing a voter."""
 
     def has_result(state: ClusterInfo) -> bool:
-        is_leaving = any(each.node == node and each.state == "leaving" for each in state.nodes)
+        is_leaving = any(each.node in nodes and each.state == "leaving" for each in state.nodes)
         return not is_leaving and all(len(each.voters) % 2 for each in state.groups)
 
     return _goal(has_result, _nowhere, _everywhere)

@@ -26,6 +26,7 @@ from holdfast_common.protocol.redact import quoted
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 from holdfast_common.protocol.text.values import clean_input
 from holdfast_common.protocol.zones import check_zone
+from holdfast_common.servers.health import find_down_nodes
 
 from ._consequences import describe_change, describe_moves
 from ._goals import SETTLED, Goal, pool_of, settings_applied
@@ -295,9 +296,9 @@ def _print_result(state: ClusterInfo, *, as_json: bool) -> None:
     else:
         print(_summary(state))
         # "Settled" says nothing about health, and would otherwise suggest that a lost node has been replaced.
-        for node in state.nodes:
-            if not node.up:
-                note(f"warning: node {node.node} at {printable(node.address)} does not respond")
+        addresses = {node.node: node.address for node in state.nodes}
+        for finding in find_down_nodes(addresses, [node.node for node in state.nodes if not node.up]):
+            note(f"warning: {printable(finding.text)}")
         _print_warnings(state)
 
 
@@ -310,7 +311,9 @@ def _summary(state: ClusterInfo, down: Sequence[int] = ()) -> str:
     """Describe the cluster in one line. The nodes in ``down`` come before "settled", which is not about health."""
     verdict = "is settled" if state.settled else "is not settled yet"
     if down and state.settled:
-        verdict = f"has {'node' if len(down) == 1 else 'nodes'} {_format_nodes(down)} down, but its shape {verdict}"
+        idle = [node.node for node in state.nodes if node.up and not node.replicas]
+        also = f" and {_name_nodes(idle)} without replicas" if idle else ""
+        verdict = f"has {_name_nodes(down)} down{also}, but its shape {verdict}"
     wanted = state.wanted
     groups = pluralize(sum(each.wanted_groups for each in state.pools) or wanted.groups, "lock group")
     pools = f" in {len(state.pools)} pools" if state.pools else ""
@@ -350,6 +353,10 @@ def _format_obstacle(obstacle: Waiting) -> str:
 
 def _group_name(group: int) -> str:
     return "the meta group" if group == META_GROUP else f"group {group}"
+
+
+def _name_nodes(nodes: Sequence[int]) -> str:
+    return f"{'node' if len(nodes) == 1 else 'nodes'} {_format_nodes(nodes)}"
 
 
 def _format_nodes(nodes: Iterable[int]) -> str:

@@ -2,68 +2,121 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Annotated
 
 import typer
 
+from holdfast.admin import Admin
 from holdfast_cli.confirmation import Yes
 from holdfast_cli.durations import parse_seconds
 from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.integers import integer
-from holdfast_cli.output import Json, format_time, note, print_json, printable
+from holdfast_cli.output import Json, format_time, note, print_json
 from holdfast_common.protocol.admin.cluster import ClusterInfo
 from holdfast_common.protocol.limits import JOIN_TTL_MS_DEFAULT
+from holdfast_common.protocol.machines import host_of
+from holdfast_common.protocol.redact import quoted
+from holdfast_common.protocol.text.addresses import parse_host
 from holdfast_common.protocol.text.values import clean_input
+from holdfast_common.protocol.zones import format_numbers
 
-from ._goals import node_decided
+from ._consequences import describe_machine_shortage, describe_removal
+from ._goals import nodes_decided
 from .admin import ask
 from .cluster import TIMEOUT, NoWait, Timeout, apply_change
 
 
 def remove(
-    node: Annotated[
-        int, typer.Argument(metavar="N", parser=integer(1), help="Number of the node, as in 'holdfast cluster show'.")
+    targets: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="N|HOST",
+            help="Numbers of nodes, as in 'holdfast cluster show', or the host in the addresses of a machine's nodes.",
+        ),
     ],
-    cancel: Annotated[bool, typer.Option("--cancel", help="Keep a node that is still leaving.")] = False,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Keep nodes that are still leaving.")] = False,
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = TIMEOUT,
     as_json: Json = False,
 ) -> int:
-    """Move all replicas off a node, and remove it from the cluster for good.
+    """Move all replicas off some nodes or a whole machine, and remove them from the cluster for good.
 
-    The node may be running or down. This requires the operator key. The removal continues if this command is
-    interrupted. The exit code is 1 if it is refused, and 75 if the node has not left in time.
+    The nodes may be running or down. Several nodes or a host are refused if fewer machines than replicas would remain.
+    This requires the operator key. The removal continues if this command is interrupted. The exit code is 1 if it is
+    refused, and 75 if the nodes have not left in time.
     """
+    parsed = [_parse_target(text) for text in targets]
+    is_one_number = len(parsed) == 1 and isinstance(parsed[0], int)
+    nodes = [int(parsed[0])] if is_one_number else _choose_nodes(parsed, cancel=cancel)
+
+    async def request(admin: Admin) -> ClusterInfo:
+        for node in nodes:
+            state = await admin.remove_node(node, cancel=cancel)
+        if yes and not cancel and (shortage := describe_machine_shortage(state, nodes)):
+            note(f"warning: {shortage}")
+        return state
+
     state = apply_change(
-        lambda admin: admin.remove_node(node, cancel=cancel),
-        None if yes else partial(_describe_removal, node, cancel=cancel),
-        goal=node_decided(node),
+        request,
+        None if yes else partial(describe_removal, nodes, cancel=cancel),
+        goal=nodes_decided(nodes),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
     )
-    if all(each.node != node for each in state.nodes):
-        note(f"node {node} has left the cluster: erase its disk, which still holds the cluster's secret")
-    elif not (cancel or no_wait):
+    staying = sorted(each.node for each in state.nodes if each.node in nodes)
+    if left := sorted(set(nodes).difference(staying)):
+        verb, disks = ("has", "its disk, which still holds") if len(left) == 1 else ("have", "their data, which holds")
+        note(f"{format_numbers('node', left)} {verb} left the cluster: erase {disks} the cluster's secret")
+    if staying and not (cancel or no_wait):
+        reason = "stays, because its" if len(staying) == 1 else "stay, because their"
         raise CommandError(
-            Exit.NO, f"node {node} stays, because its removal was cancelled: see 'holdfast audit --action node'"
+            Exit.NO,
+            f"{format_numbers('node', staying)} {reason} removal was cancelled: see 'holdfast audit --action node'",
         )
     return Exit.OK
 
 
-def _describe_removal(node_id: int, state: ClusterInfo, *, cancel: bool) -> str:
-    node = next((each for each in state.nodes if each.node == node_id), None)
-    if node is None:
-        return f"Cluster {state.cluster} has no node {node_id}."
-    name = f"Node {node_id} at {printable(node.address)}, which is {'up' if node.up else 'down'},"
-    if cancel:
-        return f"{name} will stay in cluster {state.cluster}."
-    return (
-        f"{name} will leave cluster {state.cluster}, and its replicas will move to other nodes.\n"
-        "It can then return only with an empty directory, as a new node."
-    )
+def _parse_target(text: str) -> int | str:
+    """Parse a node number or a host."""
+    try:
+        host = parse_host(text)
+    except ValueError:
+        host = ""
+    if re.fullmatch(r"[0-9_]*(\.[0-9]*)?", host):  # A resolver would accept "3" and "1.5" as IPv4 addresses.
+        try:
+            return integer(1)(text)
+        except typer.BadParameter as error:
+            raise typer.BadParameter(error.message, param_hint="'N'") from None
+    return host
+
+
+def _choose_nodes(targets: list[int | str], *, cancel: bool) -> list[int]:
+    """Return the numbers of the nodes to remove or keep. Refuse a removal that would leave too few machines."""
+    state = ask(lambda admin: admin.cluster())
+    hosts = {each.node: host_of(each.address) for each in state.nodes}
+    nodes = {target for target in targets if isinstance(target, int)}
+    for target in targets:
+        if isinstance(target, str) and target not in hosts.values():
+            raise typer.BadParameter(
+                f"must be a node's number or host, got {quoted(target)}: 'holdfast cluster show' lists the nodes",
+                param_hint="'N|HOST'",
+            )
+    nodes.update(node for node, host in hosts.items() if host in targets)
+    staying = [each for each in state.nodes if each.state != "leaving" and each.node not in nodes]
+    if not cancel and (shortage := describe_machine_shortage(state, nodes)):
+        raise CommandError(Exit.NO, f"{shortage}: let another machine join first")
+    if not cancel and len(staying) < state.wanted.replicas:
+        raise CommandError(
+            Exit.NO,
+            f"without {format_numbers('node', sorted(nodes))}, the cluster would have fewer nodes ({len(staying)}) "
+            f"than replicas ({state.wanted.replicas}): let other nodes join first",
+        )
+    # The cluster rejects a number that it has never given, and should do so before anything has changed.
+    return sorted(nodes, key=lambda node: (node in hosts, -node))
 
 
 def token(

@@ -197,6 +197,56 @@ def test_unfinished_or_cancelled_removal_is_not_reported_as_done(router, capfd, 
     assert "has left" not in capfd.readouterr().err
 
 
+def on_machines(*hosts, down=""):
+    """Return a settled cluster with a node on each of the hosts 10.0.0.N. Those on host 4 have no replica."""
+    nodes = [
+        NodeInfo(node, f"10.0.0.{host}:{7000 + node}", "", "active", host != down, False, int(host != 4), 0)
+        for node, host in enumerate(hosts, start=1)
+    ]
+    return replace(SETTLED, nodes=nodes)
+
+
+@pytest.mark.parametrize("targets", [["10.0.0.3"], ["3", "4"], ["4", "10.0.0.3"]])
+def test_node_remove_asks_once_for_a_whole_machine(router, monkeypatch, capfd, targets):
+    type_in_terminal(monkeypatch, "y\n")
+    before = on_machines(1, 2, 3, 3, 4)
+    router.responses = [*[before] * 4, replace(before, nodes=[each for each in before.nodes if each.node in (1, 2, 5)])]
+    assert run_program(["node", "remove", *targets]) == 0
+    assert {each.node for each in router.requests if isinstance(each, RemoveNode)} == {3, 4}
+    assert "nodes 3 and 4 have left" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("targets", "code", "message"),
+    [
+        (["10.0.0.3"], 1, "fewer machines (2) than replicas (3)"),
+        (["1", "2", "3", "4"], 1, "fewer nodes (1) than replicas (3)"),
+        (["1", "10.0.0.9"], 64, "must be a node's number or host"),
+        (["0"], 64, "got '0'"),
+    ],
+)
+def test_refused_removal_of_several_nodes_removes_none(router, capfd, targets, code, message):
+    router.responses = [on_machines(1, 1, 2, 3, 3)]
+    assert run_program(["node", "remove", *targets, "--yes"]) == code
+    assert message in capfd.readouterr().err
+    assert not any(isinstance(each, RemoveNode) for each in router.requests)
+
+
+def test_one_number_removes_the_last_node_of_a_needed_machine_with_a_warning(router, capfd):
+    router.responses = [on_machines(1, 1, 2, 3)]
+    assert run_program(["node", "remove", "4", "--yes", "--no-wait"]) == 0
+    assert "warning: without node 4, the cluster has fewer machines (2)" in capfd.readouterr().err
+    assert router.requests == [RemoveNode(4, cancel=False)]
+
+
+def test_dead_machine_takes_one_line_and_its_idle_replacement_is_named(router, capfd):
+    router.responses = [on_machines(1, 2, 3, 3, 4, down=3)]
+    assert run_program(["cluster", "show"]) == run_program(["cluster", "wait"]) == 0
+    out, err = capfd.readouterr()
+    assert "has nodes 3,4 down and node 5 without replicas, but its shape is settled" in out
+    assert err.count("does not respond") == err.count("machine 10.0.0.3 with nodes 3 and 4 does not respond") == 1
+
+
 @pytest.mark.parametrize(("options", "ttl_ms"), [([], 3_600_000), (["--ttl", "1s"], 1000), (["--ttl", "Never"], None)])
 def test_node_token_prints_only_the_token_on_standard_output(router, capfd, options, ttl_ms):
     router.responses = [JoinTokenMade("ab12", "hfj_whole", ttl_ms)]
