@@ -13,6 +13,7 @@ from tests.simulation.key_plans import with_keys
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
+from tests.simulation.tenures import SURVIVED
 from tests.simulation.wide_plans import draw_wide_plan
 from tests.simulation.zone_plans import draw_spaced_plan, with_distance
 
@@ -24,6 +25,8 @@ class Kind:
     """The percentage of the CPU time that the default mix spends on this kind."""
     cost_s: float
     """The mean CPU time of a run. Only the ratios matter, and a search prints the current values."""
+    proof: str = "faults"
+    """The count that shows whether a run has met enough faults. Where faults are few, many holds must survive them."""
 
 
 SLOW_DISKS = (with_slow_disks, 0.15)
@@ -114,8 +117,8 @@ KINDS = {
     "outages": Kind(_outages, 4, 5.5),
     "foundings": Kind(_foundings, 2, 0.4),
     "large": Kind(_large, 5, 5.0),
-    "spaced": Kind(_spaced, 7, 12.0),
-    "wide": Kind(draw_wide_plan, 3, 12.0),
+    "spaced": Kind(_spaced, 7, 12.0, SURVIVED),
+    "wide": Kind(draw_wide_plan, 3, 12.0, SURVIVED),
 }
 
 

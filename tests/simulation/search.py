@@ -15,10 +15,9 @@ from multiprocessing.connection import Connection, wait
 from typing import NamedTuple, cast
 
 from tests.simulation.failures import BrokenScenario
-from tests.simulation.kinds import kind_of, make_plan
+from tests.simulation.kinds import KINDS, kind_of, make_plan
 from tests.simulation.plan import Plan
 from tests.simulation.run import Verdict, run
-from tests.simulation.tenures import SURVIVED
 
 FAULTS_MIN = 5
 """The minimum number of faults for a run to count."""
@@ -43,12 +42,14 @@ def run_seed(seed: int, kind: str = "") -> Result:
     verdict = run(plan)
     if seed % COLLECT_EVERY == 0:
         gc.collect()
-    return Result(kind, verdict if verdict.cause else _checked_for_effort(plan, verdict), time.process_time() - began)
+    if not verdict.cause:
+        verdict = _checked_for_effort(plan, kind, verdict)
+    return Result(kind, verdict, time.process_time() - began)
 
 
-def _checked_for_effort(plan: Plan, verdict: Verdict) -> Verdict:
+def _checked_for_effort(plan: Plan, kind: str, verdict: Verdict) -> Verdict:
     """Fail a run that has passed with too few calls or faults to prove anything."""
-    operations, faults = verdict.counts["operations"], verdict.counts[SURVIVED if plan.is_spaced else "faults"]
+    operations, faults = verdict.counts["operations"], verdict.counts[KINDS[kind].proof]
     if plan.founds or (operations >= plan.operations_min and faults >= FAULTS_MIN):
         return verdict
     failure = BrokenScenario("a run proves something", f"only {operations} operations and {faults} faults")

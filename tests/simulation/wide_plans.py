@@ -19,7 +19,6 @@ FAULT_S = 7.5
 """The time by which the holders have their locks."""
 SLOW_S = 12.0
 CYCLERS = 6
-SLOW_SHARE = 0.7
 
 
 def locks_per_group(way: str) -> int:
@@ -56,4 +55,4 @@ def draw_wide_plan(seed: int) -> Plan:
     slow = Fault(FAULT_S, what, chance.randrange(12), chance.randrange(12), SLOW_S, amount)
     way = chance.choice(("sdk", "sdk", "sdk", "tunnel", "sdk-session", "agent"))
     groups = GROUPS[0] if way == "agent" else chance.choice(GROUPS)
-    return wide_plan(seed, groups, way, (slow,) if chance.random() < SLOW_SHARE else ())
+    return wide_plan(seed, groups, way, (slow,))
