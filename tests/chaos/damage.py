@@ -98,7 +98,7 @@ class Flip:
 
 def flip_synced(directory: Path, chance: random.Random) -> Flip:
     """Flip a byte in a record that the journal proves to be synced. The node must not be running."""
-    path = chance.choice(_segments(directory))
+    path = chance.choice([segment for segment in _segments(directory) if segment.stat().st_size])
     records = _records(path)
     proved = max(synced for segment in _segments(directory) for _, _, _, synced in _records(segment))
     offset, length, _, _ = chance.choice([record for record in records if record[2] <= proved])

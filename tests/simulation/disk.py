@@ -29,6 +29,8 @@ class _File:
         self.dirty: set[int] = set()
         self.ahead = False
         """Whether preallocated zeros follow `data`. They become visible when the process or the system dies."""
+        self.has_unsynced_trim = False
+        """Whether the zeros have been removed, but may return after a power failure."""
 
     def extend(self, data: bytes) -> None:
         before = len(self.data)
@@ -42,6 +44,7 @@ class _File:
     def sync(self, size: int) -> None:
         """Make the first `size` bytes durable. The others were written after the sync had begun."""
         self._persist(self.dirty, size)
+        self.has_unsynced_trim = False
         self.dirty.clear()
         if size < len(self.data):
             self.touch(size)
@@ -62,9 +65,9 @@ class _File:
             size = rng.choice((len(self.durable), len(self.data), rng.randint(len(self.durable), len(self.data))))
             share = rng.choice((0.0, 0.5, 0.9, 1.0))
             self._persist({sector for sector in sorted(self.dirty) if rng.random() < share}, size)
-        if self.ahead:
+        if self.ahead or self.has_unsynced_trim:
             self.durable += bytes(rng.choice((0, rng.randint(1, AHEAD_BYTES))))
-            self.ahead = False
+            self.ahead = self.has_unsynced_trim = False
         self.data = bytearray(self.durable)
         self.dirty.clear()
 
@@ -125,6 +128,7 @@ class SimAppendFile:
 
     def trim(self) -> None:
         self._check()
+        self._file.has_unsynced_trim |= self._file.ahead
         self._file.ahead = False
 
     def close(self) -> None:

@@ -87,22 +87,27 @@ def test_first_keepalive_after_an_acquire_succeeds_on_slow_disks() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "amount",
-    [2 / 3, pytest.param(1.0, marks=pytest.mark.xfail(strict=True, reason="a bug: the next commit takes four syncs"))],
-    ids=["1-s", "1.5-s"],
-)
-def test_leader_stays_when_its_first_slow_sync_starts_a_segment(amount: float, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_started", [False, True], ids=["created", "started"])
+def test_leader_stays_when_its_first_slow_sync_meets_a_new_segment(
+    is_started: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     slow_down = NodeMachine.slow_down
 
-    def start_segment_and_slow_down(machine: NodeMachine, sync_s: float, seconds: float, *, varies: bool) -> None:
+    def fill_segment_and_slow_down(machine: NodeMachine, sync_s: float, seconds: float, *, varies: bool) -> None:
         assert machine.node is not None
-        while machine.replicas[1].leading and not machine.node.engine.journal.has_new_segment:
-            machine.node.engine.journal.append_filler()
-        slow_down(machine, sync_s, seconds, varies=varies)
+        journal, names = machine.node.engine.journal, set(machine.disk.names())
+        if not is_started:
+            slow_down(machine, sync_s, seconds, varies=varies)
+        while machine.replicas[1].leading and names.issuperset(machine.disk.names()):
+            journal.append_filler()
+        if is_started:
+            journal.flush()
+            journal.sync()
+            slow_down(machine, sync_s, seconds, varies=varies)
+            journal.append_filler()
 
-    monkeypatch.setattr(NodeMachine, "slow_down", start_segment_and_slow_down)
-    fault = replace(ALL_SLOW, seconds=11.0, amount=amount)
+    monkeypatch.setattr(NodeMachine, "slow_down", fill_segment_and_slow_down)
+    fault = replace(ALL_SLOW, seconds=11.0)
     counts = _check_all_kept(spaced_plan(1, ALL_WAYS, [fault], NEAR, groups=1))
     assert counts[ELECTED] == counts["state: leader moved by the controller"]
 

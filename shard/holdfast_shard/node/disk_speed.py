@@ -37,7 +37,7 @@ class DiskSpeed:
         return self._was_slow_within(RECOVERY_S, now)
 
     def postpones_work(self, now: float) -> bool:
-        """Return whether snapshots, new segments and new layouts must wait, because their syncs would delay commits."""
+        """Return whether snapshots and new layouts must wait, because their syncs would delay commits."""
         return self._was_slow_within(POSTPONE_S, now) and now < self._slow_since + POSTPONE_S_MAX
 
     def _was_slow_within(self, seconds: float, now: float) -> bool:

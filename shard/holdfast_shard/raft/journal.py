@@ -48,7 +48,7 @@ from .segments import (
 SEGMENT_BYTES: Final = 64 << 20
 SEGMENT_BYTES_MAX: Final = 1 << 30
 SEGMENT_OVERRUN_FACTOR: Final = 4
-"""The factor by which a segment may exceed its size while the next one is postponed."""
+"""The factor by which a segment may exceed its size while the next one could not start without delaying a commit."""
 RELOCATE_STEP_BYTES: Final = 64 << 10
 RELOCATE_STEP_FACTOR: Final = 4
 RELOCATE_STEP_RECORDS: Final = 100
@@ -65,6 +65,13 @@ SEGMENTS_KEPT: Final = 4
 GARBAGE_FACTOR: Final = 2
 """The ratio of total to live bytes above which live entries are copied out of old segments. With this ratio, copying at
 most doubles the amount written."""
+
+
+Work = Callable[[], None]
+
+
+def _run_now(work: Work) -> None:
+    work()
 
 
 def is_worth_relocating(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
@@ -150,13 +157,16 @@ class Journal:
     """The write-ahead log of a node.
 
     One `sync` at a time may run concurrently in another thread. All other methods must be called from a single thread.
+    The directory's syncs for new and obsolete segments are passed to `run_aside`, so that no commit waits for them. It
+    may run them in a further thread, in order.
 
     Each record has a write number, which increases by one per record and continues across restarts. Invariant: durable
     <= flushed <= appended.
     """
 
-    def __init__(self, disk: Disk, segment_bytes: int, recovery: Recovery) -> None:
+    def __init__(self, disk: Disk, segment_bytes: int, recovery: Recovery, run_aside: Callable[[Work], None]) -> None:
         self._disk = disk
+        self._run_aside = run_aside
         self._segment_bytes = segment_bytes
         self.torn_tail: TornTail | None = recovery.torn_tail
         """The torn tail that `open` removed from the end of the journal, if any. This data was incomplete and never
@@ -177,21 +187,25 @@ class Journal:
         self._is_disk_full = False
         self.ends_with_sync_record = False
         """Whether the last record is a sync record, which proves that the record before it was synced."""
-        self.postpones_segments = False
-        """Whether the current segment should grow beyond its size, because a new one costs two further syncs."""
+        self._next_file: AppendFile | None = None
+        """The empty file of the next segment, which is created when the current one is full."""
+        self._pending_deletions: list[tuple[int, int]] = []
+        """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
         self._scanner: LiveEntryScanner | None = None
         self._readers: dict[int, ReadFile] = {}
         """The segments from which `read_entry` has read."""
-        # The following attributes are shared with the thread that syncs.
+        # The following attributes are shared with the threads that sync.
         self._lock = threading.Lock()
         self._sealed_files: list[AppendFile] = []
-        self._directory_synced = True
-        self._pending_deletions: list[tuple[int, int]] = []
-        """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
+        """The files of earlier segments that have unsynced records."""
+        self._named_segment = self._segment
+        """The highest segment whose name is durable."""
         self._file: AppendFile | None = None
 
     @staticmethod
-    def open(disk: Disk, *, segment_bytes: int = SEGMENT_BYTES) -> tuple[Journal, dict[int, RecoveredGroup]]:
+    def open(
+        disk: Disk, *, segment_bytes: int = SEGMENT_BYTES, run_aside: Callable[[Work], None] = _run_now
+    ) -> tuple[Journal, dict[int, RecoveredGroup]]:
         """Recover the journal, remove a torn tail, and make all recovered records durable.
 
         Raises JournalDamaged if an acknowledged record is missing or corrupt, and JournalFailed or DiskError on I/O
@@ -199,7 +213,7 @@ class Journal:
         """
         assert 1024 <= segment_bytes <= SEGMENT_BYTES_MAX
         recovery = Recovery(disk)
-        journal = Journal(disk, segment_bytes, recovery)
+        journal = Journal(disk, segment_bytes, recovery, run_aside)
         journal._reopen(recovery)
         return journal, recovery.recovered()
 
@@ -386,12 +400,9 @@ class Journal:
             except DiskError as error:
                 raise self._record_failure(error) from error
             self.flushed = self.appended
+        while self._pending_deletions and self._pending_deletions[0][1] <= self.durable:
+            self._run_aside(partial(self._delete_segment, self._pending_deletions.pop(0)[0]))
         return self.flushed
-
-    @property
-    def has_new_segment(self) -> bool:
-        """Whether a segment was started since the last :meth:`sync`, which makes the next one sync several files."""
-        return bool(self._sealed_files)
 
     def sync(self) -> int:
         """Block until all flushed records are durable, and return the highest durable write number."""
@@ -403,46 +414,55 @@ class Journal:
             if target == self.durable:
                 return target
             sealed = list(self._sealed_files)
-            file = self._file
-            directory_synced, self._directory_synced = self._directory_synced, True
+            file, segment = self._file, self._segment
         finally:
             self._lock.release()
         assert file is not None
         try:
             for sealed_file in sealed:
                 sealed_file.sync()
-            if not directory_synced:
-                self._disk.sync_directory()
+            if segment > self._named_segment:
+                self._sync_name(segment)
             file.sync()
             self.durable = target
             self.syncs += 1
             for sealed_file in sealed:
                 sealed_file.close()
-            if sealed or self._pending_deletions:
-                self._delete_obsolete_segments(len(sealed))
+            if sealed:
+                with self._lock:
+                    del self._sealed_files[: len(sealed)]
         except DiskError as error:
             raise self._record_failure(error) from error
         return target
 
-    def _delete_obsolete_segments(self, sealed_count: int) -> None:
+    def _sync_name(self, segment: int) -> None:
+        """Make the name of a segment durable, whose file must exist."""
+        try:
+            self._disk.sync_directory()
+        except DiskError as error:
+            raise self._record_failure(error) from error
         with self._lock:
-            del self._sealed_files[:sealed_count]
-            if self.postpones_segments:  # Each deletion takes a sync, for which the next commit would wait.
-                return
-            obsolete = [segment for segment, write_number in self._pending_deletions if write_number <= self.durable]
-            del self._pending_deletions[: len(obsolete)]
-        for segment in obsolete:
-            # Delete one segment at a time, oldest first, because recovery treats a gap as damage.
+            self._named_segment = max(self._named_segment, segment)
+
+    def _delete_segment(self, segment: int) -> None:
+        """Delete the oldest segment durably. Recovery treats a gap as damage, so no deletion may follow a failure."""
+        if self._failure is not None:
+            return
+        try:
             self._disk.remove(segment_name(segment))
             self._disk.sync_directory()
+        except DiskError as error:
+            raise self._record_failure(error) from error
 
     def close(self) -> None:
-        """Remove the preallocated space and close the files."""
+        """Remove the preallocated space and the unused next segment, and close the files."""
         if self._file is not None and self._failure is None:
-            # If trimming fails, recovery removes the zeros at the next start.
+            # If this fails, recovery removes both at the next start.
             with suppress(DiskError):
                 self._file.trim()
-        for file in (*self._sealed_files, self._file):
+                if self._next_file is not None:
+                    self._disk.remove(segment_name(self._segment + 1))
+        for file in (*self._sealed_files, self._file, self._next_file):
             if file is not None:
                 file.close()
         while self._readers:
@@ -462,10 +482,25 @@ class Journal:
     # Segments.
 
     def _must_rotate(self, length: int) -> bool:
-        """Return whether a record that exceeds the size of the current segment must go to a new one."""
-        overrun_bytes = min(SEGMENT_OVERRUN_FACTOR * self._segment_bytes, SEGMENT_BYTES_MAX)
-        may_grow = self.postpones_segments and self._position + length <= overrun_bytes
-        return self._position > self._segment_start and not may_grow
+        """Return whether a record that exceeds the size of the current segment must go to a new one, and prepare that.
+
+        The current segment grows until its records and the next one's name are durable. Otherwise a commit would wait
+        for three syncs, which is too long if the disk has just become slow.
+        """
+        if self._position <= self._segment_start:
+            return False
+        if self._position + length > min(SEGMENT_OVERRUN_FACTOR * self._segment_bytes, SEGMENT_BYTES_MAX):
+            return True
+        if self._next_file is None:
+            self._next_file = self._create_next_file()
+            self._run_aside(partial(self._sync_name, self._segment + 1))
+        return self._named_segment > self._segment and self.durable == self.appended
+
+    def _create_next_file(self) -> AppendFile:
+        try:
+            return self._disk.append(segment_name(self._segment + 1), ahead=True)
+        except DiskError as error:
+            raise self._record_failure(error) from error
 
     def _rotate(self) -> None:
         self.flush()
@@ -474,18 +509,19 @@ class Journal:
         self._collect_garbage()
 
     def _start_segment(self) -> None:
-        try:
-            if self._file is not None:
-                self._file.trim()
-            file = self._disk.append(segment_name(self._segment + 1), ahead=True)
-        except DiskError as error:
-            raise self._record_failure(error) from error
+        file = self._next_file or self._create_next_file()
+        unsynced = [] if self._file is None or self.durable == self.appended else [self._file]
+        if self._file is not None:
+            try:
+                self._file.trim()  # This needs no sync, because recovery removes the zeros too.
+            except DiskError as error:
+                raise self._record_failure(error) from error
+            if not unsynced:
+                self._file.close()
         with self._lock:
-            if self._file is not None:
-                self._sealed_files.append(self._file)
-            self._file = file
-            self._directory_synced = False
-        self._segment += 1
+            self._sealed_files += unsynced
+            self._file, self._next_file = file, None
+            self._segment += 1
         self._crc_base = crc_seed(self._segment, 0)
         self._position = 0
         self._segment_start = SEGMENT_BYTES_MAX
@@ -506,8 +542,7 @@ class Journal:
             del self._segment_sizes[segment]
             if segment in self._readers:
                 self._readers.pop(segment).close()
-            with self._lock:
-                self._pending_deletions.append((segment, self.appended))
+            self._pending_deletions.append((segment, self.appended))
             if self._scanner is not None and self._scanner.segment == segment:
                 self._scanner.close()
                 self._scanner = None

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import threading
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -12,11 +13,12 @@ from holdfast_shard.formation import new_formation
 from holdfast_shard.machine.table.rows import Hold
 from holdfast_shard.node.disk_speed import RECOVERY_S
 from holdfast_shard.node.disk_threads import RealThread
-from holdfast_shard.node.engine_loop import SYNC_RECORD_AFTER_S, EngineLoop
+from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import CONFIG
 from holdfast_shard.node.serving.requests import GroupRequest
-from holdfast_shard.raft.disk_errors import JournalFailed
+from holdfast_shard.raft.disk_errors import DiskError, JournalFailed
+from holdfast_shard.raft.segments import segment_name
 from tests.shard.machine.driver import Cluster
 from tests.simulation.disk import SimDisk
 from tests.support.polling import until
@@ -27,7 +29,7 @@ NO_BATCHES = b"\x90"
 class Driver:
     """An engine loop whose clock stands still, with a record of its output."""
 
-    def __init__(self):
+    def __init__(self, config=CONFIG):
         self.now = 100.0
         self.disk = SimDisk()
         self.failures = []
@@ -43,7 +45,7 @@ class Driver:
                 on_discard=partial(free_gradually, asyncio.get_running_loop()),
                 new_thread=RealThread,
             ),
-            config=CONFIG,
+            config=config,
             fresh=False,
             stamp=lambda: 0,
             on_messages=lambda messages: None,
@@ -114,20 +116,22 @@ async def test_syncs_return_to_the_event_loop_when_the_disk_has_recovered(driver
     assert threads[0] is not threading.current_thread() is threads[-1]
 
 
-async def test_fast_snapshot_step_does_not_leave_segments_postponed(driver):
-    journal = driver.engine.journal
-    (await hold_next_sync(driver)).set()
-    await until(lambda: driver.replies)
-    driver.now += SYNC_RECORD_AFTER_S + 0.5
-    await driver.write()
-    await until(lambda: journal.ends_with_sync_record and journal.durable == journal.appended)
-    await driver.write()
-    assert journal.postpones_segments
-    driver.now += RECOVERY_S
-    driver.engine.host.begin_snapshot(1)
-    await driver.write()
+async def test_commits_continue_during_the_directory_sync_whose_failure_stops_the_node():
+    driver, may_end = Driver(replace(CONFIG, segment_bytes=8192)), threading.Event()
+
+    def fail_late():
+        may_end.wait(30)
+        raise DiskError("cannot sync the directory")
+
+    driver.disk.sync_directory = fail_late
+    while not driver.disk.exists(segment_name(2)):
+        await driver.write(1)
+    driver.replies.clear()
     await driver.write(1)
-    await until(lambda: not journal.postpones_segments)
+    assert (len(driver.replies), driver.failures) == (1, [])
+    may_end.set()
+    await until(lambda: driver.failures)
+    assert [type(each) for each in driver.failures] == [JournalFailed]
 
 
 async def test_failed_sync_in_the_thread_stops_the_node_and_confirms_nothing():

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -46,7 +47,7 @@ def entries_of(journal: Journal, group: int) -> list[Entry]:
     return [(index, *journal.read_entry(group, index)) for index in range(first, last + 1)]
 
 
-def open_and_read(disk: Disk, **settings: int) -> tuple[Journal, dict[int, ReadGroup]]:
+def open_and_read(disk: Disk, **settings: Any) -> tuple[Journal, dict[int, ReadGroup]]:
     journal, recovered = Journal.open(disk, **settings)
     return journal, {
         group: ReadGroup(each.term, each.voted_for, each.compacted_index, each.tombstone, entries_of(journal, group))
@@ -109,7 +110,10 @@ class Schedule:
         self.disk = SimDisk(seed=seed)
         self.segment_bytes = self.rng.choice((1024, 5_000, 30_000))
         self.entry_bytes_max = self.rng.choice((40, 900, 9_000))
-        self.journal, _ = Journal.open(self.disk, segment_bytes=self.segment_bytes)
+        self.aside: list[Callable[[], None]] = []
+        """The work that the journal has passed to another thread, which has not run it yet."""
+        self.settings: dict[str, Any] = {"segment_bytes": self.segment_bytes, "run_aside": self.aside.append}
+        self.journal, _ = Journal.open(self.disk, **self.settings)
         self.model = Model()
         self.model.note(self.journal.appended)
 
@@ -117,7 +121,7 @@ class Schedule:
         actions: list[tuple[int, Callable[[], None]]] = [
             (30, self.entry), (3, self.truncate), (4, self.vote), (2, self.start), (6, self.release),
             (12, self.flush), (3, self.sync_alone), (12, self.sync), (1, self.mark), (1, self.restart),
-            (1, self.delete),
+            (1, self.delete), (10, self.run_aside),
         ]  # fmt: skip
         weights, functions = [weight for weight, _ in actions], [function for _, function in actions]
         for _ in range(steps):
@@ -193,6 +197,10 @@ class Schedule:
                 assert self.journal.read_entry(group, index) == (term, payload)
         self.journal.flush()
 
+    def run_aside(self) -> None:
+        if self.aside:
+            self.aside.pop(0)()
+
     def mark(self) -> None:
         self.journal.append_sync_record()
 
@@ -209,15 +217,16 @@ class Schedule:
             self.disk.kill()
         else:
             self.disk.crash(self.rng)
+        self.aside.clear()
         before = self.journal
-        self.journal, recovered = open_and_read(self.disk, segment_bytes=self.segment_bytes)
+        self.journal, recovered = open_and_read(self.disk, **self.settings)
         assert before.durable <= self.journal.appended <= before.appended
         self.model.go_back_to(self.journal.appended)
         self.compare(recovered)
         if self.rng.random() < 0.5:
             # Recovered records must be durable, even if the previous process never synced them.
             self.disk.crash(self.rng)
-            self.journal, again = open_and_read(self.disk, segment_bytes=self.segment_bytes)
+            self.journal, again = open_and_read(self.disk, **self.settings)
             self.compare(again)
         self.model.go_back_to(self.journal.appended)
 
@@ -472,6 +481,42 @@ def test_large_segments_are_copied_forward_incrementally(busy_bytes: int) -> Non
         assert longest < 12, "no append waits for a whole segment"
     disk.crash(Random(1))
     assert open_and_read(disk, segment_bytes=300_000)[1][2].entries == kept
+
+
+def test_commit_takes_one_sync_while_segments_are_started_and_deleted() -> None:
+    disk, aside = SimDisk(), list[Callable[[], None]]()
+    journal, _ = Journal.open(disk, segment_bytes=1024, run_aside=aside.append)
+    for index in range(1, 50):
+        disk.on_sync = on_sync = mock.Mock()
+        journal.append_entry(1, index, 1, bytes(200))
+        journal.mark_compacted(1, index)
+        commit(journal)
+        assert on_sync.call_count == 1
+        while aside and index % 3 == 0:
+            aside.pop(0)()
+    assert segments(disk)[0] > files.segment_name(5)
+
+
+def test_segment_ends_at_four_times_its_size_if_nothing_is_synced() -> None:
+    disk = SimDisk()
+    journal, _ = Journal.open(disk, segment_bytes=1024, run_aside=lambda work: None)
+    for index in range(1, 50):
+        journal.append_entry(1, index, 1, b"x" * 200)
+    commit(journal)
+    assert 3 * 1024 < max(len(disk.read(name)) for name in segments(disk)) <= 4 * 1024
+    disk.crash(Random(1))
+    assert indices(open_and_read(disk)[1]) == list(range(1, 50))
+
+
+def test_closed_journal_leaves_no_empty_segment() -> None:
+    disk = SimDisk()
+    journal, _ = Journal.open(disk, segment_bytes=1024)
+    journal.append_vote(1, 1, None)
+    journal.append_entry(1, 1, 1, b"x" * 1024)
+    commit(journal)
+    assert len(segments(disk)) == 2
+    journal.close()
+    assert Journal.open(disk)[0].torn_tail is None
 
 
 # Failures.

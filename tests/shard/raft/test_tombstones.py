@@ -36,7 +36,8 @@ def fill_segments(journal: Journal) -> None:
 
 
 def header_version(disk: SimDisk) -> int:
-    return disk.read(disk.names()[-1])[HEADER_BYTES]
+    started = [data for data in map(disk.read, disk.names()) if data]
+    return started[-1][HEADER_BYTES]
 
 
 def test_term_vote_and_tombstone_outlive_their_segments() -> None:
