@@ -179,7 +179,7 @@ class SimulatedLink:
     reporter = None
     note_own_hold = None
     successor = None
-    client_ref = staticmethod(lambda: None)
+    client_ref = follow_loop = staticmethod(lambda: None)
 
     def __init__(self, machine: Machine, identity: str) -> None:
         self._machine = machine
