@@ -6,8 +6,10 @@ import pytest
 
 from holdfast.core._stalls import Stalls
 from holdfast.core.base_channel import Channel
+from holdfast_common.protocol.machines import NO_SHARED_MACHINES
 from holdfast_router.dispatch import nodes
 from holdfast_router.sdk import connection
+from holdfast_shard.node.control import controller
 from holdfast_shard.node.disk_speed import DiskSpeed
 from holdfast_shard.raft.replication import Replication
 
@@ -34,6 +36,13 @@ MUTANTS = (
         "a client never leaves a router that responds",
         patch(Stalls, "stalled_groups", lambda *_: {}),
         "test_clients_leave_the_router_of_a_zone_that_is_cut_off",
+    ),
+    _mutant(
+        "the controller does not know that nodes share a machine",
+        patch(controller, "Machines", lambda _: NO_SHARED_MACHINES),
+        "test_holder_keeps_its_locks_when_the_machine_that_founded_its_groups_loses_power",
+        "test_machines.py",
+        "machines",
     ),
     _mutant(
         "a slow disk keeps blocking its node",

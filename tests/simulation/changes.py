@@ -155,9 +155,23 @@ class Changes:
             created = await self._operator.insist({"type": "node.token", "ttl_ms": None})
             self._token = parse_join_token(created["token"], "the response")
 
-    def _start_newcomer(self, host: str, zone: str, earlier: NodeMachine | None = None) -> NodeMachine:
+    async def raise_machine(self, number: int, count: int) -> None:
+        """Start further nodes on a shared machine."""
+        await self._create_token()
+        for _ in range(count):
+            self._start_newcomer(f"node{next(self._hosts)}", "", shared=number)
+
+    async def wipe_machine(self, number: int) -> None:
+        """Erase the disks of a shared machine, and start its nodes again at their addresses."""
+        await self._create_token()
+        for lost in [each for each in self._nodes if each.machine == number]:
+            self._nemesis.retire(lost)
+            self._start_newcomer(lost.host, lost.zone, lost, shared=number)
+
+    def _start_newcomer(self, host: str, zone: str, earlier: NodeMachine | None = None, shared: int = 0) -> NodeMachine:
         machine = NodeMachine(self._world, host, self._logs.watch_node)
         machine.zone = zone
+        machine.share(shared)
         machine.join_with(join_addresses(self._plan), self._token)
         if earlier is not None:
             machine.starts, machine.port = earlier.starts, earlier.port

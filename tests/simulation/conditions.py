@@ -55,6 +55,11 @@ class State:
             if all(self._linked(*pair) for pair in combinations(majority, 2)):
                 yield from majority
 
+    def is_on_one_machine(self, group: int) -> bool:
+        """Return whether a shared machine has most voters of the group. Plans leave the controller time to avoid it."""
+        machines = [node.machine for node in self.voters[group] if node is not None and node.machine]
+        return any(2 * machines.count(each) > len(self.voters[group]) for each in machines)
+
     def useful_routers(self, client: ClientMachine, group: int) -> list[RouterMachine]:
         """Return the client's routers through which it reaches a member of the group's connected majority."""
         routers = [router for router in client.routers if self.servers.get(router) and self._linked(client, router)]
@@ -146,6 +151,7 @@ class Conditions:
         for state in self.states(start, end):
             if state.is_slow:
                 return "slow link"
-            if not all(state.useful_routers(client, group) for group in groups if group in state.voters):
+            spread = [group for group in groups if group in state.voters and not state.is_on_one_machine(group)]
+            if not all(state.useful_routers(client, group) for group in spread):
                 return "no path to a majority"
         return ""

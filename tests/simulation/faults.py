@@ -180,6 +180,31 @@ class Nemesis:
         zone = fault.first % len(ZONES)
         self._kill([each for each in (*self._nodes, *self._routers) if zone_of(each.host) == zone], fault, power=True)
 
+    def _servers_on_machine(self, fault: Fault) -> list[NodeMachine | RouterMachine]:
+        """Return the nodes and the router of the shared machine ``first``."""
+        return [*(node for node in self._nodes if node.machine == fault.first), self._routers[fault.first - 1]]
+
+    def power_machine(self, fault: Fault) -> None:
+        self._kill(self._servers_on_machine(fault), fault, power=True)
+
+    def kill_machine(self, fault: Fault) -> None:
+        self._kill(self._servers_on_machine(fault), fault, power=False)
+
+    def terminate_machine(self, fault: Fault) -> None:
+        for server in self._servers_on_machine(fault):
+            server.terminate()
+            self._after(RESTART_S + fault.seconds, self._start, server)
+
+    def pause_machine(self, fault: Fault) -> None:
+        for server in self._servers_on_machine(fault):
+            self._pause(server, fault)
+
+    def isolate_machine(self, fault: Fault) -> None:
+        inside = [each.host for each in self._servers_on_machine(fault)]
+        others = (*self._nodes, *self._routers, *(each.machine for each in self._applications))
+        outside = [each.host for each in others if each.host not in inside]
+        self._cut([*product(inside, outside), *product(outside, inside)], fault)
+
     def roll_nodes(self, fault: Fault) -> None:
         roll(self._world, self._nodes, fault.at + fault.seconds, fault.amount * STALE_S_MAX)
 

@@ -10,6 +10,7 @@ from tests.simulation.change_plans import draw_changing_plan
 from tests.simulation.disk_plans import with_slow_disks
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
+from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
@@ -117,7 +118,8 @@ KINDS = {
     "outages": Kind(_outages, 4, 5.5),
     "foundings": Kind(_foundings, 2, 0.4),
     "large": Kind(_large, 5, 5.0),
-    "spaced": Kind(_spaced, 7, 12.0, SURVIVED),
+    "spaced": Kind(_spaced, 5, 12.0, SURVIVED),
+    "machines": Kind(draw_machine_plan, 2, 12.0, SURVIVED),
     "wide": Kind(draw_wide_plan, 3, 12.0, SURVIVED),
 }
 

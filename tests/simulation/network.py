@@ -47,6 +47,8 @@ class Network:
         self.listeners: dict[tuple[str, int], tuple[Process, Callable[[], asyncio.Protocol]]] = {}
         self.down: set[str] = set()
         """The machines without power, which do not respond at all, not even with a reset."""
+        self.forwarded: dict[tuple[str, int], tuple[str, int]] = {}
+        """The node's own host and port behind each address of a shared machine. Each node thus has its own links."""
         self._paths: dict[tuple[str, str], Path] = {}
         self._halves: dict[Half, None] = {}
         self._unheard: dict[Half, None] = {}
@@ -89,6 +91,7 @@ class Network:
     ) -> tuple[Half, asyncio.Protocol]:
         done: asyncio.Future[tuple[Half, asyncio.Protocol]] = process.loop.create_future()
         self._port += 1
+        host, port = self.forwarded.get((host, port), (host, port))
         if self.world.now >= self._stale_until.get((process.host, host), 0.0):
             self._syn(process, factory, (process.host, self._port), (host, port), done)
         return await done

@@ -215,6 +215,8 @@ class Plan:
     """The same for the meta group, or 0 for the usual number. The controller corrects any other number."""
     zones: tuple[str, ...] = ("",)
     """The zones that the hosts get in turn."""
+    machines: tuple[int, ...] = ()
+    """The number of each first node's machine, which also has the router of that number. By default, none is shared."""
     changes: tuple[Change, ...] = ()
     ambushes: tuple[Ambush, ...] = ()
     shortages: tuple[Shortage, ...] = ()

@@ -14,6 +14,7 @@ from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import Address
 from holdfast_common.protocol.security.join_tokens import JoinToken
+from holdfast_common.protocol.text.addresses import split_address
 from holdfast_common.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
 from holdfast_shard.formation import FORMATION_FILE, Formation, fill_directory
@@ -60,6 +61,11 @@ CONFIG = ReplicaConfig(
 def clock_of(chance: random.Random) -> tuple[float, float]:
     """Return a random (rate, offset in seconds) for a machine's clock."""
     return 1 + chance.choice((-DRIFT, 0.0, DRIFT, chance.uniform(-DRIFT, DRIFT))), chance.uniform(0, 1e6)
+
+
+def first_address(host: str, machine: int) -> str:
+    """Return the address that the node ``host`` first advertises, if it is on this shared machine or on none (0)."""
+    return f"machine{machine}:{NODE_PORT + int(host.removeprefix('node'))}" if machine else f"{host}:{NODE_PORT}"
 
 
 def _free_at_once(steps: Iterator[None]) -> None:
@@ -148,6 +154,9 @@ class NodeMachine(Machine):
         """The port on which the next process listens."""
         self.disk = SimDisk(seed=self.chance.getrandbits(32), sector_bytes=SECTOR_BYTES)
         self.zone = ""
+        self.machine = 0
+        """The number of the machine that the node shares with others, or 0."""
+        self._shared_address = ""
         self.is_old_copy = False
         """Whether the disk is an earlier copy of the node's own."""
         self._sync_s = self._slow_until = 0.0
@@ -177,9 +186,15 @@ class NodeMachine(Machine):
         """Run every process with ``--join`` and this token. With ``waits``, it has ``--cluster`` too."""
         self._hints, self._token, self._waits = addresses, token, waits
 
+    def share(self, machine: int) -> None:
+        """Put the node on a shared machine, whose host it advertises. A ``machine`` of 0 changes nothing."""
+        if machine:
+            self.machine, self._shared_address = machine, first_address(self.host, machine)
+            self.world.network.forwarded[split_address(self._shared_address)] = self.host, self.port
+
     @property
     def address(self) -> str:
-        return f"{self.host}:{self.port}"
+        return self._shared_address or f"{self.host}:{self.port}"
 
     @property
     def replicas(self) -> dict[int, Replica]:
@@ -244,7 +259,8 @@ class NodeMachine(Machine):
                         await self.waiting.wait()
                 else:
                     await join(self.disk, settings, None, random_bytes)
-            self.node = Node(environment, self.address, config=CONFIG, seeds=self._hints, zone=self.zone)
+            listen, advertise = f"{self.host}:{self.port}", self._shared_address or None
+            self.node = Node(environment, listen, advertise, config=CONFIG, seeds=self._hints, zone=self.zone)
             self.number = self.node.record.node
             self._on_start(self)
             await self.node.run()

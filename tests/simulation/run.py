@@ -52,10 +52,10 @@ from tests.simulation.processes import (
     DAMAGE,
     DEFAULT_TIMEOUT_S,
     DISK_TROUBLE,
-    NODE_PORT,
     ClientMachine,
     NodeMachine,
     RouterMachine,
+    first_address,
     known_by_name,
 )
 from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
@@ -159,13 +159,20 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
 
 @cache
 def formation_of(
-    count: int, groups: int, total: int, level: int, doomed: tuple[int, ...], replicas: int, meta_replicas: int
+    count: int,
+    groups: int,
+    total: int,
+    level: int,
+    doomed: tuple[int, ...],
+    replicas: int,
+    meta_replicas: int,
+    machines: tuple[int, ...] = (),
 ) -> Formation:
     """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible.
 
     The ``doomed`` groups are placed so that they alone can lose their majority. See ``Plan`` for the other arguments.
     """
-    addresses = [f"node{number}:{NODE_PORT}" for number in range(1, count + 1)]
+    addresses = [first_address(f"node{number}", each) for number, each in enumerate(machines or [0] * count, start=1)]
     formation, *_ = new_formation(addresses, groups, replicas or count, 0)
     placed = list(formation.groups)
     if doomed:
@@ -204,7 +211,7 @@ class Run:
         world.network.place(plan.geography)
         formation = formation_of(
             plan.nodes, plan.groups, plan.total, plan.level, plan.outage.groups if plan.outage else (), plan.replicas,
-            plan.meta_replicas,
+            plan.meta_replicas, plan.machines,
         )  # fmt: skip
         if plan.narrow:
             formation = msgspec.structs.replace(formation, slots=pack_slots(NarrowTables(plan).table(plan.groups)))
@@ -218,6 +225,7 @@ class Run:
         ]
         for node in self.nodes:
             node.zone = plan.zone_of(node.number)
+            node.share(plan.machines[node.number - 1] if plan.machines else 0)
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         # Without --join, a router finds the cluster only as long as one of the nodes that it knows remains.
         join = join_addresses(plan) if any(change.what in REMOVALS for change in plan.changes) else []

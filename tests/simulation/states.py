@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from tests.simulation.change_plans import CHANGE_FAULTS, MOMENTS
 from tests.simulation.disk_plans import DISK_FAULTS
+from tests.simulation.machine_plans import MACHINE_FAULTS
 from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.totals import RESOURCES
 from tests.simulation.zone_plans import ZONE_FAULTS
@@ -227,6 +228,7 @@ EXPECTED = {
     "outages": _counters(OUTAGE_STATES),
     "foundings": _counters(FOUNDING_STATES),
     "spaced": _counters(SPACED_STATES, (*ZONE_FAULTS, *DISK_FAULTS)),
+    "machines": _counters(("covered hold kept", "fault survived by a hold"), MACHINE_FAULTS),
     "wide": _counters(("covered hold kept", "cycle beside renewals"), ("slow_disks", "slow_majority")),
 }
 """The counters that each kind of plan is meant to raise."""

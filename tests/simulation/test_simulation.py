@@ -41,7 +41,7 @@ SAVED = {
     "stream-beside-node-in-first-slow-sync": "a stream stays open on slow disks although an unrelated leader is silent",
     "sole-voter-commits-as-it-is-created": "replicas agree although a new one applies an entry in its first iteration",
 }
-SLOW_KINDS = ("outages", "large", "spaced", "wide")
+SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
 
 @pytest.mark.parametrize(

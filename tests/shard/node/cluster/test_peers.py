@@ -79,6 +79,30 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
     assert caplog.text.count("connected again") == 1
 
 
+async def test_node_keeps_searching_for_its_cluster_while_only_its_own_machine_is_connected(monkeypatch):
+    monkeypatch.setattr("holdfast_shard.node.cluster.peers.DISCOVERY_S", 0.01)
+    searched = asyncio.Event()
+    server = await asyncio.start_server(lambda _, writer: (searched.set(), writer.close()), "127.0.0.1", 0)
+    formation = new_formation(["a:1", "a:2", "b:1"], 1, 1, 0).formation
+    members = Members(
+        formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
+    )
+    peers = Peers(
+        formation, 2, tls=None, members=members, writes=no_writes(),
+        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
+    )  # fmt: skip
+    hello = Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1)
+    peers.on_accepted(hello, Connection(lambda *_: None, lambda *_: None))
+    search = asyncio.create_task(peers.discover([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]))
+    with closing(server):
+        async with asyncio.timeout(10):
+            await searched.wait()
+    search.cancel()
+    await asyncio.gather(search, return_exceptions=True)
+    await peers.close()
+
+
 async def test_peer_that_stops_inside_a_message_is_reported_and_kept_for_the_minimum_silence(monkeypatch):
     monkeypatch.setattr("holdfast_common.protocol.stream.LINK_CHECK_S", 0.01)
     loop, unfinished, closed = asyncio.get_running_loop(), [], asyncio.Queue()
