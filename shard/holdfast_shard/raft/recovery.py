@@ -287,7 +287,8 @@ class Recovery:
             highest_synced = max(highest_synced, highest_synced_write(data, 0, later_segment, expected))
         if highest_synced >= expected or (position == 0 and offset == 0 and segment > 1):
             raise JournalDamaged(name, offset, f"record {expected} was synced but is now damaged or missing")
-        self.torn_tail = TornTail(name, offset, removed_bytes)
+        if removed_bytes:  # The next segment is empty until the journal switches to it.
+            self.torn_tail = TornTail(name, offset, removed_bytes)
         # Remove the newest segment first, so that after another crash the journal is still torn at the same place.
         for later_segment in reversed(later):
             self._disk.remove(segment_name(later_segment))

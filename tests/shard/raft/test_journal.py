@@ -508,6 +508,16 @@ def test_segment_ends_at_four_times_its_size_if_nothing_is_synced() -> None:
     assert indices(open_and_read(disk)[1]) == list(range(1, 50))
 
 
+def test_unused_next_segment_is_not_reported_as_torn_tail() -> None:
+    disk = SimDisk()
+    journal, _ = Journal.open(disk, segment_bytes=1024)
+    while len(segments(disk)) == 1:
+        journal.append_filler()
+    commit(journal)
+    assert Journal.open(disk)[0].torn_tail is None
+    assert len(segments(disk)) == 1
+
+
 def test_closed_journal_leaves_no_empty_segment() -> None:
     disk = SimDisk()
     journal, _ = Journal.open(disk, segment_bytes=1024)
@@ -516,7 +526,7 @@ def test_closed_journal_leaves_no_empty_segment() -> None:
     commit(journal)
     assert len(segments(disk)) == 2
     journal.close()
-    assert Journal.open(disk)[0].torn_tail is None
+    assert len(segments(disk)) == 1
 
 
 # Failures.
