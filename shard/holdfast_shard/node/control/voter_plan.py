@@ -265,17 +265,18 @@ class MembershipPlan:
         return [node for node in group.outgoing if node != leader and node not in self._reports[leader].connected_s]
 
     def _remove_voter(self, group: GroupLayout, leader: int) -> Waiting:
-        """Remove an outgoing voter from the machine that has most voters.
+        """Remove an outgoing voter that the group can spare, from the machine that has most voters.
 
         Those that do not follow the leader come first, and the leader comes last.
         """
         report, counts = self._replicas[group.group][leader], self._machines.count(group.voters)
-        node = min(
-            group.outgoing,
-            key=lambda each: (
-                -counts[self._machines.of(each)], each == leader, each in report.streaming, each in self._reports
-            ),
-        )  # fmt: skip
+        running = {leader, *report.streaming}.intersection(group.voters)
+
+        def cost(node: int) -> tuple[int, ...]:
+            is_needed = 2 * len(running - {node}) < len(group.voters)
+            return is_needed, -counts[self._machines.of(node)], node == leader, node in running, node in self._reports
+
+        node = min(group.outgoing, key=cost)
         if node != leader:
             return self._configure(group, leader, set(group.voters) - {node}, f"remove node {node}")
         followers = [each for each in self._streaming_voters(group, leader) if each not in group.outgoing]

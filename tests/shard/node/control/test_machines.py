@@ -148,6 +148,14 @@ def test_five_replicas_shrink_to_three_on_different_machines():
     assert exposures(cluster) == []
 
 
+def test_dead_voter_is_removed_first_if_the_group_needs_all_running_ones():
+    cluster = cluster_on("aabcd", FIVE, (1, 3, 4))
+    cluster.down = {4, 5}
+    cluster.meta.make(RemoveNode(5))
+    assert cluster.run() == {}
+    assert hosts_of(cluster, cluster.voters[0]) == "abc"
+
+
 def test_two_machines_get_a_warning_and_all_replicas():
     cluster = settled_on("aab", 1)
     assert warnings(cluster) == [
