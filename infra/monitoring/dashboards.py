@@ -36,6 +36,7 @@ from trace_panels import TRACE_VARIABLES, trace_rows
 TENANT = '{tenant=~"$tenant"}'
 GROUP = '{group=~"$group"}'
 SERVERS = '{job=~"holdfast-(node|router)"}'
+OF_SERVER = "{{instance}} {{process}}"
 
 ADMITTED = 'holdfast_admission_operations_total{outcome="admitted"}'
 FULLNESS = colors("green", orange=0.75, red=0.9)
@@ -61,8 +62,8 @@ SERVICE_ROWS: list[Row] = [
         ),
         stat(
             "Servers down",
-            "Nodes and routers that Prometheus cannot scrape.",
-            f"sum(1 - up{SERVERS})",
+            "Node and router services that Prometheus cannot scrape, and processes of the others that do not respond.",
+            f"sum(1 - (holdfast_process_up or up{SERVERS}))",
             color=NONE_IS_GOOD,
         ),
         stat("Operations", "Operations admitted per second by all routers.", rate(ADMITTED, "namespace"), "ops"),
@@ -112,49 +113,49 @@ SERVICE_ROWS: list[Row] = [
             "Disk sync p99",
             "Every grant waits until a majority of replicas have synced it to disk.",
             "instance:holdfast_sync_seconds:p99_2m",
-            "{{instance}}",
+            OF_SERVER,
             "s",
         ),
         chart(
             "Disk space used",
             "The file system of each node's data directory. A node stops when its disk is full.",
             "1 - holdfast_disk_available_bytes / holdfast_disk_size_bytes",
-            "{{instance}}",
+            OF_SERVER,
             "percentunit",
         ),
         chart(
             "Event loop delay p99",
             "How late a server's event loop runs its scheduled callbacks.",
             "topk(10, instance:holdfast_event_loop_late_seconds:p99_2m)",
-            "{{instance}}",
+            OF_SERVER,
             "s",
         ),
         chart(
             "Clock offset",
             "How far a node's clock is ahead of the clocks of most nodes.",
             "holdfast_clock_ahead_seconds",
-            "{{instance}}",
+            OF_SERVER,
             "s",
         ),
     ],
     [
         chart(
             "CPU",
-            "CPU usage of each server. A server can use at most one core.",
-            rate(f"process_cpu_seconds_total{SERVERS}", "instance"),
-            "{{instance}}",
+            "CPU usage of each process. A process can use at most one core.",
+            rate(f"process_cpu_seconds_total{SERVERS}", "instance, process"),
+            OF_SERVER,
             "percentunit",
         ),
         chart(
             "Memory",
             "Resident memory of each server.",
             f"process_resident_memory_bytes{SERVERS}",
-            "{{instance}}",
+            OF_SERVER,
             "bytes",
         ),
         bars(
             "Certificates: days left",
-            "Days until the first certificate on each server expires. Empty if TLS is not used.",
+            "Days until the first certificate of each service expires. Empty if TLS is not used.",
             "bottomk(6, floor((min by (instance) (holdfast_certificate_expiry_timestamp_seconds) - time()) / 86400))",
             "{{instance}}",
             "none",
@@ -366,7 +367,7 @@ OWN_ROWS: list[Row] = [
         chart(
             "Deadlocks",
             "Cycles of callers that wait for each other. `holdfast deadlocks` shows them.",
-            f"sum(max without (instance) (holdfast_tenant_deadlocks_current{TENANT}))",
+            f"sum(max without (instance, process) (holdfast_tenant_deadlocks_current{TENANT}))",
             "deadlocks",
         ),
     ],
@@ -376,8 +377,8 @@ OWN_ROWS: list[Row] = [
             "Jobs",
             "Jobs by the outcome of their last run, and those whose next run has not started in time.",
             {
-                "{{outcome}}": f"sum by (outcome) (max without (instance) (holdfast_tenant_jobs{TENANT}))",
-                "overdue": f"sum(max without (instance) (holdfast_tenant_jobs_overdue{TENANT}))",
+                "{{outcome}}": f"sum by (outcome) (max without (instance, process) (holdfast_tenant_jobs{TENANT}))",
+                "overdue": f"sum(max without (instance, process) (holdfast_tenant_jobs_overdue{TENANT}))",
             },
         ),
         table(
@@ -433,7 +434,7 @@ GROUP_ROWS: list[Row] = [
         table(
             "Leaders",
             "Group 0 is the meta group.",
-            with_pool(f"max by (group, instance) (holdfast_group_leading{GROUP}) == 1", "group"),
+            with_pool(f"max by (group, instance, process) (holdfast_group_leading{GROUP}) == 1", "group"),
         ),
         chart(
             "Leader changes",
@@ -447,13 +448,13 @@ GROUP_ROWS: list[Row] = [
             "Replica lag",
             "Entries that were committed a minute earlier and have not been applied yet.",
             f"replica:holdfast_lag_entries:offset1m{GROUP}",
-            OF_GROUP + " on {{instance}}",
+            f"{OF_GROUP} on {OF_SERVER}",
         ),
         chart(
             "Members away",
             "The number of group members to which each node has no connection.",
-            f"max by (instance) (holdfast_group_members_away{GROUP})",
-            "{{instance}}",
+            f"max by (instance, process) (holdfast_group_members_away{GROUP})",
+            OF_SERVER,
         ),
     ],
     "Changes",

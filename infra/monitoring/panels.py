@@ -158,7 +158,7 @@ def variable(label: str, metric: str, *, several: bool = False) -> Json:
 
 def counted_once(rows: list[Row]) -> list[Row]:
     """Return rows that count a series once if several routers report it, as they do on a tenant's page."""
-    once = partial(re.sub, r"\b(?:rate|increase)\(.+?\]\)", r"max without (instance) (\g<0>)")
+    once = partial(re.sub, r"\b(?:rate|increase)\(.+?\]\)", r"max without (instance, process) (\g<0>)")
     rows = copy.deepcopy(rows)
     for row in rows:
         for cell in row if isinstance(row, list) else ():

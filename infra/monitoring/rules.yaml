@@ -1,6 +1,7 @@
 # Recording and alert rules in the Prometheus operator's format. For plain Prometheus, extract the part under "spec":
 #   sed '1,/^spec:/d' rules.yaml > holdfast.rules
 # Scrape at least every 30 s. The "namespace" label, if present, separates multiple clusters.
+# A server is identified by "instance" and, if its service has several processes, "process".
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -42,7 +43,7 @@ spec:
           expr: |
             sum by (namespace, tenant, reason) (
               rate(holdfast_tenant_refusals_total[2m])
-              or on (namespace, instance, tenant, reason)
+              or on (namespace, instance, process, tenant, reason)
               label_join(rate(holdfast_admission_operations_total{outcome!="admitted"}[2m]), "reason", "", "outcome")
               or label_join(rate(holdfast_tenant_quota_refusals_total[2m]), "reason", "", "quota"))
         - record: tenant:holdfast_timeouts:rate2m
@@ -60,7 +61,9 @@ spec:
         - alert: HoldfastOutage
           expr: |
             max by (namespace, job) (max_over_time(up{job=~"holdfast-(node|router)"}[1d]))
-            unless max by (namespace, job) (up{job=~"holdfast-(node|router)"}) == 1
+            unless max by (namespace, job) (
+              up{job=~"holdfast-(node|router)"} == 1
+              unless on (namespace, job, instance) max without (process) (holdfast_process_up) == 0)
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -112,7 +115,9 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} has stopped applying log entries in group {{ $labels.group }}.
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              has stopped applying log entries in group {{ $labels.group }}.
             runbook: docs/operations/runbooks.md#holdfastreplicastuck
 
         - alert: HoldfastReplicaLagging
@@ -120,7 +125,9 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} is over a minute behind in group {{ $labels.group }}.
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              is over a minute behind in group {{ $labels.group }}.
             runbook: docs/operations/runbooks.md#holdfastreplicalagging
 
         - alert: HoldfastChangeStuck
@@ -166,10 +173,12 @@ spec:
             runbook: docs/operations/runbooks.md#holdfastmemorylow
 
         - alert: HoldfastTenantsPaused
-          expr: max by (namespace, instance) (max_over_time(holdfast_memory_paused_tenants[1m])) > 0
+          expr: max by (namespace, instance, process) (max_over_time(holdfast_memory_paused_tenants[1m])) > 0
           labels: {severity: critical}
           annotations:
-            summary: The largest tenants get no further locks, because {{ $labels.instance }} is short of memory.
+            summary: >-
+              The largest tenants get no further locks, because {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              is short of memory.
             runbook: docs/operations/runbooks.md#holdfasttenantspaused
 
         - alert: HoldfastTargetDown
@@ -180,12 +189,22 @@ spec:
             summary: Prometheus cannot scrape {{ $labels.instance }}.
             runbook: docs/operations/runbooks.md#holdfasttargetdown
 
+        - alert: HoldfastProcessDown
+          expr: holdfast_process_up == 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: Process {{ $labels.process }} of {{ $labels.instance }} is down or does not respond.
+            runbook: docs/operations/runbooks.md#holdfastprocessdown
+
         - alert: HoldfastRouterNotAdmitting
           expr: holdfast_meta_fresh == 0
           for: 30s
           labels: {severity: critical}
           annotations:
-            summary: Router {{ $labels.instance }} has lost contact with the meta group and rejects new acquires.
+            summary: >-
+              Router {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              has lost contact with the meta group and rejects new acquires.
             runbook: docs/operations/runbooks.md#holdfastrouternotadmitting
 
         - alert: HoldfastAgentDisconnected
@@ -201,7 +220,9 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Router {{ $labels.instance }} cannot use Redis and has fallen back to local rate limits.
+            summary: >-
+              Router {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              cannot use Redis and has fallen back to local rate limits.
             runbook: docs/operations/runbooks.md#holdfastredisunreachable
 
         - alert: HoldfastDiskFilling
@@ -212,7 +233,9 @@ spec:
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: The disk of {{ $labels.instance }} is over 90 % full, or will be full within 4 hours.
+            summary: >-
+              The disk of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              is over 90 % full, or will be full within 4 hours.
             runbook: docs/operations/runbooks.md#holdfastdiskfilling
 
         - alert: HoldfastSlowDisk
@@ -220,7 +243,9 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: Disk syncs on {{ $labels.instance }} take over 100 ms (p99).
+            summary: >-
+              Disk syncs on {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              take over 100 ms (p99).
             runbook: docs/operations/runbooks.md#holdfastslowdisk
 
         - alert: HoldfastSlowNode
@@ -228,7 +253,9 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} is much slower than the other nodes and should lead no group.
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              is much slower than the other nodes and should lead no group.
             runbook: docs/operations/runbooks.md#holdfastslownode
 
         - alert: HoldfastSlowEventLoop
@@ -236,18 +263,22 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: The event loop of {{ $labels.instance }} runs over 250 ms late (p99).
+            summary: >-
+              The event loop of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              runs over 250 ms late (p99).
             runbook: docs/operations/runbooks.md#holdfastsloweventloop
 
         # A node runs all its groups in one thread, so one core is its limit.
         - alert: HoldfastLeadersShortOfCpu
           expr: |
             rate(process_cpu_seconds_total[5m]) > 0.8
-            and on (namespace, instance) holdfast_group_leading{group!="0"} == 1
+            and on (namespace, instance, process) holdfast_group_leading{group!="0"} == 1
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: Node {{ $labels.instance }} leads shard groups and has used over 80 % of a core for 5 minutes.
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              leads shard groups and has used over 80 % of a core for 5 minutes.
             runbook: docs/operations/runbooks.md#holdfastleadersshortofcpu
 
         - alert: HoldfastClockWrong
@@ -255,7 +286,9 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: The clock of {{ $labels.instance }} differs from the clocks of most nodes by over a second.
+            summary: >-
+              The clock of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              differs from the clocks of most nodes by over a second.
             runbook: docs/operations/runbooks.md#holdfastclockwrong
 
         - alert: HoldfastCertificateExpiring
@@ -265,7 +298,9 @@ spec:
             < time()
           labels: {severity: warning}
           annotations:
-            summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires soon, and has not been renewed.
+            summary: >-
+              The certificate {{ $labels.file }} of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              expires soon, and has not been renewed.
             runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
         - alert: HoldfastKeyExpiring
@@ -281,7 +316,9 @@ spec:
           for: 3m
           labels: {severity: warning}
           annotations:
-            summary: The server {{ $labels.instance }} cannot use its new certificate files.
+            summary: >-
+              The server {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              cannot use its new certificate files.
             runbook: docs/operations/runbooks.md#holdfastcertificateunusable
 
         - alert: HoldfastTenantThrottled

@@ -20,7 +20,7 @@ def undocumented_metrics(scrape: str) -> list[str]:
         name = family.name + ("_total" if family.type == "counter" else "")
         if name in descriptions:
             labels = {label for sample in family.samples for label in sample.labels}
-            labels -= {"le", IMPLIED_LABELS.get(name.split("_")[1])}
+            labels -= {"le", "process", IMPLIED_LABELS.get(name.split("_")[1])}
             missing += [f"{name}{{{label}}}" for label in labels if f"`{label}`" not in descriptions[name]]
         elif name.startswith("holdfast_"):
             missing.append(name)

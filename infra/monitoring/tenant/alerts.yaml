@@ -6,7 +6,7 @@ groups:
       # one, so the second half compares each total with its last value before that.
       - alert: HoldfastLocksLost
         expr: |
-          max without (instance) (
+          max without (instance, process) (
             increase(holdfast_tenant_holds_ended_total{reason=~"expired|stolen|forced|session_ended"}[5m]) > 0
             or holdfast_tenant_holds_ended_total{reason=~"expired|stolen|forced|session_ended"}
               - last_over_time(holdfast_tenant_holds_ended_total[1d] offset 5m) > 0)
@@ -16,14 +16,14 @@ groups:
           description: Run "holdfast locks lost", or open the console's Losses page.
 
       - alert: HoldfastJobOverdue
-        expr: max without (instance) (holdfast_job_overdue) == 1
+        expr: max without (instance, process) (holdfast_job_overdue) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The next run of the job {{ $labels.name }} has not started in time.
 
       - alert: HoldfastJobFailed
-        expr: max without (instance) (holdfast_job_last_outcome{outcome=~"failed|lost"})
+        expr: max without (instance, process) (holdfast_job_last_outcome{outcome=~"failed|lost"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -31,8 +31,8 @@ groups:
 
       - alert: HoldfastQueueUnattended
         expr: |
-          max without (instance, state) (holdfast_queue_offers{state="available"}) > 0
-          unless max without (instance, state) (holdfast_queue_offers{state="claimed"}) > 0
+          max without (instance, process, state) (holdfast_queue_offers{state="available"}) > 0
+          unless max without (instance, process, state) (holdfast_queue_offers{state="claimed"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import datetime
+import json
 import re
 import shlex
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from string import Template
 
 import httpx
 import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast.sync
 from holdfast import LockTimeout
 from holdfast.cluster import certificates
 from holdfast_common.servers.formation import read_formation
+from holdfast_common.servers.telemetry.metrics import sample_line
+from holdfast_common.servers.telemetry.pages import merge_pages
 from tests.support.metrics_page import undocumented_metrics
 from tests.support.optional import needs
 
 from .load import KEPT
-from .shipped import dashboards, output_of, questions, rules
+from .shipped import MONITORING, dashboards, output_of, questions, rule_file, rules
 from .watched import NODES, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]
@@ -156,3 +162,47 @@ def test_metrics_pass_promtool_and_are_all_documented(cluster: WatchedCluster) -
         output_of("promtool", "check", "metrics", given=page)
         assert "orders/7" not in page
         assert undocumented_metrics(page) == []
+
+
+def series_of(page: str, **target: str) -> list[dict[str, str]]:
+    """Return a page as promtool's input. Each counter grows by its value in every step."""
+    return [
+        {
+            "series": sample_line(sample.name, sample.labels | target, 0).rpartition(" ")[0],
+            "values": f"{sample.value:f}+{0 if family.type == 'gauge' else sample.value:f}x3",
+        }
+        for family in text_string_to_metric_families(page)
+        for sample in family.samples
+    ]
+
+
+def test_dashboards_show_the_same_for_merged_pages_as_for_single_processes(
+    cluster: WatchedCluster, tmp_path: Path
+) -> None:
+    eventually(lambda: not cluster.query("holdfast_tenant_wait_seconds_count > 0"))
+    nodes = [cluster.get(f"https://{address}/metrics").text for address in cluster.metrics.values()]
+    routers = [cluster.get(f"{cluster.http_url}/metrics").text for _ in range(2)]
+    given = []
+    for job, pages in {"holdfast-node": nodes, "holdfast-router": routers}.items():
+        merged = merge_pages(dict(enumerate(pages, 1)))
+        output_of("promtool", "check", "metrics", given=merged)
+        given += series_of(f"{merged}# TYPE up gauge\nup 1\n", namespace="merged", job=job, instance=job)
+        for number, page in enumerate(pages):
+            given += series_of(
+                f"{page}# TYPE up gauge\nup 1\n", namespace="single", job=job, instance=f"{job}-{number}"
+            )
+    boards = [*dashboards().values(), json.loads((MONITORING / "tenant" / "dashboard.json").read_text())]
+    queries = {each["expr"] for board in boards for panel in board["panels"] for each in panel.get("targets", ())}
+    values = {"tenant": ".+", "group": ".+", "__rate_interval": "3m", "__range": "3m"}
+    checks = []
+    for query in sorted(each for each in queries if "certificate" not in each):  # Processes share their certificates.
+        for total in ("count", "sum"):
+            single, several = (
+                f"({total}(({Template(query).substitute(values, namespace=each)}) > -Inf) or vector(0))"
+                for each in ("single", "merged")
+            )
+            checks.append({"expr": f"abs({single} - {several}) > 1e-9 * abs({single})", "eval_time": "3m"})
+    (tmp_path / "holdfast.rules").write_text(rule_file())
+    tests = [{"interval": "1m", "input_series": given, "promql_expr_test": checks}]
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": ["holdfast.rules"], "tests": tests}))
+    output_of("promtool", "test", "rules", tmp_path / "tests.yaml")

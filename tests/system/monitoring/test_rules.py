@@ -73,6 +73,15 @@ CASES = [
     ),
     ("Outage", 60, 0, {f'up{{{NODE},namespace="a"}}': gauge(1, 0), f'up{{{NODE},namespace="b"}}': gauge(1, 1)}),
     ("Outage", 60, 0, {f'up{{{ROUTER},instance="old"}}': "1x19 stale", f'up{{{ROUTER},instance="new"}}': "_x40 1x39"}),
+    (
+        "Outage",
+        60,
+        0,
+        {
+            f"up{{{NODE}}}": gauge(1, 1),
+            **{f'holdfast_process_up{{{NODE},process="{each}"}}': gauge(each - 1, 0) for each in (1, 2)},
+        },
+    ),
     ("DiskFilling", 300, 0, {**DISK, "holdfast_disk_available_bytes": gauge(500, 99)}),
     ("DiskFilling", 300, 0, {**DISK, "holdfast_disk_available_bytes": "690-10x39 900x39"}),
     ("NoQuorum", 30, 0, {"holdfast_group_members": gauge(3, 3), "holdfast_group_members_away": gauge(1, 2)}),
@@ -109,6 +118,7 @@ CASES = [
     ),
     ("TenantsPaused", 0, 60, {"holdfast_memory_paused_tenants": gauge(0, 1)}),
     ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),
+    ("ProcessDown", 120, 0, {f'holdfast_process_up{{process="{each}"}}': gauge(1, each - 1) for each in (1, 2)}),
     ("RouterNotAdmitting", 30, 0, {"holdfast_meta_fresh": gauge(1, 0)}),
     ("AgentDisconnected", 120, 0, {"holdfast_agent_upstream_connected": gauge(1, 0)}),
     ("RedisUnreachable", 180, 0, {"holdfast_redis_shared": gauge(1, 0)}),
@@ -188,6 +198,47 @@ def test_each_alert_fires_and_resolves_on_time(tmp_path: Path) -> None:
     (tmp_path / "tests.yaml").write_text(yaml.safe_dump(suite))
     output_of("promtool", "check", "rules", "--lint-fatal", tmp_path / "holdfast.rules")
     output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
+
+
+def in_both_layouts(name: str, copy: str) -> list[str]:
+    """Return a series as that of a single process, and as that of one process in a service with several."""
+    metric, _, rest = name.rstrip("}").partition("{")
+    labels = dict(re.findall(r'(\w+)="(.*?)"', rest))
+    server = labels.pop("instance", "") + copy
+    labels.pop("namespace", None)
+    own = "".join(f',{label}="{value}"' for label, value in labels.items())
+    return [
+        f'{metric}{{namespace="single",instance="{server}"{own}}}',
+        f'{metric}{{namespace="merged",instance="machine",process="{server}"{own}}}',
+    ]
+
+
+@needs("promtool")
+def test_processes_of_one_service_raise_the_same_alerts_as_single_processes(tmp_path: Path) -> None:
+    single, merged = (f'count(ALERTS{{alertstate="firing",namespace="{each}"}})' for each in ("single", "merged"))
+    tests = []
+    for alert, _, _, series in CASES:
+        if alert not in ("Outage", "TargetDown", "ProcessDown") and "namespace" not in "".join(series):
+            given = [
+                {"series": each, "values": values}
+                for name, values in series.items()
+                for copy in "ab"
+                for each in in_both_layouts(name, copy)
+            ]
+            checks = [gives(f"{single} - {merged}", (FAULT_AT_S + CURE_AFTER_S) // 60 - 1, 0)]
+            tests.append({"name": alert, "interval": f"{STEP_S}s", "input_series": given, "promql_expr_test": checks})
+    (tmp_path / "holdfast.rules").write_text(rule_file())
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": ["holdfast.rules"], "tests": tests}))
+    output_of("promtool", "test", "rules", tmp_path / "tests.yaml")
+
+
+@needs("promtool")
+def test_servers_down_counts_services_and_single_processes(tmp_path: Path) -> None:
+    labels = f'namespace="locks",{NODE},instance='
+    series = {f'up{{{labels}"{host}"}}': values for host, values in {"a": "1 1", "b": "1 0"}.items()}
+    series |= {f'holdfast_process_up{{{labels}"a",process="{each}"}}': f"1 {each // 3}" for each in (1, 2, 3)}
+    query = query_of("holdfast-service", "Servers down")
+    check_rules(tmp_path, "", series, gives(query, 0, 0), gives(query, 1, 3))
 
 
 @needs("promtool")

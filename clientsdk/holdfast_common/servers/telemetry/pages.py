@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 PROCESS_UP: Final = "holdfast_process_up"
-PROCESS_UP_TEXT: Final = "1 if this `process` of a service with several has sent its metrics in time"
+PROCESS_UP_TEXT: Final = "Whether the `process` has sent its metrics in time"
 _OPENMETRICS_END: Final = "\n# EOF"
 _SAMPLE_SUFFIXES: Final = ("", "_total", "_bucket", "_count", "_sum")
 
