@@ -12,6 +12,7 @@ import pytest
 from holdfast._transport.discovery import Credentials, announce
 from holdfast_cli import credentials
 from holdfast_cli.exits import CommandError, Exit
+from holdfast_cli.program import run_program
 
 LOCAL = Credentials("holdfast://127.0.0.1:8420", "hf_local", os.getpid())
 OTHER = Credentials("holdfast://127.0.0.1:8421", "hf_other", os.getpid())
@@ -94,3 +95,13 @@ def test_operator_key_is_enough_for_admin_commands(monkeypatch: pytest.MonkeyPat
     found = credentials.find(allow_operator=True)
     assert (found.url, found.operator_key) == ("holdfast://far:1", "hf_mine")
     assert "HOLDFAST_API_KEY" in _refusal()
+
+
+@pytest.mark.parametrize("command", ["break", "get", "list"])
+def test_operator_without_tenant_key_is_told_to_name_the_tenant(
+    command: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("HOLDFAST_URL", "holdfast://127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", f"hf_{'a' * 12}_{'b' * 43}")
+    assert run_program([command, "orders/7"]) == Exit.CONFIG
+    assert "the operator must name the tenant: pass --tenant ID" in capfd.readouterr().err

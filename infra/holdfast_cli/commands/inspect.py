@@ -21,6 +21,7 @@ from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.output import Json, format_duration, note, print_json, print_rows, printable
 from holdfast_common.protocol.admin.requests import HolderDetail, LockDetail
 from holdfast_common.protocol.text.metadata import metadata_bytes, metadata_fields
+from holdfast_common.protocol.text.values import read_env
 
 from .admin import Reason, Tenant, ask, fetch_all
 from .lock import KILL_AFTER, KillAfter, run_under_lock
@@ -41,6 +42,7 @@ def get(name: Name, tenant: Tenant = "", as_json: Json = False) -> int:
 
     The exit code is 0 whether or not the lock is held.
     """
+    _require_tenant_or_key(tenant)
     if tenant:
         _print_locks([_to_lock_info(_fetch_lock(name, tenant))], as_json=as_json)
     else:
@@ -54,6 +56,7 @@ def list_(prefix: Prefix = "", tenant: Tenant = "", as_json: Json = False) -> in
     async def list_locks(client: holdfast.Client) -> list[holdfast.LockInfo]:
         return sorted([lock async for lock in client.list(prefix)], key=lambda lock: lock.name)
 
+    _require_tenant_or_key(tenant)
     if tenant:
         _print_locks([_to_lock_info(detail) for detail in _fetch_locks(prefix, tenant)], as_json=as_json)
     else:
@@ -111,6 +114,7 @@ def break_(name: Name, tenant: Tenant = "", token: Token = 0, reason: Reason = "
 
     The exit code is 1 if the lock was not held.
     """
+    _require_tenant_or_key(tenant)
     if tenant:
         return _break_as_admin(name, tenant, token, reason, now)
 
@@ -159,6 +163,17 @@ async def with_client(operation: Callable[[holdfast.Client], Awaitable[T]]) -> T
 
 
 # With --tenant, the commands use the admin API.
+
+
+def _require_tenant_or_key(tenant: str) -> None:
+    """Tell an operator who has no tenant's key that the command needs ``--tenant``, and not such a key."""
+    if not tenant and read_env("HOLDFAST_OPERATOR_KEY"):
+        try:
+            credentials.find()
+        except CommandError:
+            credentials.find(allow_operator=True)  # Report any other mistake instead.
+            text = "the operator must name the tenant: pass --tenant ID, or set HOLDFAST_API_KEY to a tenant's key"
+            raise CommandError(Exit.CONFIG, text) from None
 
 
 def _fetch_lock(name: str, tenant: str) -> LockDetail:
