@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -43,11 +44,16 @@ COLUMNS = (
 SUMMARY_COLUMNS = ("group", "leader", "nodes up")
 TIMING_COLUMNS = ("group", "leader", "leader changes", "commit ms", "apply ms")
 SERVER_COLUMNS = ("server", "sync ms", "loop late ms", "clock ahead s", "certificate ends")
+MACHINE_COLUMNS = ("machine", "nodes up", "leaders", "sync ms", "loop late ms", "certificate ends")
+ROUTER_COLUMNS = ("router", "processes up", "SDK connections", "loop late ms", "certificate ends")
+LISTED_NODES_MAX = 6
+"""The most nodes that a terminal shows one by one, if they share machines. The console's page has the same limit."""
 
 
 def status(
     details: Annotated[
-        bool, typer.Option("--details", help="Print the group and server tables even when the output is piped.")
+        bool,
+        typer.Option("--details", help="Print every replica, group and server, even if piped or in a large cluster."),
     ] = False,
     as_json: Json = False,
 ) -> int:
@@ -56,7 +62,8 @@ def status(
     For each replica, this shows the role, leader, term, epoch, log position, lock counts and state digest. For each
     group, it shows leader changes and commit and apply times. For each server, it shows the state of the disk, event
     loop, clock and certificates. It also shows which leaders the controller is waiting to move. A tenant's key shows
-    only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY.
+    only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY. If more than six nodes share
+    machines, a terminal gets a summary by machine.
 
     The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
     diverged. A slow disk or event loop, a shortage of CPU or memory, a wrong clock, a certificate that expires soon, a
@@ -82,6 +89,8 @@ def status(
         # Scripts that read piped output treat every line as a replica.
         if sys.stdout.isatty() and not cluster.whole:
             Console(markup=False, emoji=False).print(_table(SUMMARY_COLUMNS, _summary_rows(cluster)))
+        elif sys.stdout.isatty() and not details and (machines := _shared_machines(cluster)):
+            _print_machines(cluster, machines)
         else:
             _print_status(cluster, details=details or sys.stdout.isatty())
         _print_verdict(cluster, problems, warnings)
@@ -143,6 +152,80 @@ def _print_status(cluster: ClusterStatus, *, details: bool) -> None:
             console.print(line, highlight=False, soft_wrap=True)
 
 
+def _shared_machines(cluster: ClusterStatus) -> dict[str, list[NodeStatus]]:
+    """Return the nodes by the host of their address, or nothing if that would not make the status shorter."""
+    machines: dict[str, list[NodeStatus]] = {}
+    for node in cluster.nodes:
+        machines.setdefault(node.address.rpartition(":")[0], []).append(node)
+    return machines if len(cluster.nodes) > max(len(machines), LISTED_NODES_MAX) else {}
+
+
+def _print_machines(cluster: ClusterStatus, machines: dict[str, list[NodeStatus]]) -> None:
+    """Print one row for each group, machine and router service. The last two stay on the screen."""
+    console = Console(markup=False, emoji=False, highlight=False)
+    pools = cluster.pool_names()
+    columns = ("group", "leader", "other replicas", "term", "slots", "held", "waiters", "commit ms")
+    console.print(_table((*columns, "pool") if pools else columns, _group_rows(cluster, pools)))
+    if cluster.pools:
+        print()
+        print_pools(cluster.pools)
+    leaders = list(cluster.leaders().values())
+    machine_rows = (
+        (
+            host,
+            _count_up(nodes),
+            str(sum(leaders.count(node.node) for node in nodes)),
+            _format_worst(node.sync_ms for node in nodes),
+            _format_worst(node.loop_late_ms for node in nodes),
+            _certificate_expiry(*nodes),
+        )
+        for host, nodes in machines.items()
+    )
+    services: dict[str, list[RouterStatus]] = {}
+    for router in cluster.routers or [cluster.router]:
+        services.setdefault(re.sub(r"#\d+", "", router.name) or router.address, []).append(router)
+    router_rows = (
+        (
+            name,
+            _count_up(routers),
+            str(sum(router.clients for router in routers)),
+            _format_worst(router.loop_late_ms for router in routers),
+            _certificate_expiry(*routers),
+        )
+        for name, routers in sorted(services.items())
+    )
+    console.print("", _table(MACHINE_COLUMNS, machine_rows), "", _table(ROUTER_COLUMNS, router_rows))
+    console.print("\nTimes are p50 / p99, of the slowest process. (N) is a missing replica.")
+    console.print("Pass --details to see every replica and process.")
+    for text in (text for node in cluster.nodes if node.controls for text in node.waiting):
+        console.print(f"Waiting: {text}.", soft_wrap=True)
+
+
+def _group_rows(cluster: ClusterStatus, pools: dict[int, str]) -> Iterator[tuple[str, ...]]:
+    leaders = cluster.leaders()
+    for group, members in groupby(sorted(replicas_of(cluster).items()), key=lambda item: item[0][0]):
+        replicas = {node: replica for (_, node), replica in members}
+        latest = replicas[leaders[group]] if group in leaders else max(replicas.values(), key=lambda each: each.applied)
+        others = [str(node) for node in replicas if node != leaders.get(group)]
+        others += [f"({node})" for node in latest.voters if node not in replicas]
+        yield (
+            _group_name(group),
+            str(leaders.get(group, "-")),
+            ", ".join(others),
+            *map(str, (latest.term, latest.slots, latest.held, latest.waiters)),
+            _format_percentiles(latest.commit_ms),
+            *([pools.get(group, "-")] if pools else []),
+        )
+
+
+def _count_up(servers: Sequence[NodeStatus | RouterStatus]) -> str:
+    return f"{sum(server.up for server in servers)} of {len(servers)}"
+
+
+def _format_worst(times: Iterable[Percentiles]) -> str:
+    return _format_percentiles(max(filter(None, times), key=lambda each: each[1], default=None))
+
+
 def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
     """Describe where the controller runs, how many groups each node leads, and what the controller is waiting for."""
     leaders = list(cluster.leaders().values())
@@ -167,9 +250,8 @@ def _router_address(router: RouterStatus) -> str:
 def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        table.add_column(
-            column, justify="left" if column in ("role", "digest", "server", "pool") else "right", no_wrap=True
-        )
+        is_text = column in ("role", "digest", "server", "pool", "machine", "router", "other replicas")
+        table.add_column(column, justify="left" if is_text else "right", no_wrap=True)
     for row in rows:
         table.add_row(*row)
     return table
@@ -205,8 +287,9 @@ def _format_percentiles(percentiles: Percentiles) -> str:
     return "{:.2f} / {:.2f}".format(*percentiles) if percentiles else "-"
 
 
-def _certificate_expiry(server: NodeStatus | RouterStatus) -> str:
-    return format_date(min(server.certificates.values())) if server.certificates else "-"
+def _certificate_expiry(*servers: NodeStatus | RouterStatus) -> str:
+    ends = [end for server in servers for end in server.certificates.values()]
+    return format_date(min(ends)) if ends else "-"
 
 
 def _group_name(group: int) -> str:

@@ -16,6 +16,7 @@ from holdfast_cli.commands import status
 from holdfast_cli.program import run_program
 from holdfast_common.protocol.status import MemoryStatus
 from holdfast_router.status import redact_for_tenants
+from tests.support.large_status import large_status
 
 
 def cluster(applied: int) -> ClusterStatus:
@@ -260,3 +261,26 @@ def test_down_node_is_reported_with_the_time_if_the_router_knows_it(since_ms, su
     given = cluster(9)
     given.nodes.append(NodeStatus(3, up=False, down_since_ms=since_ms))
     assert told_of(given, monkeypatch, capfd) == (1, f"holdfast: node 3 does not respond{suffix}\n")
+
+
+def test_large_cluster_is_summarized_by_machine_only_in_a_terminal(monkeypatch, capfd):
+    def lines(*options):
+        run_program(["status", *options])
+        return [" ".join(line.split()) for line in capfd.readouterr().out.splitlines()]
+
+    assert told_of(large_status(down=6), monkeypatch, capfd)[0] == 1
+    replicas = 41 * 3 - 4
+    assert len(lines()) == 2 + replicas
+
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "dumb")
+    summary = lines()
+    assert len(summary) < 60
+    assert {
+        "1 5 4, (6) 2 102 25000 12 1.25 / 14.50",
+        "10.0.0.1 13 of 13 14 0.50 / 37.00 0.20 / 3.00 -",
+        "10.0.0.3 12 of 13 12 0.50 / 39.00 0.20 / 3.00 -",
+        "db3:8420 2 of 2 200 - -",
+    } <= set(summary)
+    assert len(lines("--details")) > replicas

@@ -10,13 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 from selenium.webdriver.common.keys import Keys
 
 import holdfast
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
+from holdfast_router.console.health import Health
 from tests.support.history import WITH_HISTORY
+from tests.support.large_status import GROUPS, large_status, leader_of, voters_of
 
 from .browser import DESKTOP, PHONE, Browser, needs_browser
 from .conftest import Served, Visitor, another_router
@@ -294,3 +297,25 @@ def test_traces_are_searched_by_duration_and_time(served: Served, browser: Brows
     browser.one("th[aria-sort=ascending]")
     assert column(browser, "Recent traces", "Outcome") == ["200", "409"]
     assert search(since="2000-01-01T00:00", until="2001-01-01T00:00") == []
+
+
+def test_cluster_page_has_one_column_for_each_machine_of_a_large_cluster(
+    served: Served, browser: Browser, visitor: Visitor
+) -> None:
+    visitor.sign_in(served.cluster.operator_key)
+    shape, status = visitor.get("/console/cluster").json()["shape"], msgspec.to_builtins(large_status(down=6))
+    shape["groups"] = [shape["groups"][1] | {"group": group, "voters": voters_of(group)} for group in GROUPS]
+    leaders = [leader_of(group) for group in GROUPS]
+    shape["nodes"] = [shape["nodes"][0] | {"node": node, "leads": leaders.count(node)} for node in range(1, 40)]
+    browser.sign_in(served.cluster.operator_key)
+    with browser.answering("/console/cluster", status | {"shape": shape} | Health().check(status, 0)):
+        browser.open("cluster")
+        browser.one("[data-key=Controller] p", "Leaders: 14 on 10.0.0.1, 14 on 10.0.0.2, 13 on 10.0.0.3.")
+        browser.save_screenshot("/tmp/routers-shot.png")
+        row = browser.rows("Groups and their replicas")[1]
+        cells = {title[:8]: " ".join(text.split()) for title, text in row.items()}
+        assert cells["10.0.0.2"].startswith("Node 5 ● leader")
+        assert cells["10.0.0.3"] == "Node 6 down"
+        assert browser.texts("thead .bad") == ["1 of 13 down"]
+        assert column(browser, "Servers", "Server")[:2] == ["Node 1", "Node 4"]
+        check_accessible(browser)

@@ -8,6 +8,8 @@ const META = 0;
 /** The value that identifies the router where a node number is expected. */
 const ROUTER = 0;
 const WILDCARD = /^(\[::\]|0\.0\.0\.0):/;
+/** The most nodes that get a column each, if they share machines. `holdfast status` has the same limit. */
+const LISTED_NODES_MAX = 6;
 const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lagging" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
@@ -29,6 +31,14 @@ function groupsOf(shape, nodes) {
   });
 }
 
+/** Return the nodes in named sets: one for each machine if there are many, and otherwise one for each node. */
+function machinesOf(nodes) {
+  const hostOf = ({ address }) => address.replace(/:\d+$/, "");
+  const hosts = [...new Set(nodes.map(hostOf))];
+  if (nodes.length <= Math.max(hosts.length, LISTED_NODES_MAX)) return nodes.map((one) => ({ name: `node ${one.node}`, members: [one] }));
+  return hosts.map((host) => ({ name: host, host, members: nodes.filter((one) => hostOf(one) === host) }));
+}
+
 function replicaCell(replica, leader, troubles) {
   if (replica === undefined) return "";
   if (replica === null) return h("span", { class: "bad" }, "down");
@@ -42,17 +52,21 @@ function replicaCell(replica, leader, troubles) {
   ];
 }
 
-function map(groups, nodes, troubles, warnings) {
-  const heads = nodes.map(({ node, up }) => {
-    const isSlow = warnings.some(({ kind, nodes }) => nodes.includes(node) && ["cpu", "disk", "loop", "slow"].includes(kind));
-    const [kind, state] = !up ? ["bad", "down"] : isSlow ? ["warn", "slow"] : ["good", "up"];
-    return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
+function map(groups, machines, troubles, warnings) {
+  const isSlow = ({ node }) => warnings.some(({ kind, nodes }) => nodes.includes(node) && ["cpu", "disk", "loop", "slow"].includes(kind));
+  const heads = machines.map(({ host, members }) => {
+    const [down, slow] = [members.filter(({ up }) => !up), members.filter(isSlow)];
+    const [kind, state, some] = down.length ? ["bad", "down", down] : slow.length ? ["warn", "slow", slow] : ["good", "up", members];
+    if (!host) return [h("span", {}, `Node ${members[0].node} `, h("span", { class: kind }, state))];
+    return [h("span", {}, host, h("span", { class: `below ${kind}` }, `${some.length} of ${members.length} ${state}`))];
   });
   const hasPools = groups.some(({ pool }) => pool);
   const rows = groups.map(({ group, pool, replicas, learners, slots, wanted, all, leader, latest }) => {
     const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
     const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
     const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
+    const cell = ({ node }) => (learners.includes(node) ? "learner" : replicaCell(replicas.get(node), leader, at(node)));
+    const named = (members) => members.filter(cell).map((one) => h("div", { class: "short" }, `Node ${one.node} `, cell(one)));
     // Each node counts leader changes since its own startup.
     const changes = all.flatMap((one) => one.leader_changes ?? []);
     return {
@@ -60,7 +74,7 @@ function map(groups, nodes, troubles, warnings) {
       cells: [
         [nameOf(group), h("small", { class: "digest" }, h("span", { class: redundancy }, `${sound} of ${replicas.size} healthy`))],
         ...(hasPools ? [pool ?? ""] : []),
-        ...nodes.map(({ node }) => (learners.includes(node) ? "learner" : replicaCell(replicas.get(node), leader, at(node)))),
+        ...machines.map(({ host, members }) => (host ? named(members) : cell(members[0]))),
         [changes.length ? number(Math.max(...changes)) : "–", latest && h("small", { class: "digest" }, `term ${latest.term}`)],
         times(leader?.commit_ms),
         times(leader?.apply_ms),
@@ -133,7 +147,8 @@ function controller(shape, nodes, troubles) {
     ? `${counted(replicas, "replica")} of each group; ` +
       shape.pools.map((one) => `${counted(one.wanted_groups, "lock group")} in pool ${one.name}${ledFrom(one.leader_zone)}`).join("; ")
     : `${counted(shape.wanted.groups, "lock group")} with ${counted(replicas, "replica")} each${ledFrom(shape.wanted.leader_zone)}`;
-  const led = shape.nodes.map(({ node, leads }) => `${leads} on node ${node}`);
+  const leadsOf = ({ node }) => shape.nodes.find((one) => one.node === node)?.leads ?? 0;
+  const led = machinesOf(nodes).map(({ name, members }) => `${members.reduce((sum, one) => sum + leadsOf(one), 0)} on ${name}`);
   const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
     key: `${group} ${reason}`,
     cells: [nameOf(group), reason.replaceAll("_", " "), sentence(detail)],
@@ -155,7 +170,7 @@ export const cluster = {
   load: (scope) => Promise.all([ask("GET", "cluster"), loadEvents(scope)]),
   view(scope, [{ shape, nodes, routers, troubles, warnings }, events]) {
     const all = nodes.toSorted((one, other) => one.node - other.node);
-    const groups = groupsOf(shape, all);
+    const [groups, machines] = [groupsOf(shape, all), machinesOf(all)];
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
     const well = [
@@ -166,9 +181,9 @@ export const cluster = {
     return [
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),
-      map(groups, all, troubles, warnings),
+      map(groups, machines, troubles, warnings),
       controller(shape, all, troubles),
-      panel("Servers", servers(shape, all, routers, warnings)),
+      panel("Servers", servers(shape, machines.flatMap(({ members }) => members), routers, warnings)),
       hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
         "of the replica's state and its log index. All replicas should have the same digest at the same index. Marks, such as " +
         "offers, are not locks, so the Tenants page does not count them as held."),
