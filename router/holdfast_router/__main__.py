@@ -25,6 +25,7 @@ from holdfast_common.servers.expiry import warn_of_expiry
 from holdfast_common.servers.formation import FormationError, FormationFile, read_formation
 from holdfast_common.servers.logs import configure_logs, log_fatal, log_start
 from holdfast_common.servers.process import prepare_process, tune_collector
+from holdfast_common.servers.processes.child import this_child
 from holdfast_common.servers.settings import Parser, SettingError, add_options, apply_settings
 from holdfast_common.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
 from holdfast_common.servers.telemetry import create_exporter, standard_ratio
@@ -32,6 +33,7 @@ from holdfast_common.servers.token_file import read_join_token
 
 from .admission import RedisUrlUnusable
 from .process import Router, listening_line
+from .processes import run_routers
 from .waiting import WaitingRouter
 
 log = logging.getLogger("holdfast.router")
@@ -60,7 +62,12 @@ async def _get_formation(options: argparse.Namespace, join: list[str], tls: _Tls
         require_plaintext(address, allowed=options.plaintext)
     token = partial(read_join_token, vars(options), "router")
     waiting = WaitingRouter(join, token, node_tls=tls.nodes, client_tls=tls.clients)
-    return await waiting.wait(options.listen, options.http)
+    return await (waiting.wait("", "") if _is_restarted_child() else waiting.wait(options.listen, options.http))
+
+
+def _is_restarted_child() -> bool:
+    """Return whether this router must open no port until it is ready, to leave the clients to its siblings."""
+    return (child := this_child()) is not None and child.is_restart
 
 
 async def _run(options: argparse.Namespace, tls: _Tls) -> None:
@@ -83,6 +90,9 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         trace_rate=options.trace_rate,
         otlp=create_exporter("router", options.otlp_endpoint, f"{socket.gethostname()}/{os.getpid()}"),
     )
+    if _is_restarted_child():
+        router.install_signal_handlers()
+        await router.wait_until_ready()
     listen_address = options.listen
     try:
         await router.listen(*split_address(listen_address, port_min=0), tls.clients)
@@ -113,7 +123,9 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     expiry_task = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
     # A router cannot distinguish a cluster that is down from one that it does not reach.
     start_report_task = asyncio.create_task(report_start(router.why_unready, lambda: not router.ready))
-    print(json.dumps(listening_line(router)), flush=True)
+    place = {"process": child.number} if (child := this_child()) else {}
+    # One write, because siblings share the stream.
+    print(f"{json.dumps(listening_line(router) | place)}\n", end="", flush=True)
     try:
         await router.serve()
     finally:
@@ -176,6 +188,10 @@ def main() -> int:
     except TlsUnusable as error:
         parser.error(str(error))
     try:
+        if child := this_child():
+            child.shares_ports = True
+        elif options.processes > 1:
+            return asyncio.run(run_routers(configuration, vars(options)))
         uvloop.run(_run(options, tls))
     except FormationError as error:
         return _fail(EXIT_DATA, error)

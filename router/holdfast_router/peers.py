@@ -27,6 +27,8 @@ from holdfast_common.protocol.relay import (
     decode_routers,
 )
 from holdfast_common.protocol.stream import Connection
+from holdfast_common.protocol.text.addresses import is_wildcard
+from holdfast_common.servers.processes.child import this_child
 
 GATHER_S: Final = 2.0
 """The default time for which a router waits for the responses of the others. A query crosses two links, or four if both
@@ -73,7 +75,9 @@ class Peers:
     """Tracks the cluster's routers, and sends them notices and queries. Delivery is not guaranteed."""
 
     def __init__(self, identity: str) -> None:
-        self.own_record = RouterRecord(identity, socket.gethostname(), has_history=True)
+        # The processes of one service have the same address, so only the number tells a failed one from its siblings.
+        host = socket.gethostname() + (f"#{child.number}" if (child := this_child()) else "")
+        self.own_record = RouterRecord(identity, host, has_history=True)
         self._relay_connections: dict[int, Connection] = {}
         """The connections to the nodes that relay messages."""
         self._routers_by_node: dict[int, list[RouterRecord]] = {}
@@ -112,6 +116,15 @@ class Peers:
         failed = {(each.host, each.address): each for each in best.values() if each.state is RouterState.DOWN}
         routers = [*running, *(each for endpoint, each in failed.items() if endpoint not in in_use)]
         return sorted(routers, key=lambda each: (each.name, each.identity))
+
+    def name_of(self, router: RouterRecord) -> str:
+        """Return a router's name, with its address or identity if another router on its host has the same port."""
+        routers = (self.own_record, *self.others())
+        twins = [each for each in routers if each.host == router.host and each.name == router.name]
+        if not router.address or all(each.identity == router.identity for each in twins):
+            return router.name
+        is_ambiguous = is_wildcard(router.address) or sum(each.address == router.address for each in twins) > 1
+        return f"{router.name}/{router.identity[:6] if is_ambiguous else router.address.rpartition(':')[0]}"
 
     def count_unlisted(self, routers: int) -> int:
         """Return how many of ``routers`` are missing from :meth:`others` because all nodes run an earlier release."""

@@ -195,10 +195,10 @@ class ClusterStatus:
             self._peers.gather(ROUTER_STATUS, True, STATUS_TIMEOUT_S),
         )
         routers = [
-            {**status, "name": router.name, "up": True, "reported": True}
+            {**status, "name": self._peers.name_of(router), "up": True, "reported": True}
             for router, status in gathered.responses.items()
         ]
-        routers += map(_unreported_router, gathered.missing)
+        routers += (_unreported_router(router, self._peers.name_of(router)) for router in gathered.missing)
         nodes = [
             status if status is not None else self._down_node(node, address)
             for (node, address), status in zip(addresses.items(), node_statuses, strict=True)
@@ -229,10 +229,10 @@ def _recency(replica: dict[str, Any]) -> tuple[bool, int]:
     return "in_use" in replica, replica["applied"]
 
 
-def _unreported_router(router: RouterRecord) -> dict[str, Any]:
+def _unreported_router(router: RouterRecord, name: str) -> dict[str, Any]:
     """Describe a router that has not responded. A router of 0.4.0 cannot, and is up while it is connected."""
     up = router.state is RouterState.UP and not router.is_peer
-    return {"name": router.name, "address": router.address, "up": up, "reported": False}
+    return {"name": name, "address": router.address, "up": up, "reported": False}
 
 
 class GroupStats(NamedTuple):

@@ -14,6 +14,8 @@ import logging
 import socket
 from typing import Any, Final
 
+from .processes.child import this_child
+
 BACKLOG: Final = 1024
 PORT_ATTEMPTS: Final = 8
 """The number of free ports that are tried until one is free on all addresses of a host."""
@@ -43,6 +45,28 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     return _bind_all(endpoints, port)
 
 
+async def reserve_port(host: str, port: int, stack: contextlib.ExitStack) -> int:
+    """Keep a port for this process's children until ``stack`` is closed, and return it. Port 0 selects a free one.
+
+    Only sockets that ask to share the port can then listen on it, even while no child does. This function does not ask,
+    so it raises ``OSError`` in a second service. It needs Linux.
+    """
+    if not port:  # Linux would free a port that it has chosen as soon as the socket stops listening.
+        for sock in await listening_sockets(host, 0):
+            with sock:
+                port = sock.getsockname()[1]
+    for sock in map(stack.enter_context, await listening_sockets(host, port)):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.shutdown(socket.SHUT_RD)
+    return port
+
+
+def shares_ports() -> bool:
+    """Return whether this process listens with ``SO_REUSEPORT``, by which Linux spreads connections over siblings."""
+    return (child := this_child()) is not None and child.shares_ports
+
+
 def _bind_all(endpoints: list[_Endpoint], port: int) -> list[socket.socket]:
     sockets: list[socket.socket] = []
     skipped: dict[str, OSError] = {}
@@ -68,6 +92,8 @@ def _bind(family: socket.AddressFamily, address: tuple[Any, ...]) -> socket.sock
     with contextlib.ExitStack() as on_error:
         sock = on_error.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if shares_ports():
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         sock.bind(address)

@@ -17,7 +17,7 @@ from ..operations.recent_callers import RecentCallers
 from ..operations.requests import BaseRequest
 from ..peers import Query
 from ..sdk.connection import ClientConnection
-from .routers import Coverage, Routers, name_of
+from .routers import Coverage, Routers
 
 
 class ConnectionQuery(BaseRequest, frozen=True, kw_only=True):
@@ -109,7 +109,7 @@ class ClusterConnections:
         return _SearchResult(_sort_and_limit(matches, search.query), len(matches), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:
-        tenants, router = self._tenants(), name_of(self._routers.peers.own_record, search.operator)
+        tenants, router = self._tenants(), self._routers.own_name(search.operator)
         key_names: dict[str, str] = {}
 
         def owner(principal: Principal | None) -> tuple[str, str, str] | None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from holdfast_common.protocol.errors import Throttled
-from holdfast_common.protocol.relay import RouterRecord, RouterState
+from holdfast_common.protocol.relay import RouterState
 from holdfast_common.protocol.tenants import OPERATOR
 
 from ..admission.limiter import TokenBucket
@@ -35,11 +35,6 @@ class Coverage(Struct, frozen=True):
     """The names of the missing routers, as far as they are known. Only the operator sees them."""
 
 
-def name_of(router: RouterRecord, operator: bool) -> str:
-    """Return the name by which a caller knows a router. Tenants do not see the addresses of servers."""
-    return router.name if operator else router.identity[:SHOWN_IDENTITY_CHARS]
-
-
 class Routers:
     """The cluster's routers. ``live`` returns their number as the meta group counts it, which is known even if the
     nodes relay no messages."""
@@ -50,17 +45,24 @@ class Routers:
         self._clock = clock
         self._buckets: dict[int, TokenBucket] = {}
 
+    def own_name(self, operator: bool) -> str:
+        """Return the name by which a caller knows this router. Tenants do not see the addresses of servers."""
+        router = self.peers.own_record
+        return self.peers.name_of(router) if operator else router.identity[:SHOWN_IDENTITY_CHARS]
+
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
         """Count the routers that did and did not respond to a query. Only the operator gets the missing names."""
         missing = len(gathered.missing) + self.peers.count_unlisted(self._live_count())
-        return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
+        names = [self.peers.name_of(router) for router in gathered.missing if operator]
+        return Coverage(len(gathered.responses), missing, names)
 
     def history_coverage(self, operator: bool) -> Coverage:
         """Count the routers that do and do not report to the history at present."""
         others = self.peers.others()
         silent = [each for each in others if each.state is not RouterState.UP or not each.has_history]
         missing = len(silent) + self.peers.count_unlisted(self._live_count())
-        return Coverage(1 + len(others) - len(silent), missing, [router.name for router in silent if operator])
+        names = [self.peers.name_of(router) for router in silent if operator]
+        return Coverage(1 + len(others) - len(silent), missing, names)
 
     def charge(self, tenant: int) -> None:
         """Count one query to all routers, or raise :class:`Throttled`. The operator is exempt."""

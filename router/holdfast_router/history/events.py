@@ -155,7 +155,7 @@ class Observer:
             voters={each.group: each.members for each in record.groups},
             nodes={each.node: (each.address, each.identity) for each in record.nodes},
             pids={each.node: each.pid for each in cluster.nodes if each.up},
-            routers={each.identity: each.name for each in routers if each.state is RouterState.UP},
+            routers={each.identity: self._peers.name_of(each) for each in routers if each.state is RouterState.UP},
         )
 
 

@@ -14,7 +14,7 @@ from holdfast_common.protocol.text.addresses import join_address
 from holdfast_common.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast_common.servers.connections import Acceptor, ConnectionLimit
 from holdfast_common.servers.logs import LogThrottle
-from holdfast_common.servers.telemetry.metrics import Instruments
+from holdfast_common.servers.telemetry.metrics_server import Scraped
 
 from ..input import connection_turns
 from ..operations import Operations
@@ -41,7 +41,7 @@ class HttpServer:
         *,
         ready: Callable[[], bool],
         reaches_all_groups: Callable[[], bool],
-        metrics: Instruments,
+        metrics: Scraped,
         tenant_metrics: TenantPage,
         tracer: Tracer,
         console: ConsoleRoutes,

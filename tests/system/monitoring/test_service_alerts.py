@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import time
+
 import pytest
 
 from tests.support.optional import needs
 
-from .watched import WatchedCluster, eventually
+from .watched import PATIENCE_S, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
 
@@ -33,3 +37,19 @@ def test_alerts_fire_when_quorum_is_lost(cluster: WatchedCluster) -> None:
         assert cluster.get(f"{cluster.http_url}/readyz").status_code == 503
     cluster.status_says(0)
     eventually(lambda: cluster.get(f"{cluster.http_url}/readyz?whole=1").is_error)
+
+
+def test_router_service_is_one_target_and_alert_names_its_hung_process(cluster: WatchedCluster) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOLDFAST_ROUTER_PROCESSES", "2")
+        cluster.restart_router()
+    eventually(lambda: len(cluster.query("holdfast_process_up == 1")) != 2)
+    assert len(cluster.query('up{job="holdfast-router"}')) == 1
+    (pid,) = (each.pid for each in cluster.status(PATIENCE_S).routers if "#2" in each.name)
+    with cluster.expecting("HoldfastProcessDown"):
+        os.kill(pid, signal.SIGSTOP)
+        cluster.fires("HoldfastProcessDown", process=2)
+        os.kill(pid, signal.SIGKILL)
+    cluster.router.signal(signal.SIGTERM)
+    assert cluster.router.wait(time.monotonic() + PATIENCE_S) == 0
+    cluster.restart_router()

@@ -29,6 +29,8 @@ class Child:
         self.number = number
         self.is_restart = is_restart
         """Whether the same parent has run this child before."""
+        self.shares_ports = False
+        """Whether this process listens on the same ports as its siblings."""
         self.own_page: Scrape | None = None
         """The source of this process's part of the metrics page, once it has one."""
         os.set_inheritable(descriptor, False)
