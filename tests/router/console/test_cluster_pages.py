@@ -311,7 +311,6 @@ def test_cluster_page_has_one_column_for_each_machine_of_a_large_cluster(
     with browser.answering("/console/cluster", status | {"shape": shape} | Health().check(status, 0)):
         browser.open("cluster")
         browser.one("[data-key=Controller] p", "Leaders: 14 on 10.0.0.1, 14 on 10.0.0.2, 13 on 10.0.0.3.")
-        browser.save_screenshot("/tmp/routers-shot.png")
         row = browser.rows("Groups and their replicas")[1]
         cells = {title[:8]: " ".join(text.split()) for title, text in row.items()}
         assert cells["10.0.0.2"].startswith("Node 5 ● leader")

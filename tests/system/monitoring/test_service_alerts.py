@@ -41,7 +41,7 @@ def test_alerts_fire_when_quorum_is_lost(cluster: WatchedCluster) -> None:
 
 def test_router_service_is_one_target_and_alert_names_its_hung_process(cluster: WatchedCluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HOLDFAST_ROUTER_PROCESSES", "2")
+        patch.setattr(cluster.router, "arguments", [*cluster.router.arguments, "--processes=2"])
         cluster.restart_router()
     eventually(lambda: len(cluster.query("holdfast_process_up == 1")) != 2)
     assert len(cluster.query('up{job="holdfast-router"}')) == 1
