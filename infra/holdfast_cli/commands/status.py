@@ -21,6 +21,7 @@ from holdfast.cluster.status import Percentiles, RouterStatus
 from holdfast_cli import credentials
 from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_time, note, pluralize, print_json
+from holdfast_common.protocol.machines import host_of
 from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.text.addresses import is_wildcard
 from holdfast_common.servers.health import (
@@ -156,7 +157,7 @@ def _shared_machines(cluster: ClusterStatus) -> dict[str, list[NodeStatus]]:
     """Return the nodes by the host of their address, or nothing if that would not make the status shorter."""
     machines: dict[str, list[NodeStatus]] = {}
     for node in cluster.nodes:
-        machines.setdefault(node.address.rpartition(":")[0], []).append(node)
+        machines.setdefault(host_of(node.address), []).append(node)
     return machines if len(cluster.nodes) > max(len(machines), LISTED_NODES_MAX) else {}
 
 
